@@ -1,1 +1,1 @@
-"""Tests of the simulator, and the protocol in it."""
+"""Tests of the simulator, and simulation tests of the protocol."""

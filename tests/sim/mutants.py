@@ -1,9 +1,8 @@
-"""Wrong versions of the protocol, by name: each must be found by the checks that it is meant for.
+"""Mutants of the protocol: deliberate bugs that specific invariant checks must detect.
 
-A version is a context manager: within it the protocol is wrong.  Random runs look for it on its
-ground: options that lead to what the version does wrong within a few seconds of virtual time.  The
-exhaustive search looks for it in its scope.  Where each was found stands in ``docs/contributing/mutants.md``,
-and ``TXVBCAST_REWRITE_DOCS=1`` writes that anew.
+Each mutant is a context manager that patches the production code. Random runs look for it with a fault profile, which
+is a set of options that triggers the bug within a few virtual seconds. The model checker looks for it in a scope.
+``docs/contributing/mutants.md`` records where each was found, and ``TXVBCAST_REWRITE_DOCS=1`` regenerates that list.
 """
 
 from __future__ import annotations
@@ -68,9 +67,9 @@ from txvbcast.wire.messages import (
     Start,
 )
 
-# --- where to look ----------------------------------------------------------------------------
+# --- fault profiles ---------------------------------------------------------------------------
 
-#: A small and busy cluster on a good network, without any fault.
+#: A small, busy cluster on a good network, whose only fault is a cancelled absence.
 QUIET = Options(
     nodes=3,
     seconds=6.0,
@@ -99,12 +98,12 @@ QUIET = Options(
 LOSSY = attrs.evolve(QUIET, seconds=12.0, rate=60.0, fault_every_s=0.5).with_lossy_disks()
 
 #: Faults that change the master.
-STRIFE = ("clogged", "contested", "crashed", "crashed_sending", "deaf", "isolated", "moved", "one_way", "split")
-#: Faults that change the table.
+ELECTIONS = ("clogged", "contested", "crashed", "crashed_sending", "deaf", "isolated", "moved", "one_way", "split")
+#: Faults that change the membership table.
 ABSENCES = ("announced", "forgotten", "hasty", "overlapping", "together")
 
-#: The log is dropped before states on disk.
-STATES = attrs.evolve(
+#: Snapshots are frequent, and the log is compacted aggressively.
+SNAPSHOTS = attrs.evolve(
     QUIET,
     seconds=10.0,
     faults=("crashed", "moved", "split", "wiped"),
@@ -113,21 +112,21 @@ STATES = attrs.evolve(
     queue_bytes=1000,
 )
 
-#: Options by name: where a wrong version is looked for.
-GROUNDS: Mapping[str, Options] = {
+#: The fault profiles, by name.
+PROFILES: Mapping[str, Options] = {
     "quiet": QUIET,
-    "strife": attrs.evolve(QUIET, faults=STRIFE),
-    "strife of five": attrs.evolve(QUIET, nodes=5, rate=20.0, faults=STRIFE),
+    "elections": attrs.evolve(QUIET, faults=ELECTIONS),
+    "elections (5 nodes)": attrs.evolve(QUIET, nodes=5, rate=20.0, faults=ELECTIONS),
     "absences": attrs.evolve(QUIET, faults=ABSENCES),
-    "absences of five": attrs.evolve(QUIET, nodes=5, rate=20.0, faults=ABSENCES),
-    "absences of two": attrs.evolve(QUIET, nodes=2, faults=ABSENCES),
-    "absences and strife": attrs.evolve(QUIET, faults=(*ABSENCES, *STRIFE)),
-    "absences and strife of four": attrs.evolve(QUIET, nodes=4, faults=(*ABSENCES, *STRIFE)),
+    "absences (5 nodes)": attrs.evolve(QUIET, nodes=5, rate=20.0, faults=ABSENCES),
+    "absences (2 nodes)": attrs.evolve(QUIET, nodes=2, faults=ABSENCES),
+    "absences and elections": attrs.evolve(QUIET, faults=(*ABSENCES, *ELECTIONS)),
+    "absences and elections (4 nodes)": attrs.evolve(QUIET, nodes=4, faults=(*ABSENCES, *ELECTIONS)),
     "crashes": attrs.evolve(QUIET, faults=("all_crashed", "crashed", "crashed_sending")),
     "pauses": attrs.evolve(QUIET, seconds=8.0, reads=1.0, faults=("clock_stopped", "frozen", "isolated")),
     "refusals": attrs.evolve(QUIET, refusal=0.2, vote_s=0.02, modes=(Mode.TWO_PHASE, Mode.THREE_PHASE)),
     "flapping": attrs.evolve(QUIET, vote_s=0.02, modes=(Mode.TWO_PHASE, Mode.THREE_PHASE), faults=("flapping",)),
-    "confusion": attrs.evolve(
+    "elections with slow disks": attrs.evolve(
         QUIET,
         nodes=3,
         disk_s=(0.005, 0.08),
@@ -137,63 +136,63 @@ GROUNDS: Mapping[str, Options] = {
         QUIET, seconds=12.0, reads=3.0, faults=("clock_stopped", "isolated"), fault_every_s=0.2
     ),
     "slow members": attrs.evolve(QUIET, modes=(Mode.THREE_PHASE,), faults=("hasty", "isolated", "disk_slow")),
-    "crowd": attrs.evolve(QUIET, rate=100.0, flights=1, pending=3),
-    "told": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "in_turn", "noticed", "told")),
-    "told in vain": attrs.evolve(QUIET, seconds=8.0, faults=("deaf", "one_way", "told")),
+    "overload": attrs.evolve(QUIET, rate=100.0, flights=1, pending=3),
+    "proxy announcements": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "in_turn", "noticed", "told")),
+    "lost proxy announcements": attrs.evolve(QUIET, seconds=8.0, faults=("deaf", "one_way", "told")),
     "punctual": attrs.evolve(QUIET, nodes=4, seconds=8.0, faults=("punctual",), fault_every_s=0.5),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
-    "disks of old": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
+    "unregistered disks": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
     "clones": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "isolated"), fault_every_s=0.6),
-    "states": STATES,
-    "states one after the other": attrs.evolve(STATES, state_bytes=4000),
-    "comings": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "isolated", "moved"), comings=True),
+    "snapshots": SNAPSHOTS,
+    "frequent snapshots": attrs.evolve(SNAPSHOTS, state_bytes=4000),
+    "membership changes": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "isolated", "moved"), comings=True),
     "lossy disks": LOSSY,
     "lossy disks and snapshots": attrs.evolve(LOSSY, state_bytes=20_000, faults=("rolled_back",), fault_every_s=1.5),
-    "disks of two": attrs.evolve(QUIET, nodes=2, seconds=8.0, faults=("crashed", "isolated", "set_back")),
+    "disks (2 nodes)": attrs.evolve(QUIET, nodes=2, seconds=8.0, faults=("crashed", "isolated", "set_back")),
 }
 
 
 # --- the registry -----------------------------------------------------------------------------
 
-Version = Callable[[], AbstractContextManager[None]]
+Patch = Callable[[], AbstractContextManager[None]]
 
 
 @attrs.frozen
-class Planted:
-    """A wrong version; an invariant 0 is a core that stops by itself.
+class Mutant:
+    """A registered mutant. Invariant 0 means that a node's core raises an exception.
 
-    :ivar trips: the invariants of which random runs must find one violated.
-    :ivar ground: where random runs look for it; empty if they hardly find it.
-    :ivar scope: where the exhaustive search looks for it; empty if it does not.
-    :ivar broken: the invariant that the exhaustive search must find violated.
+    :ivar trips: the invariants that random runs may report for this mutant.
+    :ivar profile: the fault profile for random runs, or an empty string if they rarely find it.
+    :ivar scope: the model checker's scope, or an empty string if the model checker is not used.
+    :ivar broken: the invariant that the model checker must report.
     """
 
     name: str
-    version: Version
+    patch: Patch
     trips: tuple[int, ...]
-    ground: str
+    profile: str
     scope: str
     broken: int
 
     @property
     def what(self) -> str:
-        """What is wrong with it."""
-        return (self.version.__doc__ or "").strip()
+        """The description of the bug."""
+        return (self.patch.__doc__ or "").strip()
 
 
-#: Every wrong version, by name.
-PLANTED: dict[str, Planted] = {}
+#: Every mutant, by name.
+MUTANTS: dict[str, Mutant] = {}
 
 
-def planted(
-    *trips: int, ground: str = "", scope: str = "", broken: int = 0
-) -> Callable[[Callable[[], Iterator[None]]], Version]:
-    """Register a wrong version."""
+def mutant(
+    *trips: int, profile: str = "", scope: str = "", broken: int = 0
+) -> Callable[[Callable[[], Iterator[None]]], Patch]:
+    """Return a decorator that registers a generator function as a mutant."""
 
-    def register(function: Callable[[], Iterator[None]]) -> Version:
-        version = contextmanager(function)
-        PLANTED[function.__name__] = Planted(function.__name__, version, trips, ground, scope, broken)
-        return version
+    def register(function: Callable[[], Iterator[None]]) -> Patch:
+        patch = contextmanager(function)
+        MUTANTS[function.__name__] = Mutant(function.__name__, patch, trips, profile, scope, broken)
+        return patch
 
     return register
 
@@ -201,12 +200,12 @@ def planted(
 # --- the page ---------------------------------------------------------------------------------
 
 PAGE = ROOT / "docs" / "contributing/mutants.md"
-HEAD = "| wrong version | what is wrong | random runs | exhaustive search |\n| --- | --- | --- | --- |\n"
+HEAD = "| mutant | bug | random runs | model checker |\n| --- | --- | --- | --- |\n"
 
 
 @attrs.frozen
 class Line:
-    """What the page tells of a wrong version: ``runs`` and ``search`` say how each found it, or nothing."""
+    """One row of the table of mutants. ``runs`` and ``search`` say how each method found it, or are empty."""
 
     name: str
     what: str
@@ -215,33 +214,33 @@ class Line:
 
 
 def listed() -> list[Line]:
-    """The list as it stands on the page."""
+    """Parse the table of mutants from the page."""
     rows = PAGE.read_text("utf-8").split(HEAD)[1].splitlines()
     cells = (row.removeprefix("| ").removesuffix(" |").split(" | ") for row in rows)
     return [Line(name.strip("`"), *rest) for name, *rest in cells]
 
 
 def relist(column: str, found: Mapping[str, str]) -> None:
-    """If that is asked for, write in a column of the page's list how versions were found; the rest stays."""
+    """If ``TXVBCAST_REWRITE_DOCS`` is 1, update one column of the page's table with ``found``."""
     if os.environ.get("TXVBCAST_REWRITE_DOCS") != "1":
         return
     old = {line.name: line for line in listed()}
     rows = ""
-    for name, wrong in PLANTED.items():
-        kept = old.get(name, Line(name, wrong.what))
-        line = Line(name, wrong.what, wrong.ground and kept.runs, wrong.scope and kept.search)
+    for name, mutation in MUTANTS.items():
+        kept = old.get(name, Line(name, mutation.what))
+        line = Line(name, mutation.what, mutation.profile and kept.runs, mutation.scope and kept.search)
         if name in found:
             line = attrs.evolve(line, **{column: found[name]})
         rows += f"| `{name}` | {line.what} | {line.runs} | {line.search} |\n"
     PAGE.write_text(PAGE.read_text("utf-8").split(HEAD)[0] + HEAD + rows, "utf-8")
 
 
-# --- the versions -----------------------------------------------------------------------------
+# --- the mutants ------------------------------------------------------------------------------
 
 
 @contextmanager
 def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """``owner`` has another ``name`` for a while."""
+    """Temporarily replace the attribute ``name`` of ``owner`` with ``value``."""
     kept = owner.__dict__[name]
     setattr(owner, name, value)
     try:
@@ -250,9 +249,9 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
         setattr(owner, name, kept)
 
 
-@planted(6, 1, 9, ground="strife", scope="three", broken=3)
+@mutant(6, 1, 9, profile="elections", scope="three", broken=3)
 def order_below_promise_accepted() -> Iterator[None]:
-    """A node takes ORDER and COMMITTED of an epoch below the one that it has promised."""
+    """A node accepts ORDER and COMMITTED from an epoch below its promised epoch."""
 
     def is_master(self: MasterWatch, peer: int, epoch: int) -> bool:
         if peer != epochs.master_of(epoch) or epoch < self.following.epoch:
@@ -273,9 +272,9 @@ def order_below_promise_accepted() -> Iterator[None]:
         yield
 
 
-@planted(6, 7, ground="strife", scope="three", broken=7)
+@mutant(6, 7, profile="elections", scope="three", broken=7)
 def start_below_promise_accepted() -> Iterator[None]:
-    """A node adopts the log of an epoch below the one that it has promised."""
+    """A node adopts the log of an epoch below its promised epoch."""
 
     def is_master(self: MasterWatch, peer: int, epoch: int) -> bool:
         if peer != epochs.master_of(epoch):
@@ -287,9 +286,9 @@ def start_below_promise_accepted() -> Iterator[None]:
         yield
 
 
-@planted(7, ground="crashes", scope="crash", broken=9)
+@mutant(7, profile="crashes", scope="crash", broken=9)
 def promise_lost_at_restart() -> Iterator[None]:
-    """A node that starts again knows of no promise above the epoch of its log."""
+    """A restarted node forgets any promise above its log epoch."""
     init = Journal.__init__
 
     def forgetful(self: Journal, *args: Any) -> None:
@@ -300,9 +299,9 @@ def promise_lost_at_restart() -> Iterator[None]:
         yield
 
 
-@planted(scope="standing", broken=3)
+@mutant(scope="standing", broken=3)
 def grants_counted_by_own_table() -> Iterator[None]:
-    """The candidate counts grants by the voters of its own log, not of the best one."""
+    """A candidate counts grants against the voters of its own log instead of the best log."""
     on_grant = Mastership.on_grant
 
     def counted(self: Mastership, peer: int, grant: Any) -> None:
@@ -312,9 +311,9 @@ def grants_counted_by_own_table() -> Iterator[None]:
         yield
 
 
-@planted(3, ground="strife", scope="three", broken=3)
+@mutant(3, profile="elections", scope="three", broken=3)
 def candidate_keeps_own_log() -> Iterator[None]:
-    """The candidate starts with its own log, whatever the grants say."""
+    """A candidate keeps its own log, even if a grantor has a better one."""
 
     def own(self: Mastership, grants: Any) -> Any:
         me = self.core.context.me
@@ -324,7 +323,7 @@ def candidate_keeps_own_log() -> Iterator[None]:
         yield
 
 
-@planted(9, 1, 0, 23, ground="absences", scope="handover", broken=3)
+@mutant(9, 1, 0, 23, profile="absences", scope="handover", broken=3)
 def ordering_after_handoff() -> Iterator[None]:
     """A master that has handed over keeps ordering."""
     order = Replica._order
@@ -346,9 +345,9 @@ def ordering_after_handoff() -> Iterator[None]:
         yield
 
 
-@planted(scope="three", broken=9)
+@mutant(scope="three", broken=9)
 def stored_of_another_epoch_counted() -> Iterator[None]:
-    """The master counts a STORED that speaks of another epoch's log."""
+    """The master counts a STORED that refers to another epoch's log."""
 
     def on_stored(self: Replica, peer: int, message: Any) -> None:
         if self.term is not None:
@@ -358,9 +357,9 @@ def stored_of_another_epoch_counted() -> Iterator[None]:
         yield
 
 
-@planted(1, 6, ground="confusion", scope="three", broken=1)
-def committed_believed_under_another_log() -> Iterator[None]:
-    """A follower believes COMMITTED though its log is of another epoch."""
+@mutant(1, 6, profile="elections with slow disks", scope="three", broken=1)
+def committed_trusted_with_another_log() -> Iterator[None]:
+    """A follower trusts COMMITTED although its log belongs to another epoch."""
 
     def on_committed(self: Replica, peer: int, message: Any) -> None:
         if self.watch.is_master(peer, message.epoch):
@@ -373,9 +372,9 @@ def committed_believed_under_another_log() -> Iterator[None]:
         yield
 
 
-@planted(1, 9, ground="strife", scope="three", broken=7)
+@mutant(1, 9, profile="elections", scope="three", broken=7)
 def two_grants_in_one_epoch() -> Iterator[None]:
-    """Epochs are compared by their number alone, so two candidates of the same number are both granted it."""
+    """Epochs are compared by number only, so a node grants two candidates with the same number."""
     on_claim = Election.on_claim
 
     def granting(self: Election, peer: int, claim: Claim) -> None:
@@ -396,9 +395,9 @@ def two_grants_in_one_epoch() -> Iterator[None]:
         yield
 
 
-@planted(3, 6, 17, ground="confusion", scope="crash", broken=7)
+@mutant(3, 6, 17, profile="elections with slow disks", scope="crash", broken=7)
 def tail_dropped_before_adoption() -> Iterator[None]:
-    """A node drops all that it does not know to be committed when it hears START, not when it adopts."""
+    """A node truncates its uncommitted entries when it receives START, before it adopts the new log."""
     on_start = Follower.on_start
 
     def dropping(self: Follower, start: Any) -> None:
@@ -412,9 +411,9 @@ def tail_dropped_before_adoption() -> Iterator[None]:
         yield
 
 
-@planted(14, ground="absences and strife", scope="parted", broken=3)
+@mutant(14, profile="absences and elections", scope="parted", broken=3)
 def standing_before_start_has_majority() -> Iterator[None]:
-    """The master orders standings before a majority holds the log that it starts with."""
+    """The master orders standing changes before a majority has its initial log."""
 
     def reconcile(self: Replica) -> None:
         term = self.term
@@ -426,7 +425,7 @@ def standing_before_start_has_majority() -> Iterator[None]:
 
 
 def _changing_members(waits: Callable[[MasterTerm, Journal], object]) -> AbstractContextManager[None]:
-    """A master changes the members unless ``waits`` says otherwise."""
+    """Patch the master to order a membership change whenever ``waits`` returns false."""
 
     def on_change(self: Reconfiguration, peer: int, change: ChangeMember) -> None:
         term, table = self.election.mastership.term, self.journal.table
@@ -437,21 +436,21 @@ def _changing_members(waits: Callable[[MasterTerm, Journal], object]) -> Abstrac
     return replaced(Reconfiguration, "on_change", on_change)
 
 
-@planted(14, ground="comings")
+@mutant(14, profile="membership changes")
 def member_changed_before_start_has_majority() -> Iterator[None]:
-    """The master changes the members before a majority holds the log that it starts with."""
+    """The master orders a membership change before a majority has its initial log."""
     with _changing_members(lambda term, journal: term.blocked_reason or journal.open_standings):
         yield
 
 
-@planted(14, 22, ground="comings", scope="members", broken=14)
+@mutant(14, 22, profile="membership changes", scope="members", broken=14)
 def members_changed_two_at_a_time() -> Iterator[None]:
-    """The master changes the members again before the last change is committed."""
+    """The master orders a membership change before the previous one is committed."""
     with _changing_members(lambda term, journal: not term.opened):
         yield
 
 
-@planted(9, ground="absences of two", scope="pair", broken=9)
+@mutant(9, profile="absences (2 nodes)", scope="pair", broken=9)
 def master_without_vote_counts_itself() -> Iterator[None]:
     """A master without the voter flag counts its own disk."""
 
@@ -469,9 +468,9 @@ def master_without_vote_counts_itself() -> Iterator[None]:
         yield
 
 
-@planted(14, ground="absences of five", scope="standing", broken=3)
+@mutant(14, profile="absences (5 nodes)", scope="standing", broken=3)
 def second_standing_before_first_commits() -> Iterator[None]:
-    """The master orders an entry about a member while one about another is not committed."""
+    """The master orders a member's standing change while another member's is uncommitted."""
 
     def reconcile(self: MemberMonitor, term: MasterTerm) -> None:
         for member in self.journal.table.members:
@@ -483,9 +482,9 @@ def second_standing_before_first_commits() -> Iterator[None]:
         yield
 
 
-@planted(6, ground="quiet", scope="crash", broken=9)
+@mutant(6, profile="quiet", scope="crash", broken=9)
 def acknowledged_before_sync() -> Iterator[None]:
-    """A node says STORED of what its disk has not answered yet."""
+    """A node sends STORED before the write is durable."""
     persist = Journal._persist
 
     def at_once(self: Journal, *args: Any, **more: Any) -> None:
@@ -496,9 +495,9 @@ def acknowledged_before_sync() -> Iterator[None]:
         yield
 
 
-@planted(4, ground="strife", scope="voted", broken=4)
+@mutant(4, profile="elections", scope="voted", broken=4)
 def aborted_after_decide() -> Iterator[None]:
-    """A coordinator tells its client Aborted although the master may have been told to order the flight."""
+    """A coordinator reports Aborted although it may already have asked the master to order the flight."""
     on_tick = Coordinator.on_tick
 
     def impatient(self: Coordinator) -> None:
@@ -512,9 +511,9 @@ def aborted_after_decide() -> Iterator[None]:
         yield
 
 
-@planted(5, ground="strife", scope="three", broken=5)
+@mutant(5, profile="elections", scope="three", broken=5)
 def flight_ordered_twice() -> Iterator[None]:
-    """The log is not asked whether it holds a flight already."""
+    """The master does not check whether a flight is already in the log."""
     with (
         replaced(Journal, "where", lambda self, flight: None),
         replaced(Journal, "finished", lambda self, flight: False),
@@ -522,16 +521,16 @@ def flight_ordered_twice() -> Iterator[None]:
         yield
 
 
-@planted(10, ground="strife", scope="voted", broken=10)
+@mutant(10, profile="elections", scope="voted", broken=10)
 def everywhere_is_committed() -> Iterator[None]:
-    """The master takes for everywhere what is merely committed."""
+    """The master treats committed entries as fully replicated."""
     with replaced(MasterTerm, "_held_everywhere", lambda self: self.journal.committed):
         yield
 
 
-@planted(2, 0, ground="quiet", scope="three", broken=2)
+@mutant(2, 0, profile="quiet", scope="three", broken=2)
 def entry_skipped() -> Iterator[None]:
-    """A node that learns of several commits at once performs only the last of them."""
+    """A node that learns of several commits at once applies only the last one."""
     take = Journal.take_applicable
 
     def hasty(self: Journal) -> Iterator[tuple[Entry, bool]]:
@@ -541,12 +540,12 @@ def entry_skipped() -> Iterator[None]:
         yield
 
 
-@planted(0, ground="quiet", scope="three")
+@mutant(0, profile="quiet", scope="three")
 def core_raises() -> Iterator[None]:
-    """The core does not know what to do with a GRANT."""
+    """The core raises an exception when it receives a GRANT."""
 
     def on_grant(self: Mastership, peer: int, grant: Any) -> None:
-        raise LocalProtocolError("planted")
+        raise LocalProtocolError("mutant")
 
     with replaced(Mastership, "on_grant", on_grant):
         yield
@@ -555,9 +554,9 @@ def core_raises() -> Iterator[None]:
 # --- counting ---------------------------------------------------------------------------------
 
 
-@planted(9, ground="quiet")
+@mutant(9, profile="quiet")
 def one_is_enough() -> Iterator[None]:
-    """What one member has stored counts as committed."""
+    """An entry counts as committed once a single member has stored it."""
 
     def highest(voters: Any, watermarks: dict[int, int]) -> int:
         return max(watermarks.values(), default=0)
@@ -566,16 +565,16 @@ def one_is_enough() -> Iterator[None]:
         yield
 
 
-@planted(14, 9, 15, ground="absences and strife of four")
+@mutant(14, 9, 15, profile="absences and elections (4 nodes)")
 def half_is_a_majority() -> Iterator[None]:
-    """Two of four voters are enough."""
+    """Two of four voters count as a majority."""
     with replaced(table, "needed", lambda voters: (len(voters) + 1) // 2):
         yield
 
 
-@planted(14, 9, ground="strife")
-def heartbeat_replies_counted_whatever_their_log() -> Iterator[None]:
-    """The watermark of a heartbeat's reply counts, of whichever epoch's log it speaks."""
+@mutant(14, 9, profile="elections")
+def heartbeat_replies_counted_for_any_log() -> Iterator[None]:
+    """The master counts the watermark in a heartbeat reply, regardless of its log epoch."""
     on_reply = Heartbeats.on_reply
 
     def counted(self: Heartbeats, peer: int, message: Any) -> None:
@@ -585,21 +584,21 @@ def heartbeat_replies_counted_whatever_their_log() -> Iterator[None]:
         yield
 
 
-@planted(6, ground="quiet")
+@mutant(6, profile="quiet")
 def ordered_is_committed() -> Iterator[None]:
-    """A follower performs an entry as soon as the master has ordered it."""
-    heard = Follower.on_watermarks
+    """A follower applies an entry as soon as the master has ordered it."""
+    on_watermarks = Follower.on_watermarks
 
-    def believed(self: Follower, ordered: int, committed: int, everywhere: int) -> None:
-        heard(self, ordered, max(ordered, committed), everywhere)
+    def trusting_watermarks(self: Follower, ordered: int, committed: int, everywhere: int) -> None:
+        on_watermarks(self, ordered, max(ordered, committed), everywhere)
 
-    with replaced(Follower, "on_watermarks", believed):
+    with replaced(Follower, "on_watermarks", trusting_watermarks):
         yield
 
 
-@planted(7, 15, 22, ground="strife")
-def committed_falls() -> Iterator[None]:
-    """The latest word on what is committed is taken, also if it is an old one."""
+@mutant(7, 15, 22, profile="elections")
+def committed_decreases() -> Iterator[None]:
+    """A node accepts a stale committed watermark, so its own can decrease."""
 
     def commit(self: Journal, upto: int) -> bool:
         rose = upto > self.committed
@@ -610,9 +609,9 @@ def committed_falls() -> Iterator[None]:
         yield
 
 
-@planted(1, 0, 9, 15, ground="absences and strife of four")
+@mutant(1, 0, 9, 15, profile="absences and elections (4 nodes)")
 def dropped_tail_keeps_its_table() -> Iterator[None]:
-    """A standing that goes with a dropped tail goes on to count."""
+    """A standing entry stays in effect after it is truncated from the log."""
     truncate = Journal._truncate
 
     def keeping(self: Journal, first: int) -> None:
@@ -624,9 +623,9 @@ def dropped_tail_keeps_its_table() -> Iterator[None]:
         yield
 
 
-@planted(9, ground="absences of two")
+@mutant(9, profile="absences (2 nodes)")
 def returning_member_counts_early() -> Iterator[None]:
-    """What a member without a vote has stored counts while it catches up."""
+    """The master counts acknowledgements from a catching-up member that has no vote."""
 
     count = MasterTerm.count
 
@@ -642,9 +641,9 @@ def returning_member_counts_early() -> Iterator[None]:
         yield
 
 
-@planted(1, 3, 0, 23, ground="strife of five")
+@mutant(1, 3, 0, 23, profile="elections (5 nodes)")
 def own_entries_kept_below_start() -> Iterator[None]:
-    """What START does not speak of is taken for the same: it names the last epoch only."""
+    """START lists only the last epoch, and a node assumes that its earlier entries match."""
     matching = Journal.matching
 
     def kept(self: Journal, base: int, runs: Any, last: int) -> int:
@@ -660,12 +659,12 @@ def own_entries_kept_below_start() -> Iterator[None]:
         yield
 
 
-# --- logs that come piece by piece --------------------------------------------------------------
+# --- chunked log transfers ----------------------------------------------------------------------
 
 
 @contextmanager
 def sent_entry_by_entry() -> Iterator[None]:
-    """Nodes send each other one entry of the log at a time."""
+    """Make nodes transfer the log one entry at a time."""
     on_fetch = FetchServer.on_fetch
 
     def one(self: FetchServer, peer: int, fetch: Fetch) -> None:
@@ -676,9 +675,9 @@ def sent_entry_by_entry() -> Iterator[None]:
         yield
 
 
-@planted(3, 1, 6, 23, ground="strife", scope="windows", broken=3)
-def log_epoch_raised_with_first_piece() -> Iterator[None]:
-    """A node has the log epoch of START as soon as it has the first piece of that log."""
+@mutant(3, 1, 6, 23, profile="elections", scope="windows", broken=3)
+def log_epoch_raised_with_first_chunk() -> Iterator[None]:
+    """A node raises its log epoch as soon as it has the first chunk of the new log."""
 
     def replace(self: Journal, match: int, entries: Sequence[Entry], state: SnapshotInfo | None) -> None:
         self.adopt(match, entries, self.promised, snapshot=state)
@@ -687,9 +686,9 @@ def log_epoch_raised_with_first_piece() -> Iterator[None]:
         yield
 
 
-@planted(scope="windows", broken=7)
+@mutant(scope="windows", broken=7)
 def log_gets_shorter_while_it_is_adopted() -> Iterator[None]:
-    """The first entry that differs takes the place of all own ones after it."""
+    """While a node adopts a log, the first differing entry replaces all of its own later entries."""
     pass_over = Transfer._skip_known
 
     def at_once(self: Transfer, journal: Journal) -> None:
@@ -702,23 +701,23 @@ def log_gets_shorter_while_it_is_adopted() -> Iterator[None]:
         yield
 
 
-@planted(1, 3, ground="strife", scope="windows", broken=9)
-def committed_believed_of_own_entries() -> Iterator[None]:
-    """What a master calls committed is believed of all that the log holds while it is adopted."""
-    go_on = Transfer.advance
+@mutant(1, 3, profile="elections", scope="windows", broken=9)
+def committed_applied_to_old_entries() -> Iterator[None]:
+    """While a node adopts a log, it applies the master's committed watermark to its old entries."""
+    advance = Transfer.advance
 
-    def believing(self: Transfer, context: ReplicaContext, journal: Journal, committed: int) -> bool:
+    def trusting(self: Transfer, context: ReplicaContext, journal: Journal, committed: int) -> bool:
         if self.adopting and journal.commit(committed):
             context.signal(Advanced())
-        return go_on(self, context, journal, committed)
+        return advance(self, context, journal, committed)
 
-    with sent_entry_by_entry(), replaced(Transfer, "advance", believing):
+    with sent_entry_by_entry(), replaced(Transfer, "advance", trusting):
         yield
 
 
-@planted(6, 7, ground="crashes")
-def pieces_written_before_the_promise() -> Iterator[None]:
-    """The promise comes to the disk when the log is complete, not with its first piece."""
+@mutant(6, 7, profile="crashes")
+def chunks_written_before_the_promise() -> Iterator[None]:
+    """A node persists its promise with the last chunk of an adopted log instead of the first."""
     persist = Journal._persist
 
     def later(self: Journal, *args: Any, **more: Any) -> None:
@@ -733,9 +732,9 @@ def pieces_written_before_the_promise() -> Iterator[None]:
 # --- promises and disks -----------------------------------------------------------------------
 
 
-@planted(6, ground="strife")
+@mutant(6, profile="elections")
 def granted_before_sync() -> Iterator[None]:
-    """A promise leaves before it is on the disk."""
+    """A node sends GRANT before its promise is durable."""
 
     def at_once(self: Journal, effects: tuple[Effect, ...] = (), signals: Any = ()) -> None:
         self._release(effects, signals)
@@ -744,9 +743,9 @@ def granted_before_sync() -> Iterator[None]:
         yield
 
 
-@planted(7, ground="crashes")
+@mutant(7, profile="crashes")
 def incarnation_not_raised() -> Iterator[None]:
-    """Every life of a node has the same number."""
+    """A node has the same incarnation after every restart."""
     open_store = MemoryStore.open.__func__  # type: ignore[attr-defined]
 
     def again(cls: type[MemoryStore], disk: Disk, *args: Any) -> Any:
@@ -757,9 +756,9 @@ def incarnation_not_raised() -> Iterator[None]:
         yield
 
 
-@planted(17, 9, 7, ground="crashes")
-def lost_disk_goes_on_as_the_same() -> Iterator[None]:
-    """A store that finds nothing begins anew under the name of the old one."""
+@mutant(17, 9, 7, profile="crashes")
+def emptied_disk_keeps_its_id() -> Iterator[None]:
+    """A crash empties the disk, but the disk keeps its ID."""
     crash = MemoryStore.crash
 
     def losing(self: MemoryStore, keep: float = 0.0) -> None:
@@ -772,17 +771,17 @@ def lost_disk_goes_on_as_the_same() -> Iterator[None]:
         yield
 
 
-@planted(13, 1, 15, ground="absences of five")
+@mutant(13, 1, 15, profile="absences (5 nodes)")
 def payloads_forgotten_once_applied() -> Iterator[None]:
-    """Only the first node keeps the payloads of what is committed, for those who are away."""
+    """Only node 1 retains committed payloads for absent members."""
     write = Disk.write
 
     def forgetting(self: Disk, persist: Any) -> None:
         write(self, persist)
         if self.disk_id != f"{NEW_DISK}1":
-            for place, entry in enumerate(self.entries[: self.committed]):
+            for offset, entry in enumerate(self.entries[: self.committed]):
                 if entry.flight is not None and entry.flight.items:
-                    self.entries[place] = msgspec.structs.replace(
+                    self.entries[offset] = msgspec.structs.replace(
                         entry, flight=msgspec.structs.replace(entry.flight, items=(), indices=())
                     )
 
@@ -793,16 +792,16 @@ def payloads_forgotten_once_applied() -> Iterator[None]:
 # --- flights ----------------------------------------------------------------------------------
 
 
-@planted(5, 18, ground="absences and strife of four")
-def dead_flights_take_effect() -> Iterator[None]:
-    """What a coordinator proposed before it was away is performed, and proposed anew too."""
+@mutant(5, 18, profile="absences and elections (4 nodes)")
+def fenced_flights_take_effect() -> Iterator[None]:
+    """A flight from before its coordinator's absence is both applied and proposed again."""
     with replaced(Journal, "is_fenced", lambda self, flight, members: False):
         yield
 
 
-@planted(5, ground="strife")
+@mutant(5, profile="elections")
 def dedup_forgotten_over_epoch_change() -> Iterator[None]:
-    """A new master does not look for a flight in the tail that it has adopted."""
+    """A new master does not check the adopted log tail for duplicate flights."""
     adopt = Journal.adopt
 
     def forgetting(self: Journal, *what: Any) -> None:
@@ -813,23 +812,23 @@ def dedup_forgotten_over_epoch_change() -> Iterator[None]:
         yield
 
 
-@planted(8, ground="refusals")
+@mutant(8, profile="refusals")
 def refusals_ignored() -> Iterator[None]:
-    """A coordinator has everything ordered that somebody accepts."""
+    """A coordinator orders transactions that some members rejected."""
     with replaced(CoordinatorCore, "accepted", property(lambda self: None)):
         yield
 
 
-@planted(8, ground="refusals")
+@mutant(8, profile="refusals")
 def first_vote_is_enough() -> Iterator[None]:
-    """A coordinator waits for its own vote alone."""
+    """A coordinator waits only for its own vote."""
     with replaced(Coordinator, "_waited", lambda self: frozenset({self.context.me})):
         yield
 
 
-@planted(8, ground="absences")
+@mutant(8, profile="absences")
 def one_absence_excuses_all() -> Iterator[None]:
-    """When one member goes away no vote is waited for any more."""
+    """When one member becomes absent, a coordinator stops waiting for all votes."""
     on_peer_absent = Coordinator.on_peer_absent
 
     def excusing(self: Coordinator, peer: int, announced: bool) -> None:
@@ -843,9 +842,9 @@ def one_absence_excuses_all() -> Iterator[None]:
         yield
 
 
-@planted(10, ground="slow members")
+@mutant(10, profile="slow members")
 def everywhere_forgets_members_at_once() -> Iterator[None]:
-    """The third phase does not wait for a member any more as soon as its absence is ordered, not committed."""
+    """The third phase stops waiting for a member once its absence is ordered, before it is committed."""
 
     def forgetful(self: MasterTerm) -> int:
         normal = self.journal.table.ids_of(Standing.NORMAL)
@@ -855,9 +854,9 @@ def everywhere_forgets_members_at_once() -> Iterator[None]:
         yield
 
 
-@planted(10, ground="quiet")
+@mutant(10, profile="quiet")
 def third_phase_left_out() -> Iterator[None]:
-    """A client of 3pc hears as soon as its coordinator has performed the flight."""
+    """A 3pc client gets its response as soon as the coordinator has applied the flight."""
     on_everywhere = Coordinator.on_everywhere
 
     def early(self: Coordinator, seq: int) -> None:
@@ -867,9 +866,9 @@ def third_phase_left_out() -> Iterator[None]:
         yield
 
 
-@planted(18, ground="flapping")
+@mutant(18, profile="flapping")
 def prepared_again() -> Iterator[None]:
-    """A proposal that comes a second time is prepared a second time."""
+    """A duplicate proposal is prepared a second time."""
     ask = Participant._ask
 
     def asking(self: Participant, held: Any) -> None:
@@ -881,16 +880,16 @@ def prepared_again() -> Iterator[None]:
         yield
 
 
-@planted(15, ground="refusals")
+@mutant(15, profile="refusals")
 def withdrawal_ignored() -> Iterator[None]:
-    """What a coordinator gives up stays prepared with the others."""
+    """Participants keep a flight prepared after its coordinator withdraws it."""
     with replaced(Participant, "on_withdraw", lambda self, flight: None):
         yield
 
 
-@planted(15, ground="strife")
+@mutant(15, profile="elections")
 def flights_not_sent_to_the_next_master() -> Iterator[None]:
-    """A flight that went down with its master is not sent to the next one."""
+    """A flight that was lost with its master is not resent to the next master."""
 
     def on_master(self: Coordinator, master: int) -> None:
         self.master = master
@@ -899,9 +898,9 @@ def flights_not_sent_to_the_next_master() -> Iterator[None]:
         yield
 
 
-@planted(15, ground="flapping")
+@mutant(15, profile="flapping")
 def gaps_not_fetched() -> Iterator[None]:
-    """A node waits for an order that was lost with a connection."""
+    """A node never fetches an ORDER that was lost with a link."""
     with (
         replaced(Follower, "_fetch_missing", lambda self: None),
         replaced(Follower, "want_start", lambda self: None),
@@ -909,27 +908,27 @@ def gaps_not_fetched() -> Iterator[None]:
         yield
 
 
-@planted(19, ground="crowd")
+@mutant(19, profile="overload")
 def pending_not_counted() -> Iterator[None]:
-    """A node takes as many transactions as come."""
+    """A node does not limit its pending transactions."""
     with replaced(Coordinator, "pending", property(lambda self: 0)):
         yield
 
 
-@planted(21, ground="quiet")
-def items_performed_in_any_order() -> Iterator[None]:
-    """A node that has voted on a flight performs its items from the last to the first."""
-    perform = ResourceManagers.apply
+@mutant(21, profile="quiet")
+def items_applied_in_reverse_order() -> Iterator[None]:
+    """A node that has voted on a flight applies its transactions in reverse order."""
+    original_apply = ResourceManagers.apply
 
     def turned(self: ResourceManagers, entry: Entry, dead: bool) -> ApplyResult:
         flight = entry.flight
         if flight is None or flight.id not in self._votes.ballots:
-            return perform(self, entry, dead)
-        places = flight.indices if flight.indices is not None else tuple(range(len(flight.items)))
-        flight = msgspec.structs.replace(flight, items=flight.items[::-1], indices=places[::-1])
-        done = perform(self, msgspec.structs.replace(entry, flight=flight), dead)
+            return original_apply(self, entry, dead)
+        offsets = flight.indices if flight.indices is not None else tuple(range(len(flight.items)))
+        flight = msgspec.structs.replace(flight, items=flight.items[::-1], indices=offsets[::-1])
+        done = original_apply(self, msgspec.structs.replace(entry, flight=flight), dead)
         last = len(done.results) - 1
-        return ApplyResult(done.results[::-1], {last - place: answer for place, answer in done.repeats.items()})
+        return ApplyResult(done.results[::-1], {last - offset: answer for offset, answer in done.repeats.items()})
 
     with replaced(ResourceManagers, "apply", turned):
         yield
@@ -938,16 +937,16 @@ def items_performed_in_any_order() -> Iterator[None]:
 # --- reads --------------------------------------------------------------------------------------
 
 
-@planted(16, ground="stale masters")
+@mutant(16, profile="stale masters")
 def reads_without_a_quorum() -> Iterator[None]:
-    """A master answers reads without asking anybody whether it still is one."""
+    """The master serves reads without confirming with a quorum that it is still master."""
     with replaced(reads, "is_quorum", lambda voters, nodes: True):
         yield
 
 
-@planted(16, ground="quiet")
-def reads_of_what_is_applied_here() -> Iterator[None]:
-    """A linearizable read is answered with what its node has applied."""
+@mutant(16, profile="quiet")
+def reads_served_from_local_state() -> Iterator[None]:
+    """A node serves a linearizable read from its local state."""
 
     def at_once(self: reads.Reads, request: ReadRequested) -> None:
         self.context.out.append(ReadReady(request.ticket, self.journal.applied))
@@ -959,9 +958,9 @@ def reads_of_what_is_applied_here() -> Iterator[None]:
 # --- standings, absences, masters ---------------------------------------------------------------
 
 
-@planted(17, ground="absences of two")
+@mutant(17, profile="absences (2 nodes)")
 def vote_restored_before_catch_up() -> Iterator[None]:
-    """A member has its voter flag back as soon as it says that it is back."""
+    """A member regains its voter flag as soon as it reports its return."""
     entry = MemberMonitor._entry
 
     def hasty(self: MemberMonitor, member: Member, standing: Standing, *args: Any, **more: Any) -> StandingEntry:
@@ -972,9 +971,9 @@ def vote_restored_before_catch_up() -> Iterator[None]:
         yield
 
 
-@planted(12, ground="absences of five")
+@mutant(12, profile="absences (5 nodes)")
 def handback_while_others_are_away() -> Iterator[None]:
-    """Mastership goes back to the lowest member, whoever is inactive or catching up."""
+    """Mastership is handed back while other members are inactive or catching up."""
 
     def returned(self: Election) -> int:
         lowest = self.successor()
@@ -984,9 +983,9 @@ def handback_while_others_are_away() -> Iterator[None]:
         yield
 
 
-@planted(11, ground="pauses")
+@mutant(11, profile="pauses")
 def own_lateness_held_against_others() -> Iterator[None]:
-    """A node that was stopped counts the silence meanwhile."""
+    """A node that was paused counts its own pause as silence from its peers."""
 
     def on_tick(self: Liveness, now_s: float) -> float:
         return 0.0
@@ -995,9 +994,9 @@ def own_lateness_held_against_others() -> Iterator[None]:
         yield
 
 
-@planted(11, ground="absences")
+@mutant(11, profile="absences")
 def announcement_does_not_extend_timeout() -> Iterator[None]:
-    """A member that has announced its absence is failed for its silence like any other."""
+    """A member that announced its absence is marked failed after the normal timeout."""
 
     def is_silent(self: MemberMonitor, member: Member) -> bool:
         return self.liveness.silence_s(member.node_id, self.context.now_s) > self.liveness.timeout_s
@@ -1011,32 +1010,32 @@ def announcement_does_not_extend_timeout() -> Iterator[None]:
         yield
 
 
-@planted(11, ground="punctual")
+@mutant(11, profile="punctual")
 def half_a_heartbeat_is_failure() -> Iterator[None]:
-    """A member is failed if it is silent for half of the time between two heartbeats."""
+    """A member is marked failed after half a heartbeat interval of silence."""
     with replaced(Liveness, "timeout_of", lambda self, peer: self.heartbeat.interval_s / 2):
         yield
 
 
-@planted(20, ground="punctual")
+@mutant(20, profile="punctual")
 def any_absence_is_the_masters() -> Iterator[None]:
-    """A node takes the absence of any member for that of its master."""
-    hears = Election.hears_master
+    """A node treats any member's absence as the master's absence."""
+    hears_master = Election.hears_master
 
     def doubting(self: Election) -> bool:
         away = any(peer.core.standing is Standing.INACTIVE for peer in self.peers.values())
         if away and self.mastership.term is None:
             self.master_heard_s = min(self.master_heard_s, self.context.now_s - 1.0)
             return False
-        return hears(self)
+        return hears_master(self)
 
     with replaced(Election, "hears_master", doubting):
         yield
 
 
-@planted(3, 9, 6, ground="strife")
-def grants_say_nothing_of_the_log() -> Iterator[None]:
-    """A promise to a candidate says that the log is empty."""
+@mutant(3, 9, 6, profile="elections")
+def grants_report_an_empty_log() -> Iterator[None]:
+    """Every GRANT reports an empty log."""
     own_grant = MastershipCore.own_grant
 
     def empty(self: MastershipCore, epoch: int) -> Any:
@@ -1046,9 +1045,9 @@ def grants_say_nothing_of_the_log() -> Iterator[None]:
         yield
 
 
-@planted(15, ground="told")
-def third_partys_number_not_heeded() -> Iterator[None]:
-    """A member says that it is back under a lower number than the one by which a third party sent it away."""
+@mutant(15, profile="proxy announcements")
+def proxy_change_id_ignored() -> Iterator[None]:
+    """A member reports its return with a lower change ID than the proxy announcement used."""
 
     def keep(self: AbsenceProtocol, key: tuple[int, int]) -> None:
         return None
@@ -1057,9 +1056,9 @@ def third_partys_number_not_heeded() -> Iterator[None]:
         yield
 
 
-@planted(15, ground="told in vain")
-def third_partys_word_holds_for_ever() -> Iterator[None]:
-    """A third party's word of which nothing has come is believed when its time is over, too."""
+@mutant(15, profile="lost proxy announcements")
+def proxy_announcement_never_expires() -> Iterator[None]:
+    """A proxy announcement that had no effect never expires."""
 
     def on_tick(self: Peer, logged: Standing) -> None:
         return None
@@ -1068,9 +1067,9 @@ def third_partys_word_holds_for_ever() -> Iterator[None]:
         yield
 
 
-@planted(11, ground="told")
-def third_party_ends_the_members_own_word() -> Iterator[None]:
-    """A third party that takes its word back ends what the member itself has announced since."""
+@mutant(11, profile="proxy announcements")
+def proxy_ends_the_members_own_announcement() -> Iterator[None]:
+    """Withdrawing a proxy announcement also ends the member's own later announcement."""
 
     def on_over(self: Peer, message: AbsenceOver) -> None:
         if self.core.absence == (message.incarnation, message.change_id):
@@ -1085,7 +1084,7 @@ def third_party_ends_the_members_own_word() -> Iterator[None]:
 
 @contextmanager
 def counted_by(is_same_disk: Callable[[str, str], bool]) -> Iterator[None]:
-    """Another rule for whose word a disk's is."""
+    """Replace the rule that decides whether a disk is a member's registered disk."""
     with (
         replaced(disk_identity, "is_same_disk", is_same_disk),
         replaced(election_quorum, "is_same_disk", is_same_disk),
@@ -1094,17 +1093,17 @@ def counted_by(is_same_disk: Callable[[str, str], bool]) -> Iterator[None]:
         yield
 
 
-@planted(3, 9, 6, 17, ground="disks", scope="disks", broken=9)
+@mutant(3, 9, 6, 17, profile="disks", scope="disks", broken=9)
 def any_disk_counts() -> Iterator[None]:
-    """The word of any disk counts as that of the node that has it, whatever disk the log names."""
+    """Any disk counts for its node, regardless of which disk is registered."""
 
     with counted_by(lambda named, disk_id: True):
         yield
 
 
-@planted(3, 9, 6, 17, ground="disks of old")
-def any_disk_counts_where_none_is_named() -> Iterator[None]:
-    """While the level has not risen, and the log names no disks, any disk counts."""
+@mutant(3, 9, 6, 17, profile="unregistered disks")
+def any_disk_counts_if_none_is_registered() -> Iterator[None]:
+    """Any disk counts while the feature level is too low for the log to register disks."""
     with (
         counted_by(lambda named, disk_id: disk_id == named if named else True),
         replaced(DiskRegistry, "raised_level", lambda self: None),
@@ -1112,9 +1111,9 @@ def any_disk_counts_where_none_is_named() -> Iterator[None]:
         yield
 
 
-@planted(3, 9, 6, 17, 14, 22, ground="disks")
+@mutant(3, 9, 6, 17, 14, 22, profile="disks")
 def empty_log_has_voters() -> Iterator[None]:
-    """While a log is empty the configured members elect, with any disk: two wiped ones of three begin anew."""
+    """With an empty log, configured members vote with any disk, so two wiped nodes of three start a new log."""
 
     def is_same_disk(named: str, disk_id: str) -> bool:
         return not named or disk_id == named
@@ -1133,26 +1132,26 @@ def empty_log_has_voters() -> Iterator[None]:
         yield
 
 
-@planted(3, 9, 6, ground="disks", scope="disks", broken=3)
-def copies_go_on_without_all() -> Iterator[None]:
-    """Where too few of the named disks are there, a majority of members with copies of them is enough."""
+@mutant(3, 9, 6, profile="disks", scope="disks", broken=3)
+def copies_bootstrap_without_all_members() -> Iterator[None]:
+    """If too few registered disks are present, a majority of members with copied disks can bootstrap."""
     bootstrap_members = ElectionQuorum.bootstrap_members
 
-    def of_majority(self: ElectionQuorum, voices: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
-        able = frozenset(member for member in members & voices.keys() if self.may_bootstrap(member, voices[member]))
-        return able if 2 * len(able) > len(members) else bootstrap_members(self, voices, members)
+    def of_majority(self: ElectionQuorum, grantors: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
+        able = frozenset(member for member in members & grantors.keys() if self.may_bootstrap(member, grantors[member]))
+        return able if 2 * len(able) > len(members) else bootstrap_members(self, grantors, members)
 
     with replaced(ElectionQuorum, "bootstrap_members", of_majority):
         yield
 
 
-@planted(22, ground="disks")
-def another_disk_votes_at_once() -> Iterator[None]:
-    """The entry that names another disk of a member gives it the member's vote, too."""
-    taken_in = DiskRegistry.admission_entry
+@mutant(22, profile="disks")
+def new_disk_votes_at_once() -> Iterator[None]:
+    """The entry that registers a member's new disk also gives it a vote."""
+    admission_entry = DiskRegistry.admission_entry
 
     def with_vote(self: DiskRegistry, member: Member) -> MembersEntry | None:
-        found = taken_in(self, member)
+        found = admission_entry(self, member)
         if found is None:
             return None
         return msgspec.structs.replace(found, rows=(msgspec.structs.replace(found.rows[0], voter=True),))
@@ -1161,9 +1160,9 @@ def another_disk_votes_at_once() -> Iterator[None]:
         yield
 
 
-@planted(5, 15, 18, 21, ground="disks")
-def another_disk_begins_where_the_last_one_was() -> Iterator[None]:
-    """The incarnations of another disk follow those of the one before, whose restart may reach them."""
+@mutant(5, 15, 18, 21, profile="disks")
+def new_disk_continues_old_incarnations() -> Iterator[None]:
+    """A new disk continues the old disk's incarnations, which a restart of the old disk can reuse."""
 
     def next_incarnation(self: Journal, node_id: int) -> int:
         return max(self.table[node_id].incarnation, 1)
@@ -1172,33 +1171,33 @@ def another_disk_begins_where_the_last_one_was() -> Iterator[None]:
         yield
 
 
-@planted(22, ground="disks")
+@mutant(22, profile="disks")
 def orders_follow_a_disk_at_once() -> Iterator[None]:
-    """The master goes on ordering while an entry that names a disk is not committed."""
+    """The master keeps ordering while an entry that registers a disk is uncommitted."""
     with replaced(Journal, "names_disk", property(lambda self: False)):
         yield
 
 
-@planted(3, 9, ground="disks of two")
-def founded_before_all_know() -> Iterator[None]:
-    """A log that ends where some members have founded it anew has the voters that it names."""
+@mutant(3, 9, profile="disks (2 nodes)")
+def bootstrap_counts_before_all_know() -> Iterator[None]:
+    """A log that ends with a bootstrap entry already elects with the voters that the entry lists."""
     with replaced(Journal, "is_bootstrapped", property(lambda self: self.tail > 0)):
         yield
 
 
-# --- states -----------------------------------------------------------------------------------
+# --- snapshots --------------------------------------------------------------------------------
 
 
-@planted(5, 21, ground="states")
-def answers_left_out_of_the_state() -> Iterator[None]:
-    """A node that goes on from a state has forgotten which requests were performed."""
+@mutant(5, 21, profile="snapshots")
+def dedup_table_left_out_of_the_snapshot() -> Iterator[None]:
+    """A node that restores a snapshot forgets which requests were applied."""
     with replaced(DedupTable, "restore_rows", lambda self, rows: None):
         yield
 
 
-@planted(0, 3, 15, ground="states one after the other")
-def log_dropped_before_the_state_is_kept() -> Iterator[None]:
-    """Entries go when everybody has them, whether a state on disk stands for them or not."""
+@mutant(0, 3, 15, profile="frequent snapshots")
+def log_compacted_before_the_snapshot_is_durable() -> Iterator[None]:
+    """Fully replicated entries are deleted even if no snapshot on disk covers them."""
     on_tick = Compaction.on_tick
 
     def hasty(self: Compaction) -> None:
@@ -1212,28 +1211,28 @@ def log_dropped_before_the_state_is_kept() -> Iterator[None]:
 # --- diverged logs ----------------------------------------------------------------------------
 
 
-@planted(23, ground="lossy disks")
+@mutant(23, profile="lossy disks")
 def logs_compared_by_epochs_alone() -> Iterator[None]:
     """The log has no hash chain, so different entries from an epoch that was claimed twice look the same."""
     with replaced(hash_chain, "next_hash", lambda parent, entry: 1):
         yield
 
 
-@planted(23, ground="lossy disks and snapshots")
+@mutant(23, profile="lossy disks and snapshots")
 def chain_compared_only_in_hello() -> Iterator[None]:
     """Once two nodes are linked, they ignore the chain hashes in orders, heartbeats and fetched entries."""
     with replaced(Journal, "check_hash", lambda self, peer, seq, value: None):
         yield
 
 
-@planted(23, ground="lossy disks")
+@mutant(23, profile="lossy disks")
 def chain_not_compared_in_hello() -> Iterator[None]:
     """Nodes link without comparing their logs."""
     with replaced(Divergence, "_compare", lambda self, peer, identity, theirs: None):
         yield
 
 
-@planted(0, 23, ground="strife")
+@mutant(0, 23, profile="elections")
 def uncommitted_entries_taken_for_divergence() -> Iterator[None]:
     """Nodes reject each other because of entries that one of them has not committed."""
     differs = Divergence._differs
@@ -1241,7 +1240,7 @@ def uncommitted_entries_taken_for_divergence() -> Iterator[None]:
         yield
 
 
-@planted(23, ground="states")
+@mutant(23, profile="snapshots")
 def chain_left_out_of_the_snapshot() -> Iterator[None]:
     """A node that continues from a snapshot has lost its hash chain."""
     with replaced(Chain, "head_at", lambda self, seq: None):

@@ -1,7 +1,4 @@
-"""The checks of the simulator, one by one: what they go by, and that each notices what it is for.
-
-That they are tripped by wrong versions of the protocol is shown by test_planted.
-"""
+"""Unit tests of the simulator's invariant checks. ``test_mutants`` shows that they also detect protocol bugs."""
 
 from __future__ import annotations
 
@@ -33,20 +30,17 @@ EPOCH = 65537
 
 
 def flight(seq: int, number: int = 1) -> Entry:
-    """An entry with a flight."""
+    """Return a log entry that holds a flight."""
     return Entry(seq, EPOCH, flight=Flight(FlightId(1, 1, number), Mode.BROADCAST, 0, 1, (b"x",)))
 
 
 def standing(seq: int, node_id: int, standing: Standing, voter: bool) -> Entry:
-    """An entry about a member."""
+    """Return a log entry that changes a member's standing."""
     return Entry(seq, EPOCH, standing=StandingEntry(node_id, standing, voter, 1, 0))
 
 
 class ViolationTests(unittest.SynchronousTestCase):
-    """What a check says."""
-
-    def test_names_its_invariant(self) -> None:
-        """By the beginning of its text; a core that stops has none."""
+    def test_invariant_number_is_parsed_from_start_of_message(self) -> None:
         self.assertEqual(Violation("invariant 12: no").invariant, 12)
         self.assertEqual(Violation("node 1 stopped: KeyError(3)").invariant, 0)
         self.assertEqual(Violation("not invariant 3: x").invariant, 0)
@@ -55,23 +49,20 @@ class ViolationTests(unittest.SynchronousTestCase):
 class AgreementTests(unittest.SynchronousTestCase):
     """Invariants 1, 2 and 5."""
 
-    def test_order(self) -> None:
-        """A gap or a repeat is a violation."""
+    def test_gap_or_repeat_within_an_incarnation_is_a_violation(self) -> None:
         agreement = Agreement()
         agreement.note(1, 1, flight(1), False)
         self.assertRaises(Violation, agreement.note, 1, 1, flight(1), False)
         self.assertRaises(Violation, agreement.note, 1, 1, flight(3), False)
-        agreement.note(1, 2, flight(1), False)  # the next life begins anew
+        agreement.note(1, 2, flight(1), False)  # a new incarnation starts from the beginning
 
-    def test_agreement(self) -> None:
-        """Another entry, or another judgement on it, is a violation."""
+    def test_different_entry_or_fencing_at_same_seq_is_a_violation(self) -> None:
         agreement = Agreement()
         agreement.note(1, 1, flight(1), False)
         self.assertRaises(Violation, agreement.note, 2, 1, standing(1, 1, Standing.NORMAL, True), False)
         self.assertRaises(Violation, agreement.note, 3, 1, flight(1), True)
 
-    def test_flight_once(self) -> None:
-        """A flight at two places of the log is a violation, also where it is dead."""
+    def test_flight_at_two_seqs_is_a_violation_even_if_fenced(self) -> None:
         for dead in (False, True):
             agreement = Agreement()
             agreement.note(1, 1, flight(1), False)
@@ -82,11 +73,9 @@ class OutcomeTests(unittest.SynchronousTestCase):
     """Invariants 3, 4 and 5, as clients see them."""
 
     def outcome(self, payload: bytes, answer: Committed | Exception, request_id: str | None = None) -> Outcome:
-        """What a client heard."""
         return Outcome(payload, 1, 0.0, request_id=request_id, answer=answer)
 
-    def test_outcomes(self) -> None:
-        """What a client heard must be what happened."""
+    def test_outcome_that_contradicts_the_log_is_a_violation(self) -> None:
         committed = self.outcome(b"a", Committed(1, 0, b""))
         check_outcomes([committed], [(1, b"a")])
         self.assertRaises(Violation, check_outcomes, [committed], [])
@@ -94,8 +83,7 @@ class OutcomeTests(unittest.SynchronousTestCase):
         self.assertRaises(Violation, check_outcomes, [self.outcome(b"a", Aborted("no"))], [(1, b"a")])
         self.assertRaises(Violation, check_outcomes, [], [(1, b"a"), (2, b"a")])
 
-    def test_requests(self) -> None:
-        """All attempts at a request hear of the one that took effect."""
+    def test_all_attempts_must_report_the_one_that_took_effect(self) -> None:
         first = self.outcome(b"a.1", Committed(1, 0, b""), "a")
         second = self.outcome(b"a.2", Committed(1, 0, b""), "a")
         check_outcomes([first, second], [(1, b"a.1")])
@@ -106,14 +94,12 @@ class OutcomeTests(unittest.SynchronousTestCase):
 
 
 class LogViewTests(unittest.SynchronousTestCase):
-    """A node's log, as it follows from its writes."""
+    """Reconstruction of a node's log from its write requests."""
 
     def setUp(self) -> None:
-        """Three members, nothing in the log."""
         self.view = LogView(0, 0, 0, [MemberEntryView(0, 0, 0, MembersView.first([1, 2, 3]))])
 
-    def test_standings_count_at_once_and_go_with_a_dropped_tail(self) -> None:
-        """Voters are those of the log, committed or not."""
+    def test_uncommitted_standing_counts_until_it_is_truncated(self) -> None:
         self.view.write(Persist(1, entries=(flight(1), standing(2, 3, Standing.INACTIVE, False))), step=1)
         self.assertEqual(self.view.members.voters, {1, 2})
         self.assertFalse(self.view.members.normal(3))
@@ -121,15 +107,13 @@ class LogViewTests(unittest.SynchronousTestCase):
         self.assertEqual(self.view.members.voters, {1, 2, 3})
         self.assertEqual((self.view.tail, self.view.log_epoch, self.view.promised), (2, 7, 8))
 
-    def test_members_within_a_step(self) -> None:
-        """What was counted in a step may have been counted by the table before or after each of its changes."""
+    def test_members_in_step_yields_views_before_and_after_each_change(self) -> None:
         self.view.write(Persist(1, entries=(standing(1, 3, Standing.INACTIVE, False),)), step=1)
         self.view.write(Persist(2, entries=(standing(2, 3, Standing.NORMAL, True),)), step=2)
         self.assertEqual([sorted(members.voters) for members in self.view.members_in(2)], [[1, 2, 3], [1, 2]])
         self.assertEqual([sorted(members.voters) for members in self.view.members_in(3)], [[1, 2, 3]])
 
-    def test_quorum(self) -> None:
-        """More than half of the voters, whoever else is there."""
+    def test_quorum_is_a_majority_of_registered_voter_disks(self) -> None:
         members = MembersView.first([1, 2, 3, 4]).after(standing(1, 4, Standing.FAILED, True))
         disks = {node_id: Disk(f"disk-{node_id}") for node_id in (1, 2, 4)}
         self.assertFalse(members.has_quorum([(node_id, disks[node_id]) for node_id in (1, 2)]))
@@ -145,7 +129,7 @@ class ReadTests(unittest.SynchronousTestCase):
     """Invariant 16."""
 
     def setUp(self) -> None:
-        """A world in which one write was performed, which nobody has asked for yet."""
+        """Create a cluster that has applied one write, with no client operations recorded yet."""
         self.world = World(nodes=2)
         for node in self.world.nodes.values():
             node.recorder.performed.append((1, b"k=1"))
@@ -153,19 +137,18 @@ class ReadTests(unittest.SynchronousTestCase):
         self.reads.on_world(self.world)
 
     def written(self, began_s: float, ended_s: float) -> None:
-        """A client has written."""
+        """Record a client's successful write."""
         outcome = Outcome(b"k=1", 1, began_s, answer=Committed(1, 0, b""), ended_s=ended_s)
         self.world.outcomes.append(outcome)
         self.reads.on_answer(outcome)
 
     def read(self, began_s: float, ended_s: float, seq: int, value: bytes | None) -> ClientRead:
-        """A client has read."""
+        """Record and return a client's read."""
         read = ClientRead(b"k", 2, began_s, seq, value, ended_s=ended_s)
         self.world.reads.append(read)
         return read
 
-    def test_stale(self) -> None:
-        """A read that begins after a write was heard of has to know of it; one that overlaps need not."""
+    def test_read_may_miss_a_concurrent_write_but_not_a_completed_one(self) -> None:
         self.written(1.0, 2.0)
         self.reads.on_read(self.read(1.5, 2.5, 0, None))
         self.reads.on_read(self.read(2.5, 3.0, 1, b"1"))
@@ -173,35 +156,28 @@ class ReadTests(unittest.SynchronousTestCase):
         self.assertRaises(Violation, self.reads.on_read, self.read(2.5, 3.5, 0, None))
         self.assertRaises(Violation, self.reads.on_end)
 
-    def test_of_another_read(self) -> None:
-        """What one reader has seen the next one sees too."""
+    def test_read_older_than_a_previous_read_is_a_violation(self) -> None:
         self.written(1.0, 9.0)
         self.reads.on_read(self.read(2.0, 3.0, 1, b"1"))
         self.assertRaises(Violation, self.reads.on_read, self.read(4.0, 5.0, 0, None))
 
-    def test_wrong_value(self) -> None:
-        """The value is that of the log at the read's place."""
+    def test_value_that_differs_from_the_log_is_a_violation(self) -> None:
         self.written(1.0, 2.0)
         self.reads.on_read(self.read(3.0, 4.0, 1, b"2"))
         self.assertRaises(Violation, self.reads.on_end)
 
-    def test_written_before_it_was_asked_for(self) -> None:
-        """The log may not contradict the clients' times."""
+    def test_read_of_a_write_that_was_submitted_later_is_a_violation(self) -> None:
         self.reads.on_read(self.read(1.0, 2.0, 1, b"1"))
         self.written(3.0, 4.0)
         self.assertRaises(Violation, self.reads.on_end)
 
 
 class AllChecksTests(unittest.SynchronousTestCase):
-    """All of them together."""
-
-    def test_fresh_for_each_world(self) -> None:
-        """Two worlds share nothing."""
+    def test_each_call_creates_new_checks(self) -> None:
         one, other = all_checks(), all_checks()
         self.assertFalse(set(map(id, one)) & set(map(id, other)))
 
-    def test_always_on(self) -> None:
-        """Every world is watched by every check, and a quiet run is clean."""
+    def test_checks_are_enabled_and_a_quiet_run_passes(self) -> None:
         world = Swarm(0, QUIET).run()
         watching = {
             type(hook.__self__) for name in ("on_step", "on_apply", "on_end") for hook in world.watchers.of(name)

@@ -1,6 +1,6 @@
-"""What flights and heartbeats cost, counted in simulated clusters, is what docs/reference/cluster-size.md says.
+"""Tests that the simulated cost of flights and heartbeats matches the formulas and the manual.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes the table of the page anew.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates the manual's table.
 """
 
 from __future__ import annotations
@@ -25,15 +25,12 @@ if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
 
 
 def messages_of(cell: str) -> int:
-    """The first number of a cell of the table."""
+    """Return the message count, which is the first number in a table cell."""
     return int(cell.split(" / ")[0])
 
 
 class FormulaTests(unittest.SynchronousTestCase):
-    """The formula against what the simulator counts."""
-
-    def test_messages(self) -> None:
-        """Each type of message, in every mode, via the master and via another node."""
+    def test_message_counts_match_formula_in_every_mode(self) -> None:
         for nodes in (2, 3, 4, 5, 8, 15):
             cluster = QuietCluster(nodes, seed=nodes)
             for mode in Mode:
@@ -42,8 +39,7 @@ class FormulaTests(unittest.SynchronousTestCase):
                     self.assertEqual(cost.messages, flight_messages(nodes, mode, coordinator), (nodes, mode))
             self.assertEqual(cluster.beat().messages, beat_messages(nodes))
 
-    def test_steps(self) -> None:
-        """What the page says of steps, and that no node takes more than its share."""
+    def test_step_counts_match_documented_formulas(self) -> None:
         for nodes in (3, 6, 12):
             cluster = QuietCluster(nodes)
             for mode, via_master, via_other in (
@@ -57,30 +53,26 @@ class FormulaTests(unittest.SynchronousTestCase):
                 self.assertLessEqual(cost.busiest_steps, 2 * nodes + 6)
             self.assertEqual(cluster.beat().steps, 4 * nodes - 2)
 
-    def test_load_shares_messages(self) -> None:
-        """Transactions that come together share all messages."""
+    def test_concurrent_transactions_share_messages(self) -> None:
         cluster = QuietCluster(5)
-        lonely = cluster.flight(Mode.BROADCAST, OTHER)
+        single = cluster.flight(Mode.BROADCAST, OTHER)
         traffic = cluster._flights
         traffic.reset()
         outcomes = [cluster.world.submit(OTHER, b"%d" % number) for number in range(100)]
         cluster.world.run(0.5)
         self.assertEqual({outcome.kind for outcome in outcomes}, {"committed"})
-        self.assertLessEqual(traffic.sent.total(), lonely.sent)
+        self.assertLessEqual(traffic.sent.total(), single.sent)
 
 
 @cpu_bound
 @extended
 class PageTests(unittest.SynchronousTestCase):
-    """docs/reference/cluster-size.md."""
-
-    def test_table(self) -> None:
-        """Its table is what ``--cost`` says, and its messages are those of the formula up to 101 nodes."""
+    def test_documented_table_matches_cost_output_and_formula(self) -> None:
         found = TABLE.search(PAGE.read_text())
         assert found is not None
         result = CliRunner().invoke(command.main, ["--cost"])
         self.assertEqual(result.exit_code, 0, result.output)
-        self.assertEqual(found[0], result.output, "TXVBCAST_REWRITE_DOCS=1 writes it anew")
+        self.assertEqual(found[0], result.output, "regenerate it with TXVBCAST_REWRITE_DOCS=1")
         rows = [line.strip("| ").split(" | ") for line in found[0].splitlines()[2:]]
         self.assertEqual([int(row[0]) for row in rows], list(SIZES))
         ways = [(mode, node_id) for mode in (Mode.BROADCAST, Mode.THREE_PHASE) for node_id in (MASTER, OTHER)]

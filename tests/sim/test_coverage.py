@@ -1,6 +1,6 @@
-"""Reach marks: where they stand, how a campaign counts them, and that nothing depends on them.
+"""Tests of coverage probes: their placement, their counting, and that they do not affect behaviour.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes ``docs/contributing/coverage-probes.md`` anew.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates ``docs/contributing/coverage-probes.md``.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from txvbcast.sim.world import World
 
 PAGE = ROOT / "docs" / "contributing/coverage-probes.md"
 
-#: So many situations of the protocol at least have a mark.
-MARKS_MIN = 80
+#: Minimum number of coverage probes in the protocol.
+PROBES_MIN = 80
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
     PAGE.write_text(page())
 
 
 def attributes(folder: str) -> Iterator[tuple[Path, ast.Attribute]]:
-    """Every ``something.name`` in the code of a folder, and in which file below :data:`ROOT` it is."""
+    """Yield every attribute access in a folder's code, with its file's path relative to :data:`ROOT`."""
     for path in sorted((ROOT / folder).rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Attribute):
@@ -40,55 +40,47 @@ def attributes(folder: str) -> Iterator[tuple[Path, ast.Attribute]]:
 
 
 class Fruit(Enum):
-    """Marks of these tests."""
+    """Example probes."""
 
     APPLE = "An apple falls."
     PEAR = "A pear falls."
 
 
 class Stone(Enum):
-    """More of them."""
+    """A second enum of example probes."""
 
     PEBBLE = "A pebble rolls."
 
 
 class RegistryTests(unittest.TestCase):
-    """The marks themselves."""
-
-    def test_each_in_one_place(self) -> None:
-        """A mark that nothing says cannot be reached, and one that two branches say does not tell which."""
+    def test_each_probe_is_used_exactly_once(self) -> None:
+        """An unused probe can never be hit, and a probe in two branches does not show which one ran."""
         for kind in KINDS.values():
-            said = Counter(
+            uses = Counter(
                 node.attr
                 for _, node in attributes("txvbcast")
                 if isinstance(node.value, ast.Name) and node.value.id == kind.__name__
             )
-            self.assertEqual(said, Counter(mark.name for mark in kind))
+            self.assertEqual(uses, Counter(probe.name for probe in kind))
 
-    def test_sentences(self) -> None:
-        """Each says something else, in one sentence, that fits a table."""
-        sentences = [mark.value for kind in KINDS.values() for mark in kind]
+    def test_each_description_is_a_unique_sentence_that_fits_a_table(self) -> None:
+        sentences = [probe.value for kind in KINDS.values() for probe in kind]
         self.assertEqual([each for each, times in Counter(sentences).items() if times > 1], [])
         for sentence in sentences:
             self.assertRegex(sentence, r"^[A-Z][^|]*[^.|]\.$")
 
-    def test_enough(self) -> None:
-        """As many as were asked for."""
-        self.assertGreaterEqual(len(CoverageProbe), MARKS_MIN)
+    def test_protocol_has_the_minimum_number_of_probes(self) -> None:
+        self.assertGreaterEqual(len(CoverageProbe), PROBES_MIN)
 
-    def test_nobody_reads_them(self) -> None:
-        """The protocol cannot depend on what was reached: outside the simulator only ``reach`` touches the set."""
+    def test_only_the_context_accesses_hit_probes_outside_the_simulator(self) -> None:
         readers = {
             path.name for path, node in attributes("txvbcast") if node.attr == "reached" and "sim" not in path.parts
         }
         self.assertEqual(readers, {"context.py"})
 
 
-class ReachedTests(unittest.TestCase):
-    """Counting over the runs of a campaign."""
-
-    def test_missing(self) -> None:
-        """What no run has reached, in the order of its enum, whatever was reached twice in one run."""
+class CoverageReportTests(unittest.TestCase):
+    def test_missing_lists_probes_that_no_run_hit_in_enum_order(self) -> None:
         reached = CoverageReport((Fruit, Stone))
         self.assertEqual(reached.missing, (Fruit.APPLE, Fruit.PEAR, Stone.PEBBLE))
         reached.add([Fruit.PEAR, Fruit.PEAR])
@@ -98,37 +90,32 @@ class ReachedTests(unittest.TestCase):
         reached.add([Fruit.APPLE, Stone.PEBBLE])
         self.assertEqual(reached.missing, ())
 
-    def test_report(self) -> None:
-        """It counts, names the rarest first, and says what each missing mark means."""
+    def test_report_lists_rarest_probes_first_and_describes_missing_ones(self) -> None:
         reached = CoverageReport((Fruit, Stone))
         reached.add([Fruit.APPLE, Stone.PEBBLE])
         reached.add([Fruit.APPLE])
         self.assertEqual(
             reached.report(),
             [
-                "2 of 3 rare situations were reached in 2 runs",
-                "reached by the fewest runs: PEBBLE (1), APPLE (2)",
-                "never reached: PEAR: A pear falls.",
+                "2 of 3 coverage probes were hit in 2 runs",
+                "hit by the fewest runs: PEBBLE (1), APPLE (2)",
+                "never hit: PEAR: A pear falls.",
             ],
         )
 
-    def test_report_of_nothing(self) -> None:
-        """A campaign that reached nothing says so."""
+    def test_report_without_runs_lists_all_probes_as_missing(self) -> None:
         reached = CoverageReport((Stone,))
         self.assertEqual(
             reached.report(),
-            ["0 of 1 rare situations were reached in 0 runs", "never reached: PEBBLE: A pebble rolls."],
+            ["0 of 1 coverage probes were hit in 0 runs", "never hit: PEBBLE: A pebble rolls."],
         )
 
 
 class RunTests(unittest.SynchronousTestCase):
-    """Marks of simulated clusters."""
-
-    def test_every_life_counts(self) -> None:
-        """What a replica reached before its process was killed is not forgotten."""
+    def test_probes_of_crashed_incarnations_are_kept(self) -> None:
         watcher = CoverageWatcher()
         world = World(nodes=3, watchers=(watcher,))
-        world.run_until(world.settled, 10.0, "the cluster has begun")
+        world.run_until(world.settled, 10.0, "the cluster has started")
         world.freeze(3)
         world.run(0.5)
         world.thaw(3)
@@ -136,35 +123,34 @@ class RunTests(unittest.SynchronousTestCase):
         world.crash(3)
         world.restart(3)
         world.run_until(world.settled, 10.0, "node 3 is back")
-        living = {mark for node in world.nodes.values() for mark in node.driver.replica.context.reached}
+        living = {probe for node in world.nodes.values() for probe in node.driver.replica.context.reached}
         self.assertNotIn(CoverageProbe.WOKE_WHILE_NORMAL, living)
         self.assertIn(CoverageProbe.WOKE_WHILE_NORMAL, watcher.reached)
         self.assertLess(living, watcher.reached)
 
-    def test_more_epochs_than_a_start_names(self) -> None:
-        """No random run is likely to change its master so often while a node is away, but it can be done."""
+    def test_missing_more_epochs_than_start_lists_hits_its_probe(self) -> None:
+        """Random runs are unlikely to change the master this often while a node is away."""
         watcher = CoverageWatcher()
         world = World(nodes=3, watchers=(watcher,))
-        world.run_until(world.settled, 10.0, "the cluster has begun")
+        world.run_until(world.settled, 10.0, "the cluster has started")
         world.crash(3)
         for number in range(RUNS_MAX + 1):
             master = 2 - number % 2
             driver = world.nodes[master].driver
             driver.move_master(master)
-            world.run_until(lambda driver=driver: driver.replica.mastership.core.role == "master", 10.0, "it moves")
+            world.run_until(lambda driver=driver: driver.replica.mastership.core.role == "master", 10.0, "the handover")
             world.submit(master, b"%d" % number)
             world.run(0.05)
         world.restart(3)
         world.run_until(world.settled, 10.0, "node 3 is back")
         self.assertIn(CoverageProbe.EARLIER_RUNS_LACKING, watcher.reached)
 
-    def test_nothing_depends_on_them(self) -> None:
-        """A seed is the same run, message by message, without them."""
+    def test_run_is_identical_without_probes(self) -> None:
         seed = 3
         marked = CoverageWatcher()
         with_marks = Swarm(seed, watchers=(marked,)).run().network.digest()
         self.assertNotEqual(marked.reached, frozenset())
-        self.patch(ReplicaContext, "reach", lambda context, mark: None)
+        self.patch(ReplicaContext, "reach", lambda context, probe: None)
         unmarked = CoverageWatcher()
         without = Swarm(seed, watchers=(unmarked,)).run().network.digest()
         self.assertEqual(unmarked.reached, frozenset())
@@ -174,11 +160,9 @@ class RunTests(unittest.SynchronousTestCase):
 class PageTests(unittest.TestCase):
     """``docs/contributing/coverage-probes.md``."""
 
-    def test_page(self) -> None:
-        """It lists the marks that there are today."""
-        self.assertEqual(PAGE.read_text(), page(), "TXVBCAST_REWRITE_DOCS=1 writes it anew")
+    def test_page_is_up_to_date(self) -> None:
+        self.assertEqual(PAGE.read_text(), page(), "regenerate it with TXVBCAST_REWRITE_DOCS=1")
 
-    def test_lines_are_short(self) -> None:
-        """Everything but tables fits a narrow window."""
+    def test_prose_lines_fit_120_columns(self) -> None:
         long = [line for line in page().splitlines() if len(line) > 120 and not line.startswith("|")]
         self.assertEqual(long, [])

@@ -1,4 +1,4 @@
-"""Mastership is offered to a member that does not take it, and each attempt costs the others a moment."""
+"""Tests of the backoff after failed handbacks, each of which briefly blocks the cluster."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from twisted.trial import unittest
 
 from txvbcast.sim.world import World
 
-#: So many times slower than usual a disk takes some seconds for each write.
+#: Slowdown factor at which each disk write takes several seconds.
 SLOW = 5000.0
 
 
 def attempts(world: World) -> list[float]:
-    """When a master stopped ordering because it wanted to hand mastership to node 1."""
+    """Return the times at which a master paused ordering to hand over to node 1."""
     reasons = [(at_s, str(event["reason"])) for at_s, _, event in world.events]
     return [
         at_s
@@ -23,10 +23,10 @@ def attempts(world: World) -> list[float]:
 
 
 class HandbackTests(unittest.SynchronousTestCase):
-    """A node that seems well, and whose disk is too slow for a master."""
+    """Handback to a node that appears healthy, but whose disk is too slow for it to take over."""
 
     def away_and_back(self, world: World) -> None:
-        """Node 1 announces an absence, and comes back from it."""
+        """Announce an absence of node 1, end it, and wait until the node is normal again."""
         absences = world.nodes[1].driver.absences
         absences.begin("freeze", 10.0)
         world.run_until(lambda: world.master() == 2, 30.0, "node 2 is master")
@@ -35,8 +35,7 @@ class HandbackTests(unittest.SynchronousTestCase):
         absences.end(change_id)
         world.run_until(lambda: world.nodes[1].driver.replica.own.state == "normal", 30.0, "node 1 is back")
 
-    def test_growing_pauses(self) -> None:
-        """It is asked ever more rarely; once it has taken mastership it is trusted as before."""
+    def test_failed_handbacks_back_off_and_success_resets_the_delay(self) -> None:
         world = World(1, 3)
         world.run_until(lambda: world.master() == 1 and world.quiet(), 30.0, "node 1 is master")
         self.away_and_back(world)

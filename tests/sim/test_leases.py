@@ -1,4 +1,4 @@
-"""Leases in simulated clusters: none runs out early, and none while its holder is away as announced."""
+"""Simulation tests that no lease expires early or during its holder's announced absence."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from twisted.trial import unittest
 
 from txvbcast.kv import lessor
 from txvbcast.node.deferrable_changes import Notice
-from txvbcast.sim.lease_holders import FULL_S, Holders
+from txvbcast.sim.lease_holders import TTL_S, Holders
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
 
-#: Runs in which masters change and leases run out; the second one finds leases that run out early.
+#: Seeds in which masters change and leases expire. The second one detects leases that expire early.
 SEEDS = (3, 8, 10, 17)
 
 
 def run(seed: int) -> int:
-    """One random run with holders of leases on each machine; how many leases ran out."""
+    """Run one seed with a lease holder on each machine. Return the number of expired leases."""
     holders = Holders()
     options = attrs.evolve(
         Options.draw(seed), rate=5.0, seconds=20.0, programs=0, upgraded=False, preset="lan", comings=False
@@ -30,13 +30,10 @@ def run(seed: int) -> int:
 
 
 class LeaseTests(unittest.TestCase):
-    def test_under_faults(self) -> None:
-        """Those of programs that are killed run out, and no others."""
+    def test_leases_expire_under_faults_but_never_early(self) -> None:
         self.assertGreater(sum(map(run, SEEDS)), 0)
 
-    def test_early(self) -> None:
-        """A master that gives leases less than their time is found."""
-
+    def test_master_that_shortens_leases_is_detected(self) -> None:
         def follow(term: lessor.Term, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
             term.ends_s = {lease: term.ends_s.get(lease, now_s + 0.5) for lease in times}
 
@@ -45,21 +42,20 @@ class LeaseTests(unittest.TestCase):
         self.flushLoggedErrors()
 
     def away(self) -> int:
-        """How many leases run out while node 2 and the program beside it stand still as announced."""
+        """Return the number of leases that expire during an announced pause of node 2 and its lease holder."""
         holders = Holders()
         world = World(1, 3, watchers=(holders,))
         world.run(3)
         node = world.nodes[2]
-        go = node.driver.absences.hold(Notice("snapshot", {}, "test", True, 1.0, None, 2.5 * FULL_S)).go
+        go = node.driver.absences.hold(Notice("snapshot", {}, "test", True, 1.0, None, 2.5 * TTL_S)).go
         world.run_until(lambda: bool(go.called), 5, "the cluster lets node 2 go")
         world.freeze(2)
-        world.run(2 * FULL_S)
+        world.run(2 * TTL_S)
         world.thaw(2)
         world.run(2)
         return holders.ended
 
-    def test_holder_is_away(self) -> None:
-        """Its lease stands still, and without that it would run out."""
+    def test_lease_is_suspended_during_announced_absence(self) -> None:
         self.assertEqual(self.away(), 0)
         self.patch(lessor, "TAKEOVER_KINDS", frozenset({"snapshot"}))
         self.assertEqual(self.away(), 1)

@@ -1,4 +1,4 @@
-"""Failure detection on virtual time: no false alarms, and no datagrams needed."""
+"""Simulation tests that failure detection raises no false alarms and works without datagrams."""
 
 from __future__ import annotations
 
@@ -12,30 +12,24 @@ from txvbcast.wire.messages import Mode
 
 
 class LivenessTests(unittest.SynchronousTestCase):
-    """What makes a cluster accuse somebody, and what does not."""
-
-    def quiet_hour(self, conditions: Conditions, seconds: float) -> list[object]:
-        """What is told of an idle cluster after it has settled."""
+    def idle_alarms(self, conditions: Conditions, seconds: float) -> list[object]:
+        """Run an idle, settled cluster and return the kinds of its failure and master change events."""
         world = World(3, 3, conditions)
         world.run_until(world.settled, 10.0, "settled")
         world.events.clear()
         world.run(seconds)
         return [event["kind"] for _, _, event in world.events if event["kind"] in ("node_failed", "master_changed")]
 
-    def test_idle(self) -> None:
-        """An idle cluster stays as it is."""
-        self.assertEqual(self.quiet_hour(Conditions(), 600.0), [])
+    def test_idle_cluster_raises_no_alarm(self) -> None:
+        self.assertEqual(self.idle_alarms(Conditions(), 600.0), [])
 
-    def test_lossy_datagrams(self) -> None:
-        """A third of the datagrams lost accuses nobody."""
-        self.assertEqual(self.quiet_hour(Conditions(datagram_loss=0.33), 600.0), [])
+    def test_losing_a_third_of_datagrams_raises_no_alarm(self) -> None:
+        self.assertEqual(self.idle_alarms(Conditions(datagram_loss=0.33), 600.0), [])
 
-    def test_no_datagrams_at_all(self) -> None:
-        """Where a firewall eats every datagram the links prove life."""
-        self.assertEqual(self.quiet_hour(Conditions(datagram_loss=1.0), 120.0), [])
+    def test_losing_all_datagrams_raises_no_alarm(self) -> None:
+        self.assertEqual(self.idle_alarms(Conditions(datagram_loss=1.0), 120.0), [])
 
-    def test_dead_with_datagrams_lost(self) -> None:
-        """And a member that is really gone is still found out."""
+    def test_crash_is_detected_without_datagrams(self) -> None:
         world = World(3, 3, Conditions(datagram_loss=1.0))
         world.run_until(world.settled, 10.0, "settled")
         world.events.clear()
@@ -43,8 +37,7 @@ class LivenessTests(unittest.SynchronousTestCase):
         world.run(3.0)
         self.assertIn("node_failed", [event["kind"] for _, _, event in world.events])
 
-    def test_short_stops(self) -> None:
-        """Stops of half a heartbeat timeout, one node after the other, accuse nobody."""
+    def test_pauses_of_half_a_timeout_raise_no_alarm(self) -> None:
         world = World(4, 3)
         world.run_until(world.settled, 10.0, "settled")
         world.events.clear()
@@ -59,28 +52,27 @@ class LivenessTests(unittest.SynchronousTestCase):
         self.assertNotIn("master_changed", kinds)
 
     def upgrade(self, datagram_loss: float) -> list[tuple[int, str]]:
-        """What is told while a cluster gets a shorter timeout, node by node, each time after it has settled."""
+        """Shorten the heartbeat timeout in a rolling restart, and return the alarms raised between restarts."""
         earlier = ProtocolConfig(1, (), heartbeat=HeartbeatConfig(interval_s=0.1, timeout_s=0.8))
         world = World(7, 3, Conditions(datagram_loss=datagram_loss), config=earlier)
         world.run_until(world.settled, 10.0, "settled")
         world.config = attrs.evolve(world.config, heartbeat=HeartbeatConfig(interval_s=0.05, timeout_s=0.4))
-        told: list[tuple[int, str]] = []
+        alarms: list[tuple[int, str]] = []
         for node_id in (3, 2, 1):
             world.crash(node_id)
             world.restart(node_id)
-            world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "settled with one more")
+            world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "settled after the restart")
             world.events.clear()
             world.run(60.0)
             kinds = [event["kind"] for _, _, event in world.events]
-            told += [(node_id, kind) for kind in kinds if kind in ("node_failed", "master_changed")]
-        return told
+            alarms += [(node_id, kind) for kind in kinds if kind in ("node_failed", "master_changed")]
+        return alarms
 
-    def test_timeouts_that_differ(self) -> None:
-        """Nobody is accused meanwhile, even where no datagram arrives."""
+    def test_mixed_timeouts_raise_no_alarm_even_without_datagrams(self) -> None:
         self.assertEqual((self.upgrade(0.1), self.upgrade(1.0)), ([], []))
 
     def time_of_vote(self, response_timeout: ResponseTimeoutConfig) -> float:
-        """How long a voted flight takes while a member is away by announcement."""
+        """Return how long a 2pc transaction takes during a member's announced absence."""
         world = World(5, 3, config=ProtocolConfig(1, (), response_timeout=response_timeout))
         world.run_until(world.settled, 10.0, "settled")
         world.nodes[3].driver.absences.begin("migrate_out", 5.0)
@@ -91,15 +83,14 @@ class LivenessTests(unittest.SynchronousTestCase):
         self.assertEqual(outcome.kind, "committed")
         return outcome.ended_s - outcome.began_s
 
-    def test_response_timeout_of_an_inactive_member(self) -> None:
-        """An absent member is not waited for at all, or for ``response_timeout.inactive``."""
+    def test_vote_waits_for_inactive_member_only_as_long_as_configured(self) -> None:
         self.assertLess(self.time_of_vote(ResponseTimeoutConfig()), 0.1)
         patient_s = self.time_of_vote(ResponseTimeoutConfig(normal_s=1.0, inactive_s=0.4))
         self.assertGreater(patient_s, 0.4)
         self.assertLess(patient_s, 0.6)
 
     def one_after_the_other(self, last_man_standing: bool) -> str:
-        """What a client hears on the only node that is left after two crashes, some time apart."""
+        """Crash two of three nodes in turn, and return the outcome of a transaction on the remaining node."""
         quorum = QuorumConfig(last_man_standing=last_man_standing)
         world = World(6, 3, config=ProtocolConfig(1, (), quorum=quorum))
         world.run_until(world.settled, 10.0, "settled")
@@ -110,13 +101,12 @@ class LivenessTests(unittest.SynchronousTestCase):
         world.run(2.0)
         for node_id in (3, 2):
             world.restart(node_id)
-        world.run_until(world.quiet, 30.0, "everybody is back")
+        world.run_until(world.quiet, 30.0, "all nodes are back")
         world.check()
         voters = {node.driver.replica.journal.table.voters for node in world.nodes.values()}
         self.assertEqual(voters, {(1, 2, 3)})
         return outcome.kind
 
-    def test_last_man_standing(self) -> None:
-        """Only if it is configured do silent members lose their votes, one after the other, down to the last."""
+    def test_last_node_commits_only_with_last_man_standing(self) -> None:
         self.assertEqual(self.one_after_the_other(last_man_standing=True), "committed")
         self.assertEqual(self.one_after_the_other(last_man_standing=False), "NoQuorum")

@@ -1,8 +1,7 @@
-"""Wrong versions of the protocol are found by random runs, and each check has one that trips it.
+"""Tests that random runs find the protocol's mutants, and that each invariant check is triggered by one.
 
-Each hunt begins with the seed that ``docs/contributing/mutants.md`` has as the one that found it, so that most need
-no other.
-``TXVBCAST_REWRITE_DOCS=1`` begins with the first, and writes anew what the page tells of random runs.
+Each search starts with the seed recorded in ``docs/contributing/mutants.md``, so most need only one run.
+``TXVBCAST_REWRITE_DOCS=1`` starts from seed 0 instead, and regenerates that column of the page.
 """
 
 from __future__ import annotations
@@ -17,24 +16,25 @@ import attrs
 from twisted.logger import globalLogBeginner
 from twisted.trial import unittest
 
-from tests.sim.mutants import GROUNDS, PLANTED, listed, relist
+from tests.sim.mutants import MUTANTS, PROFILES, listed, relist
 from tests.tiers import cpu_bound, extended
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.swarm import Swarm
 
-#: Each wrong version is found within so many seeds of its ground.
+#: Each mutant must be found within this many seeds of its fault profile.
 SEEDS_TO_FIND = 150
-#: Every number has a check: 1 to 18 of section 9 of the protocol, and those that the simulator adds.
+#: The numbers of the invariants in docs/design/replication.md, each of which has a check.
 INVARIANTS = frozenset(range(1, 24))
-#: How many hunts go on at a time.
+#: Number of mutants to search for in parallel.
 WORKERS = 2
 
 
 @attrs.frozen
 class Find:
-    """What became of a hunt.
+    """The result of searching for one mutant.
 
-    :ivar seed: the one that found it, None if none did; invariant: 0 for a core that stopped by itself.
+    :ivar seed: the seed that found the mutant, or None if none did.
+    :ivar invariant: the violated invariant, or 0 if a node's core raised an exception.
     """
 
     name: str
@@ -44,12 +44,12 @@ class Find:
 
 
 def hunt(name: str) -> Find:
-    """Run seeds until one finds a wrong version."""
-    wrong = PLANTED[name]
-    options = GROUNDS[wrong.ground]
+    """Run seeds with the named mutant until one causes a violation."""
+    mutation = MUTANTS[name]
+    options = PROFILES[mutation.profile]
     for seed in _seeds(name):
         try:
-            with wrong.version():
+            with mutation.patch():
                 Swarm(seed, options).run()
         except Violation as violation:
             return Find(name, seed, violation.invariant, str(violation))
@@ -57,91 +57,88 @@ def hunt(name: str) -> Find:
 
 
 def _seeds(name: str) -> list[int]:
-    """All that a hunt may try, in this order."""
+    """Return the seeds to try for a mutant, starting with the one that found it last time."""
     known = next((re.search(r"after (\d+) seed", line.runs) for line in listed() if line.name == name), None)
     if known is None or os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
         return [*range(SEEDS_TO_FIND)]
     return sorted(range(SEEDS_TO_FIND), key=lambda seed: (seed != int(known[1]) - 1, seed))
 
 
-def complaint(ground: str, seed: int) -> str:
-    """What a run says of the protocol as it is; empty if all is well."""
+def baseline_violation(profile: str, seed: int) -> str:
+    """Run a seed without any mutant. Return its violation, or an empty string."""
     try:
-        Swarm(seed, GROUNDS[ground]).run()
+        Swarm(seed, PROFILES[profile]).run()
     except Violation as violation:
         return str(violation)
     return ""
 
 
 def _be_quiet() -> None:
-    """A worker's nodes stop by the dozen, and would say so each time."""
+    """Discard a worker's log, which would report every node that a mutant stops."""
     globalLogBeginner.beginLoggingTo([], discardBuffer=True, redirectStandardIO=False)
 
 
 @cache
 def hunt_all() -> dict[str, Find]:
-    """All hunts of random runs, by name: once for all tests."""
-    names = [name for name, wrong in PLANTED.items() if wrong.ground]
+    """Search for every mutant that has a fault profile. The results are cached for all tests."""
+    names = [name for name, mutation in MUTANTS.items() if mutation.profile]
     with multiprocessing.get_context("spawn").Pool(WORKERS, _be_quiet) as pool:
         return {find.name: find for find in pool.imap(hunt, names)}
 
 
-def complaints(finds: Iterable[Find]) -> dict[tuple[str, int], str]:
-    """Of the runs that found something, each once, those that find fault with the protocol as it is."""
-    runs = sorted({(PLANTED[find.name].ground, find.seed) for find in finds if find.seed is not None})
+def baseline_violations(finds: Iterable[Find]) -> dict[tuple[str, int], str]:
+    """Repeat each detecting run without its mutant, and return the violations by (profile, seed)."""
+    runs = sorted({(MUTANTS[find.name].profile, find.seed) for find in finds if find.seed is not None})
     with multiprocessing.get_context("spawn").Pool(WORKERS, _be_quiet) as pool:
-        return {run: said for run, said in zip(runs, pool.starmap(complaint, runs, 1), strict=True) if said}
+        return {
+            run: violation
+            for run, violation in zip(runs, pool.starmap(baseline_violation, runs, 1), strict=True)
+            if violation
+        }
 
 
-def _told(find: Find) -> str:
+def _describe(find: Find) -> str:
     seeds = 0 if find.seed is None else find.seed + 1
     by = f"invariant {find.invariant}" if find.invariant else "the core stops"
-    return f"{PLANTED[find.name].ground}: {by} after {seeds} seed{'s' if seeds != 1 else ''}"
+    return f"{MUTANTS[find.name].profile}: {by} after {seeds} seed{'s' if seeds != 1 else ''}"
 
 
 @cpu_bound
 @extended
-class PlantedTests(unittest.SynchronousTestCase):
-    """Of each wrong version."""
-
+class MutantTests(unittest.SynchronousTestCase):
     timeout = 900
 
     def setUp(self) -> None:
-        """Hunt."""
         self.finds = hunt_all()
-        relist("runs", {find.name: _told(find) for find in self.finds.values()})
+        relist("runs", {find.name: _describe(find) for find in self.finds.values()})
 
-    def test_all_are_found(self) -> None:
-        """None survives the seeds of its ground."""
+    def test_every_mutant_is_found(self) -> None:
         self.assertEqual([find.name for find in self.finds.values() if find.seed is None], [])
 
-    def test_found_by_the_check_meant_for_it(self) -> None:
-        """A wrong version trips the check of what it breaks, not just anything."""
+    def test_each_mutant_violates_its_expected_invariant(self) -> None:
         for find in self.finds.values():
-            self.assertIn(find.invariant, PLANTED[find.name].trips, f"{find.name}, seed {find.seed}: {find.text}")
+            self.assertIn(find.invariant, MUTANTS[find.name].trips, f"{find.name}, seed {find.seed}: {find.text}")
 
-    def test_nothing_is_found_without_it(self) -> None:
-        """The seeds that found something are clean in the protocol as it is."""
-        self.assertEqual(complaints(self.finds.values()), {})
+    def test_detecting_seeds_pass_without_the_mutant(self) -> None:
+        self.assertEqual(baseline_violations(self.finds.values()), {})
 
-    def test_each_check_can_fail(self) -> None:
-        """Every invariant has a wrong version that trips its check."""
+    def test_every_invariant_is_violated_by_some_mutant(self) -> None:
         self.assertEqual(INVARIANTS - {find.invariant for find in self.finds.values()}, set())
 
-    def test_page(self) -> None:
-        """The page has every wrong version, with what is wrong, in this order, and where it is found."""
+    def test_page_lists_every_mutant_with_its_profile_and_scope(self) -> None:
         again = "TXVBCAST_REWRITE_DOCS=1 with tests.sim.test_explore and tests.sim.test_mutants"
         lines = listed()
         self.assertEqual(
-            [(line.name, line.what) for line in lines], [(name, wrong.what) for name, wrong in PLANTED.items()], again
+            [(line.name, line.what) for line in lines],
+            [(name, mutation.what) for name, mutation in MUTANTS.items()],
+            again,
         )
-        for line, wrong in zip(lines, PLANTED.values(), strict=True):
-            self.assertEqual(line.runs.partition(":")[0], wrong.ground, f"{line.name}: {again}")
-            self.assertEqual(line.search.partition(":")[0].strip("`"), wrong.scope, f"{line.name}: {again}")
+        for line, mutation in zip(lines, MUTANTS.values(), strict=True):
+            self.assertEqual(line.runs.partition(":")[0], mutation.profile, f"{line.name}: {again}")
+            self.assertEqual(line.search.partition(":")[0].strip("`"), mutation.scope, f"{line.name}: {again}")
 
-    def test_enough(self) -> None:
-        """At least thirty, and each is to be found somewhere."""
-        self.assertGreaterEqual(len(PLANTED), 30)
-        for name, wrong in PLANTED.items():
-            self.assertTrue(wrong.ground or wrong.scope, name)
-            self.assertTrue(wrong.what.endswith("."), name)
+    def test_at_least_thirty_mutants_have_a_profile_or_scope(self) -> None:
+        self.assertGreaterEqual(len(MUTANTS), 30)
+        for name, mutation in MUTANTS.items():
+            self.assertTrue(mutation.profile or mutation.scope, name)
+            self.assertTrue(mutation.what.endswith("."), name)

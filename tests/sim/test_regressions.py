@@ -1,4 +1,4 @@
-"""What random runs have found, each in the smallest cluster that shows it."""
+"""Regression tests for bugs that random runs found, each reduced to a minimal cluster."""
 
 from __future__ import annotations
 
@@ -33,38 +33,35 @@ from txvbcast.wire.messages import (
     StandingEntry,
 )
 
-#: At which the nodes of these clusters look at their timers.
+#: The interval at which these clusters' nodes check their timers.
 TICK_S = HeartbeatConfig().interval_s / TICKS_PER_HEARTBEAT
 
-#: Mastership goes back to node 1 soon after everyone is back.
+#: A configuration that hands mastership back to node 1 soon after all members have returned.
 SOON_BACK = ProtocolConfig(1, (), master=MasterConfig(handback_delay_s=0.1))
 
-#: Disks are lost all the time, and nodes are cut off.
+#: A fault profile with frequent disk losses and partitions.
 LOSSES = attrs.evolve(QUIET, nodes=5, seconds=12.0, faults=("wiped", "isolated", "one_way"), fault_every_s=0.2)
 
 
 def settled(seed: int, nodes: int) -> World:
-    """A cluster that has begun its work."""
+    """Return a settled cluster."""
     world = World(seed, nodes)
     world.run_until(world.quiet, 30.0, "everything is settled")
     return world
 
 
 class Resumes(Watcher):
-    """Counts the RESUMED that come in."""
+    """A watcher that counts delivered RESUMED messages."""
 
     count = 0
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-        """A message comes in."""
         self.count += isinstance(message, Resumed)
 
 
-class FoundTests(unittest.SynchronousTestCase):
-    """A defect that was found is not found again."""
-
-    def test_mute_member_fills_the_log(self) -> None:
-        """A member whose words reach the master only through others is not back, and not failed anew for each copy."""
+class RegressionTests(unittest.SynchronousTestCase):
+    def test_member_that_cannot_reach_master_is_marked_failed_only_once(self) -> None:
+        """Its messages still reach the master through other nodes, which must not count as a return."""
         world = settled(7, 5)
         before = len(world.logs()[1])
         world.network.cut.add((5, 1))
@@ -75,8 +72,7 @@ class FoundTests(unittest.SynchronousTestCase):
         world.run_until(world.quiet, 30.0, "everything is settled")
         world.check()
 
-    def test_read_forgotten_by_a_master_that_was_stopped(self) -> None:
-        """A read whose quorum check was under way when the master was stopped is served when it goes on."""
+    def test_read_is_served_after_master_pauses_during_quorum_check(self) -> None:
         world = settled(9, 3)
         checks = world.nodes[1].driver.replica.checks
         read = world.read(2, b"k")
@@ -103,8 +99,7 @@ class FoundTests(unittest.SynchronousTestCase):
         world.run_until(lambda: outcome.answer is not None, 10.0, "an answer")
         self.assertEqual(outcome.kind, "committed")
 
-    def test_read_before_the_term_is_open(self) -> None:
-        """A read that is asked while the master waits for a majority to hold its log is served once one does."""
+    def test_read_on_starting_master_is_served_once_the_term_opens(self) -> None:
         world = settled(10, 3)
         world.nodes[1].driver.move_master(2)
         starting = world.nodes[2].driver.replica.mastership.core
@@ -113,8 +108,7 @@ class FoundTests(unittest.SynchronousTestCase):
         world.run_until(lambda: read.ended_s > 0, 10.0, "an answer")
         self.assertEqual(read.failed, "")
 
-    def test_resumed_and_heartbeats_go_round(self) -> None:
-        """A member that is back while the master can order nothing does not fill the network with RESUMED."""
+    def test_returning_member_does_not_flood_blocked_master_with_resumed(self) -> None:
         resumes = Resumes()
         world = World(8, 5, Conditions(datagram_copy=0.3), watchers=[resumes])
         world.run_until(world.quiet, 30.0, "everything is settled")
@@ -126,12 +120,12 @@ class FoundTests(unittest.SynchronousTestCase):
         world.run(0.05)
         world.nodes[5].driver.absences.end(opened[0].change_id)
         world.run(0.5)
-        # One at the end of the change; then, for as long as the master cannot order it, one each heartbeat of
-        # its own and one for each of the master's.
+        # One is sent when the change ends. While the master cannot order it, one more is sent for each of the member's
+        # heartbeats and each of the master's.
         self.assertLessEqual(resumes.count, 1 + 2 * 6)
 
-    def test_vote_given_back_by_a_stale_look(self) -> None:
-        """The flag that one member's leave takes from another is not given back by the other's return in one look."""
+    def test_vote_removed_by_an_absence_is_restored_only_with_normal_standing(self) -> None:
+        """The master must not restore the vote from a stale table when it handles both changes in one pass."""
         world = settled(11, 5)
         for node_id in (5, 4):
             world.nodes[node_id].driver.absences.begin("migrate_out", 20.0)
@@ -139,25 +133,23 @@ class FoundTests(unittest.SynchronousTestCase):
         master = world.nodes[1].driver
         term = master.replica.term
         assert term is not None
-        term.order_standing(StandingEntry(2, Standing.NORMAL, True, 1, 0))  # what comes now has to wait for it
+        term.order_standing(StandingEntry(2, Standing.NORMAL, True, 1, 0))  # later changes must wait for this entry
         master.received(3, Inactive(3, 1, 1, 1, "custom", 9000, 0, 0, "self"))
         master.received(5, Resumed(5, 1, 1, 0, 0, 0))
         world.run(0.05)
-        told = [entry.standing for entry in world.logs()[1] if entry.standing and entry.standing.node_id == 5]
-        taken = next(place for place, entry in enumerate(told) if not entry.voter)
-        back = next(place for place, entry in enumerate(told) if place > taken and entry.voter)
-        self.assertIs(told[back].standing, Standing.NORMAL)
+        standings = [entry.standing for entry in world.logs()[1] if entry.standing and entry.standing.node_id == 5]
+        taken = next(index for index, entry in enumerate(standings) if not entry.voter)
+        back = next(index for index, entry in enumerate(standings) if index > taken and entry.voter)
+        self.assertIs(standings[back].standing, Standing.NORMAL)
 
-    def test_leaving_master_need_not_ask_twice(self) -> None:
-        """Who takes mastership over answers what was announced before, and does not wait to be asked again."""
+    def test_successor_confirms_leaving_master_without_a_second_announcement(self) -> None:
         world = settled(12, 3)
         begun: list[ChangeReceipt] = []
         world.nodes[1].driver.absences.begin("migrate_out", 4.0).addCallback(begun.append)
-        world.run_until(lambda: bool(begun), TICK_S, "the answer", every_s=0.001)
+        world.run_until(lambda: bool(begun), TICK_S, "the confirmation", every_s=0.001)
         self.assertTrue(begun[0].confirmed)
 
-    def test_overdue_for_a_new_master(self) -> None:
-        """A master that has just begun fails nobody for being overdue before it has listened for a while itself."""
+    def test_new_master_waits_before_marking_an_overdue_member_failed(self) -> None:
         world = settled(12, 3)
         world.nodes[3].driver.absences.begin("migrate_out", 0.3)
         world.run(0.1)
@@ -167,11 +159,12 @@ class FoundTests(unittest.SynchronousTestCase):
         world.run(0.3)
         world.thaw(3)
         world.run_until(world.quiet, 30.0, "everything is settled")
-        told = [entry.standing.standing for entry in world.logs()[1] if entry.standing and entry.standing.node_id == 3]
-        self.assertNotIn(Standing.FAILED, told)
+        standings = [
+            entry.standing.standing for entry in world.logs()[1] if entry.standing and entry.standing.node_id == 3
+        ]
+        self.assertNotIn(Standing.FAILED, standings)
 
-    def test_flights_of_a_handover_that_is_called_off(self) -> None:
-        """What coordinators have had decided meanwhile is ordered when the master goes on."""
+    def test_flights_decided_during_cancelled_handover_are_ordered(self) -> None:
         world = settled(13, 3)
         refused: list[object] = []
         world.disk_factor[2] = 2000.0  # the successor does not store the log in time
@@ -187,89 +180,84 @@ class FoundTests(unittest.SynchronousTestCase):
 
 
 class ClosedLoop(Watcher):
-    """A client of one node with one transaction under way."""
+    """A client of one node that always has exactly one transaction outstanding."""
 
     def __init__(self, node_id: int, mode: Mode) -> None:
         self._node_id, self._mode = node_id, mode
         self.answered_s: list[float] = []
 
     def on_world(self, world: Cluster) -> None:
-        """The cluster that is used."""
         self._world = world
 
     def on_answer(self, outcome: Outcome) -> None:
-        """The next one, please."""
+        """Record the commit and submit the next transaction."""
         assert outcome.kind == "committed", outcome
         self.answered_s.append(outcome.ended_s)
-        self.submit_validated()
+        self.submit()
 
-    def submit_validated(self) -> None:
-        """One transaction."""
+    def submit(self) -> None:
         self._world.submit(self._node_id, b"%d" % len(self._world.outcomes), self._mode)
 
     @property
     def longest_gap_s(self) -> float:
-        """The longest time without an answer."""
+        """The longest time between two responses."""
         return max(later - earlier for earlier, later in pairwise(self.answered_s))
 
 
 class HandoverTests(unittest.SynchronousTestCase):
-    """Mastership changes hands under load."""
+    """Handovers under load."""
 
     @extended
-    def test_nobody_waits_for_a_tick(self) -> None:
-        """The clients of any node have their next answer after some messages, not when timers are looked at."""
+    def test_handover_does_not_delay_clients_until_a_tick(self) -> None:
         for mode in Mode:
             for node_id in (1, 2, 3):
                 loop = ClosedLoop(node_id, mode)
                 world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
-                loop.submit_validated()
+                loop.submit()
                 for move in range(20):
                     world.nodes[3].driver.move_master(2 - move % 2)
-                    world.run(0.0577)  # a bit more than a tick: every move comes at another moment between two
+                    world.run(0.0577)  # slightly more than a tick, so that handovers start at varying offsets
                 self.assertEqual(world.master(), 1)
                 self.assertLess(loop.longest_gap_s, TICK_S / 4, (mode, node_id))
 
-    def test_what_the_term_began_with(self) -> None:
-        """Who coordinated what a master finds in its log hears at once that it is committed."""
+    def test_coordinator_learns_of_inherited_commit_as_soon_as_term_opens(self) -> None:
         for mode in Mode:
             waited_s = [self._waited_s(seed, mode) for seed in range(20)]
             self.assertLess(max(waited_s), TICK_S / 4, mode)
 
     @extended
-    def test_announced_absence(self) -> None:
-        """A member that says so leaves, is away, and comes back without the others' clients waiting for a tick."""
+    def test_announced_absence_does_not_delay_clients_until_a_tick(self) -> None:
         for mode in Mode:
             for absent, node_id in ((1, 2), (1, 3), (3, 1), (3, 2)):
                 loop = ClosedLoop(node_id, mode)
                 world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), SOON_BACK, watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
-                loop.submit_validated()
+                loop.submit()
                 opened: list[ChangeReceipt] = []
                 absences, own = world.nodes[absent].driver.absences, world.nodes[absent].driver.replica.own
                 absences.begin("freeze", 1.0).addCallback(opened.append)
-                world.run_until(lambda: bool(opened), 1.0, "its leave")  # noqa: B023
+                world.run_until(lambda: bool(opened), 1.0, "confirmed")  # noqa: B023
                 world.run(0.1)
                 world.freeze(absent)
                 world.run(0.5)
                 world.thaw(absent)
                 absences.end(opened[0].change_id)
                 self.assertNotEqual(own.state, "normal")
-                world.run_until(lambda: own.state == "normal" and world.master() == 1, 2.5, "its return")  # noqa: B023
+                world.run_until(lambda: own.state == "normal" and world.master() == 1, 2.5, "returned")  # noqa: B023
                 world.run(4 * TICK_S)
                 self.assertEqual(world.master(), 1)
                 self.assertLess(loop.longest_gap_s, TICK_S / 4, (mode, absent, node_id))
 
     def _waited_s(self, seed: int, mode: Mode) -> float:
-        """How long after the opening of a term the coordinator of a flight from before hears of it."""
+        """Return the time from the opening of a term to the response for a flight from the previous term."""
         world = settled(seed, 3)
-        world.run(seed * 0.0023)  # the term opens at another moment between two ticks
+        world.run(seed * 0.0023)  # vary the offset between ticks at which the term opens
         last = world.nodes[3].driver.replica.journal
         before, outcome = last.tail, world.submit(3, b"x", mode)
         world.run_until(lambda: last.tail > before, 1.0, "the order", every_s=0.0001)
         world.network.cut.add((1, 3))
-        world.network.break_link(1, 3, "cut off")  # before the master can say that it is committed
+        world.network.break_link(1, 3, "cut off")  # before the master can announce the commit
         world.nodes[2].driver.move_master(2)
         core = world.nodes[2].driver.replica.mastership.core
         world.run_until(lambda: core.role == "master", 1.0, "the handover", every_s=0.0001)
@@ -278,11 +266,11 @@ class HandoverTests(unittest.SynchronousTestCase):
         return outcome.ended_s - opened_s
 
 
-class Election(unittest.SynchronousTestCase):
-    """Who becomes master after all were gone."""
+class ElectionTests(unittest.SynchronousTestCase):
+    """Elections after all nodes have crashed."""
 
     def test_candidate_without_a_vote_lets_others_claim(self) -> None:
-        """Its log was behind one that had taken its vote; first by its id, it put the others off for ever."""
+        """Its log lacked the entry that removed its vote, and its low ID made the others defer to it forever."""
         world = settled(1, 3)
         for node_id in world.nodes:
             world.crash(node_id)
@@ -299,14 +287,14 @@ class Election(unittest.SynchronousTestCase):
         world.run_until(world.quiet, 30.0, "everything is settled")
         world.check()
 
-    def test_newest_log_is_that_of_a_copy(self) -> None:
-        """By it two others are a quorum, and by their own logs they are none: everybody waited for a lost disk."""
+    def test_master_is_elected_when_newest_log_is_on_a_copied_disk(self) -> None:
+        """Two other nodes were a quorum by that log but not by their own, so all waited for a lost disk."""
         world = settled(1, 4)
         for node_id in world.nodes:
             world.crash(node_id)
         disk = world.disks[1]
-        taken_in = MemberRow(2, "new-x", False, Standing.CATCHING_UP, 1 << INCARNATION_BITS, 0, LEVEL)
-        disk.entries.append(Entry(len(disk.entries) + 1, disk.log_epoch, members=MembersEntry((taken_in,))))
+        admitted = MemberRow(2, "new-x", False, Standing.CATCHING_UP, 1 << INCARNATION_BITS, 0, LEVEL)
+        disk.entries.append(Entry(len(disk.entries) + 1, disk.log_epoch, members=MembersEntry((admitted,))))
         world.change_disk(1, disk.copy("new-copy"))
         world.change_disk(2, Disk("new-x"))
         for node_id in world.nodes:
@@ -315,30 +303,26 @@ class Election(unittest.SynchronousTestCase):
         world.check()
 
 
-class LostDisks(unittest.SynchronousTestCase):
-    """What a node says whose disk is another one than before."""
+class LostDiskTests(unittest.SynchronousTestCase):
+    """Nodes that restart with a different disk."""
 
-    def test_flights_of_the_last_disk(self) -> None:
-        """It said that nothing comes of a flight that it had proposed: that was aborted, and then committed."""
+    def test_flight_proposed_from_previous_disk_is_not_aborted_and_then_committed(self) -> None:
         Swarm(30, LOSSES).run()
 
-    def test_last_log(self) -> None:
-        """Nodes on empty disks claimed by the log of the only one that had any, and put that off for ever."""
+    def test_nodes_with_empty_disks_do_not_block_the_only_node_with_a_log(self) -> None:
         Swarm(18, LOSSES).run()
 
-    def test_founder_with_another_disk(self) -> None:
-        """A master that waits for somebody's disk to have the log does not wait for one that was set back."""
+    def test_bootstrap_does_not_wait_for_a_rolled_back_disk(self) -> None:
         world = World(13, 3)
         core = world.nodes[1].driver.replica.mastership.core
-        world.run_until(lambda: core.role == "starting", 5.0, "everybody grants the first epoch", every_s=0.0001)
+        world.run_until(lambda: core.role == "starting", 5.0, "all nodes grant the first epoch", every_s=0.0001)
         world.crash(3)
         world.change_disk(3, world.disks[3].copy("another"))
         world.restart(3)
         world.run_until(world.quiet, 30.0, "everything is settled")
         world.check()
 
-    def test_answers_to_a_process_that_is_gone(self) -> None:
-        """An older disk makes a node use names again; it hears nothing of what they stood for."""
+    def test_node_that_reuses_ids_ignores_responses_to_its_previous_process(self) -> None:
         world = World(14, 3, vote_delay=lambda: 0.3)
         world.run_until(world.quiet, 30.0, "everything is settled")
         original = world.disks[2]

@@ -1,4 +1,4 @@
-"""Client programs over simulated connections: they move to another node, and all they asked takes effect once."""
+"""Tests that real client sessions fail over between simulated nodes, and that each request takes effect once."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ from txvbcast.wire.messages import Label, Mode
 
 #: Seconds between two transactions of a steady load.
 EVERY_S = 0.01
-#: How long a client waits for an answer.
+#: The client's timeout, in seconds.
 TIMEOUT_S = 4.0
 
 
-class Stage:
-    """Three nodes that have begun their work, node 1 master, and a client program that uses node ``at``.
+class ClientFixture:
+    """A settled three-node cluster with node 1 as master, and a client connected to node ``at``.
 
-    :ivar outcomes: of its load; ``used``: the nodes that it used, in order.
+    :ivar outcomes: the outcomes of the client's transactions.
+    :ivar used: the nodes that the client has used, in order.
     """
 
     def __init__(self, at: int, conditions: ClientConditions | None = None, seed: int = 1) -> None:
@@ -46,7 +47,7 @@ class Stage:
         self._loaded = False
 
     def load(self, mode: Mode = Mode.BROADCAST) -> None:
-        """Hand something in every :data:`EVERY_S` from now on."""
+        """Start submitting a transaction every :data:`EVERY_S`."""
         self._loaded = True
         self._next(mode)
 
@@ -59,9 +60,9 @@ class Stage:
             self.world.clock.post(EVERY_S, self._next, mode)
 
     def end(self) -> None:
-        """End the load, wait for all answers, and check everything.
+        """Stop the load, wait for all responses, and run the final checks.
 
-        :raises Violation: something does not hold.
+        :raises Violation: if an invariant is violated.
         """
         self._loaded = False
         self.world.run_until(self.world.quiet, 60.0, "all is answered and settled", 0.05)
@@ -69,172 +70,161 @@ class Stage:
 
     @property
     def kinds(self) -> set[str]:
-        """What the client heard."""
+        """The kinds of outcome that the client has received."""
         return {outcome.kind for outcome in self.outcomes}
 
     def longest_gap_s(self) -> float:
-        """The longest time between two answers that say committed, one after the other."""
-        heard_s = sorted(outcome.ended_s for outcome in self.outcomes if outcome.kind == "committed")
-        return max(later_s - sooner_s for sooner_s, later_s in zip(heard_s, heard_s[1:], strict=False))
+        """Return the longest time between two consecutive commits."""
+        committed_s = sorted(outcome.ended_s for outcome in self.outcomes if outcome.kind == "committed")
+        return max(later_s - sooner_s for sooner_s, later_s in zip(committed_s, committed_s[1:], strict=False))
 
 
 class FailOverTests(unittest.SynchronousTestCase):
-    """One thing happens to the cluster while a client hands in a steady load."""
+    """Single faults while a client submits a steady load."""
 
-    def play(self, at: int, act: Callable[[Stage], None], mode: Mode = Mode.BROADCAST, seconds: float = 3.0) -> Stage:
-        """The load for half a second, then ``act``, and the load again; every answer is committed."""
-        stage = Stage(at)
-        stage.load(mode)
-        stage.world.run(0.5)
-        act(stage)
-        stage.world.run(seconds)
-        for node_id, node in stage.world.nodes.items():
+    def play(
+        self, at: int, act: Callable[[ClientFixture], None], mode: Mode = Mode.BROADCAST, seconds: float = 3.0
+    ) -> ClientFixture:
+        """Call ``act`` after half a second of load, continue the load, and assert that everything commits."""
+        fixture = ClientFixture(at)
+        fixture.load(mode)
+        fixture.world.run(0.5)
+        act(fixture)
+        fixture.world.run(seconds)
+        for node_id, node in fixture.world.nodes.items():
             if node.running and node.frozen:
-                stage.world.thaw(node_id)
+                fixture.world.thaw(node_id)
             elif not node.running:
-                stage.world.restart(node_id)
-        stage.end()
-        self.assertEqual(stage.kinds, {"committed"})
-        self.assertGreater(len(stage.outcomes), 200)
-        return stage
+                fixture.world.restart(node_id)
+        fixture.end()
+        self.assertEqual(fixture.kinds, {"committed"})
+        self.assertGreater(len(fixture.outcomes), 200)
+        return fixture
 
-    def test_coordinator_killed(self) -> None:
-        """The client's node, which is not master, dies in the middle of what it does; in every mode."""
+    def test_client_fails_over_when_its_follower_crashes_in_every_mode(self) -> None:
         for mode in Mode:
-            stage = self.play(3, lambda stage: stage.world.crash(3), mode)
-            self.assertNotEqual(stage.used[-1], 3)
+            fixture = self.play(3, lambda fixture: fixture.world.crash(3), mode)
+            self.assertNotEqual(fixture.used[-1], 3)
 
-    def test_master_killed(self) -> None:
-        """The client uses the master: it has to find another node, and that another master."""
-        stage = self.play(1, lambda stage: stage.world.crash(1))
-        self.assertEqual(stage.used[0], 1)
-        self.assertGreater(len(stage.used), 1)
+    def test_client_fails_over_when_its_master_crashes(self) -> None:
+        fixture = self.play(1, lambda fixture: fixture.world.crash(1))
+        self.assertEqual(fixture.used[0], 1)
+        self.assertGreater(len(fixture.used), 1)
 
-    def test_epoch_changed_under_another_node(self) -> None:
-        """The master dies, and the client's own node lives: it stays there."""
-        stage = self.play(3, lambda stage: stage.world.crash(1))
-        self.assertEqual(stage.used, [3])
+    def test_client_stays_on_its_follower_when_master_crashes(self) -> None:
+        fixture = self.play(3, lambda fixture: fixture.world.crash(1))
+        self.assertEqual(fixture.used, [3])
 
-    def test_master_handed_over(self) -> None:
-        """An operator moves mastership to and fro: the client notices nothing, wherever it is."""
+    def test_handover_does_not_disturb_client_on_any_node(self) -> None:
         for at in (1, 2, 3):
             moved: list[None] = []
 
-            def act(stage: Stage, moved: list[None] = moved) -> None:
-                stage.world.nodes[1].driver.move_master(2).addCallback(moved.append)
+            def act(fixture: ClientFixture, moved: list[None] = moved) -> None:
+                fixture.world.nodes[1].driver.move_master(2).addCallback(moved.append)
 
-            stage = self.play(at, act)
+            fixture = self.play(at, act)
             self.assertEqual(moved, [None])
-            self.assertEqual(stage.used, [at])
-            self.assertLess(stage.longest_gap_s(), 0.1)
+            self.assertEqual(fixture.used, [at])
+            self.assertLess(fixture.longest_gap_s(), 0.1)
 
-    def test_announced_absence(self) -> None:
-        """Leaving comes before the node is gone: the client is elsewhere by then, and there is no gap to speak of."""
+    def test_client_moves_before_an_announced_absence_without_a_gap(self) -> None:
         for at in (1, 3):
 
-            def act(stage: Stage, at: int = at) -> None:
-                stage.world.nodes[at].driver.absences.begin("freeze", 3.0, holdable=True, wait_s=1.0).addCallback(
-                    lambda change: self.go(stage, at)
+            def act(fixture: ClientFixture, at: int = at) -> None:
+                fixture.world.nodes[at].driver.absences.begin("freeze", 3.0, holdable=True, wait_s=1.0).addCallback(
+                    lambda change: self.go(fixture, at)
                 )
 
-            stage = self.play(at, act, seconds=2.0)
-            self.assertNotEqual(stage.used[1], at)
-            self.assertLess(stage.longest_gap_s(), 0.1)
+            fixture = self.play(at, act, seconds=2.0)
+            self.assertNotEqual(fixture.used[1], at)
+            self.assertLess(fixture.longest_gap_s(), 0.1)
 
-    def go(self, stage: Stage, at: int) -> None:
-        """The cluster has confirmed; the node stops at once."""
-        self.assertNotEqual(stage.program.session.node_id, at)
-        stage.world.freeze(at)
+    def go(self, fixture: ClientFixture, at: int) -> None:
+        """Assert that the client has already left node ``at``, then freeze the node."""
+        self.assertNotEqual(fixture.program.session.node_id, at)
+        fixture.world.freeze(at)
 
-    def test_stopped_in_order(self) -> None:
-        """A node that an operator stops says so to its clients first."""
-
-        def act(stage: Stage) -> None:
-            stage.world.stop(1).addCallback(lambda _: stage.world.crash(1))
-            stage.world.run(0.005)
-            self.assertNotEqual(stage.program.session.node_id, 1)
+    def test_client_moves_before_a_clean_shutdown_without_a_gap(self) -> None:
+        def act(fixture: ClientFixture) -> None:
+            fixture.world.stop(1).addCallback(lambda _: fixture.world.crash(1))
+            fixture.world.run(0.005)
+            self.assertNotEqual(fixture.program.session.node_id, 1)
 
         self.assertLess(self.play(1, act).longest_gap_s(), 0.1)
 
-    def test_silent_node(self) -> None:
-        """A node that is stopped without a word is left after the client's silence timeout."""
-        stage = self.play(3, lambda stage: stage.world.freeze(3))
-        self.assertNotEqual(stage.used[1], 3)
-        self.assertGreater(stage.longest_gap_s(), 0.3)
-        self.assertLess(stage.longest_gap_s(), 1.2)
+    def test_client_leaves_frozen_node_after_its_silence_timeout(self) -> None:
+        fixture = self.play(3, lambda fixture: fixture.world.freeze(3))
+        self.assertNotEqual(fixture.used[1], 3)
+        self.assertGreater(fixture.longest_gap_s(), 0.3)
+        self.assertLess(fixture.longest_gap_s(), 1.2)
 
-    def test_host_dies_silently(self) -> None:
-        """Nobody closes the connection: that is silence, too."""
-        stage = Stage(3, ClientConditions(silent_death=1.0))
-        stage.load()
-        stage.world.run(0.2)
-        stage.world.crash(3)
-        stage.world.run(2.0)
-        stage.world.restart(3)
-        stage.end()
-        self.assertEqual(stage.kinds, {"committed"})
+    def test_client_recovers_when_host_dies_without_closing_the_connection(self) -> None:
+        fixture = ClientFixture(3, ClientConditions(silent_death=1.0))
+        fixture.load()
+        fixture.world.run(0.2)
+        fixture.world.crash(3)
+        fixture.world.run(2.0)
+        fixture.world.restart(3)
+        fixture.end()
+        self.assertEqual(fixture.kinds, {"committed"})
 
-    def test_peace(self) -> None:
-        """From then on a program hears of every death, also of one that comes later."""
-        stage = Stage(3, ClientConditions(silent_death=1.0))
-        stage.links.make_peace()
-        stage.world.crash(3)
-        stage.world.run(0.1)
-        self.assertIn(stage.program.session.node_id, (1, 2))
+    def test_client_notices_every_crash_after_faults_stop(self) -> None:
+        fixture = ClientFixture(3, ClientConditions(silent_death=1.0))
+        fixture.links.stop_faults()
+        fixture.world.crash(3)
+        fixture.world.run(0.1)
+        self.assertIn(fixture.program.session.node_id, (1, 2))
 
-    def test_connection_breaks_again_and_again(self) -> None:
-        """A repeat of what was committed before gets the first answer."""
-        stage = Stage(2, ClientConditions(link_break=0.02))
-        stage.load()
-        stage.world.run(5.0)
-        stage.end()
-        self.assertEqual(stage.kinds, {"committed"})
-        self.assertGreater(len(stage.used), 5)
-        repeats = [entry for entry in stage.world.logs()[1] if entry.flight is not None]
-        self.assertGreater(len(repeats), len(stage.outcomes))  # some were in the log twice, and took effect once
+    def test_retries_over_breaking_connections_take_effect_once(self) -> None:
+        fixture = ClientFixture(2, ClientConditions(link_break=0.02))
+        fixture.load()
+        fixture.world.run(5.0)
+        fixture.end()
+        self.assertEqual(fixture.kinds, {"committed"})
+        self.assertGreater(len(fixture.used), 5)
+        repeats = [entry for entry in fixture.world.logs()[1] if entry.flight is not None]
+        self.assertGreater(len(repeats), len(fixture.outcomes))  # some are in the log twice but took effect once
 
-    def test_stopped_program(self) -> None:
-        """A client that was stopped itself blames no node for its silence."""
-        stage = Stage(2)
-        stage.load()
-        stage.world.run(0.2)
-        stage.program.pause(2.0)
-        stage._loaded = False
-        stage.world.run(3.0)
-        stage.end()
-        self.assertEqual((stage.kinds, stage.program.session.node_id), ({"committed"}, 2))
+    def test_paused_client_does_not_time_out_its_node(self) -> None:
+        fixture = ClientFixture(2)
+        fixture.load()
+        fixture.world.run(0.2)
+        fixture.program.pause(2.0)
+        fixture._loaded = False
+        fixture.world.run(3.0)
+        fixture.end()
+        self.assertEqual((fixture.kinds, fixture.program.session.node_id), ({"committed"}, 2))
 
 
-class UnknownTests(unittest.SynchronousTestCase):
-    """Nobody knows, until somebody asks again."""
-
-    def test_asked_again_by_name(self) -> None:
-        """The name that comes with OutcomeUnknown leads to the first effect, or to one now; never to two."""
+class UnknownOutcomeTests(unittest.SynchronousTestCase):
+    def test_retry_with_request_id_takes_effect_exactly_once(self) -> None:
         for committed_before in (True, False):
-            stage = Stage(3)
-            (outcome,) = stage.program.submit([b"k=first"], timeout_s=0.3)
+            fixture = ClientFixture(3)
+            (outcome,) = fixture.program.submit([b"k=first"], timeout_s=0.3)
             if committed_before:
-                performed = stage.world.nodes[1].recorder.performed
-                stage.world.run_until(lambda there=performed: bool(there), 1.0, "the master performs it", 0.0001)
+                performed = fixture.world.nodes[1].recorder.performed
+                fixture.world.run_until(lambda there=performed: bool(there), 1.0, "the master applies it", 0.0001)
             for node_id in (1, 2, 3):
-                stage.world.freeze(node_id)
-            stage.world.run(2.0)
+                fixture.world.freeze(node_id)
+            fixture.world.run(2.0)
             self.assertEqual(outcome.kind, "OutcomeUnknown")
             assert outcome.request_id is not None
             for node_id in (1, 2, 3):
-                stage.world.thaw(node_id)
-            stage.world.run_until(lambda stage=stage: stage.program.session.node_id != 0, 10.0, "connected again")
-            (again,) = stage.program.submit([b"k=again"], timeout_s=10.0, request_ids=[outcome.request_id])
-            stage.end()
+                fixture.world.thaw(node_id)
+            fixture.world.run_until(
+                lambda fixture=fixture: fixture.program.session.node_id != 0, 10.0, "connected again"
+            )
+            (again,) = fixture.program.submit([b"k=again"], timeout_s=10.0, request_ids=[outcome.request_id])
+            fixture.end()
             self.assertIsInstance(again.answer, Committed)
             assert isinstance(again.answer, Committed)
-            performed = [payload for _, payload in stage.world.nodes[1].recorder.performed]
+            performed = [payload for _, payload in fixture.world.nodes[1].recorder.performed]
             self.assertEqual(len(performed), 1)
             self.assertEqual(again.answer.result, b"done " + performed[0])
 
 
-#: Programs under the faults that make them move; small, so that many seeds can be looked at.
-GROUND = attrs.evolve(
+#: A fault profile that makes clients fail over. It is small, so that many seeds can be run.
+PROFILE = attrs.evolve(
     Options.draw(2),
     nodes=3, seconds=8.0, preset="test", faults=("crashed", "frozen", "announced", "isolated"), fault_every_s=0.8,
     rate=20.0, modes=tuple(Mode), refusal=0.0, vote_s=0.0, retries=0.0, reads=0.0, programs=3, pending=10_000,
@@ -243,49 +233,43 @@ GROUND = attrs.evolve(
 
 
 class CheckTests(unittest.SynchronousTestCase):
-    """The checks of a random run find clients and nodes that do it wrong."""
+    """The checks of a random run detect bugs in clients and nodes."""
 
     def violation(self, seeds: int = 25) -> str:
-        """The first that is found on the ground; empty if none is."""
+        """Run seeds and return the first violation, or an empty string."""
         for seed in range(seeds):
             try:
-                Swarm(seed, GROUND).run()
+                Swarm(seed, PROFILE).run()
             except Violation as violation:
                 return str(violation)
         return ""
 
-    def test_right(self) -> None:
-        """Nothing is found where nothing is wrong."""
+    def test_correct_code_causes_no_violation(self) -> None:
         self.assertEqual(self.violation(10), "")
 
-    def test_nameless(self) -> None:
-        """A node that forgets the names of transactions performs repeats again."""
+    def test_node_that_drops_request_ids_violates_invariant_5(self) -> None:
         self.patch(ClientConnection, "_labels", lambda connection, wanted: (Label(len(wanted.payloads), wanted.rm),))
-        self.assertRegex(self.violation(), r"^invariant 5: .*performed (more than once|\d+ times)")
+        self.assertRegex(self.violation(), r"^invariant 5: .*applied (more than once|\d+ times)")
 
-    def test_rash(self) -> None:
-        """A client that tells a failure while an earlier attempt may yet be committed."""
+    def test_failure_reported_while_an_attempt_may_commit_violates_invariant_4(self) -> None:
         self.patch(Batch, "may_commit", lambda batch, place: False)
-        self.assertRegex(self.violation(), "^invariant 4: .* was heard as ")
+        self.assertRegex(self.violation(), "^invariant 4: .* was reported as ")
 
-    def test_mute(self) -> None:
-        """A client that never says that nobody knows leaves somebody without an answer."""
+    def test_never_reporting_unknown_outcomes_violates_invariant_15(self) -> None:
         self.patch(Transactions, "_doubt", lambda transactions, batch, reason: None)
-        self.assertRegex(self.violation(), "^invariant 15: .*clients wait for an answer")
+        self.assertRegex(self.violation(), "^invariant 15: .*clients are waiting for a response")
 
-    def test_other_results(self) -> None:
-        """A client that gives a user somebody else's results."""
-        told = Transactions._tell_committed
+    def test_wrong_results_violate_invariant_3(self) -> None:
+        deliver = Transactions._tell_committed
 
         def swap(
             self: Transactions, batch: Batch, place: int, seq: int, index: int, results: tuple[bytes, ...]
         ) -> None:
-            told(self, batch, place, seq, index, tuple(b"done k=other" for _ in results))
+            deliver(self, batch, place, seq, index, tuple(b"done k=other" for _ in results))
 
         self.patch(Transactions, "_tell_committed", swap)
-        self.assertRegex(self.violation(), "^invariant 3: .* was heard as committed with ")
+        self.assertRegex(self.violation(), "^invariant 3: .* was reported as committed with ")
 
-    def test_told_twice(self) -> None:
-        """A client whose user hears of a transaction twice."""
+    def test_result_delivered_twice_is_a_violation(self) -> None:
         self.patch(Transactions, "_told", lambda transactions, batch, place, count: None)
-        self.assertRegex(self.violation(), "a client is told of .* twice")
+        self.assertRegex(self.violation(), "a client received two results for ")

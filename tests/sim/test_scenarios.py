@@ -1,6 +1,6 @@
-"""Every story in tests/sim/scenarios leads to what stands in it.
+"""Tests that every scenario in tests/sim/scenarios produces its expected output.
 
-TXVBCAST_REWRITE_SCENARIOS=1 writes down what it leads to now.
+``TXVBCAST_REWRITE_SCENARIOS=1`` replaces the expected output with the actual output.
 """
 
 from __future__ import annotations
@@ -12,31 +12,30 @@ from twisted.trial import unittest
 
 from txvbcast.sim.scenario import play
 
-STORIES = Path(__file__).parent / "scenarios"
+SCENARIOS = Path(__file__).parent / "scenarios"
 
 
 class ScenarioTests(unittest.SynchronousTestCase):
-    """One test a story."""
+    """One generated test per scenario file."""
 
     maxDiff = None
 
     def check(self, path: Path) -> None:
-        """Play a story and compare."""
+        """Run a scenario and compare its output with the file."""
         text = path.read_text()
         now = play(text)
         if os.environ.get("TXVBCAST_REWRITE_SCENARIOS"):
             path.write_text(now)
         self.assertEqual(text, now)
 
-    def test_unknown_command(self) -> None:
-        """A misspelt story is not taken for a short one."""
+    def test_unknown_command_raises_value_error(self) -> None:
         self.assertRaises(ValueError, play, "dance\n")
 
 
-for story in sorted(STORIES.glob("*.txt")):
+for scenario in sorted(SCENARIOS.glob("*.txt")):
 
-    def _test(self: ScenarioTests, path: Path = story) -> None:
+    def _test(self: ScenarioTests, path: Path = scenario) -> None:
         self.check(path)
 
-    _test.__doc__ = story.read_text().splitlines()[0].lstrip("# ")
-    setattr(ScenarioTests, f"test_{story.stem}", _test)
+    _test.__doc__ = scenario.read_text().splitlines()[0].lstrip("# ")
+    setattr(ScenarioTests, f"test_{scenario.stem}", _test)

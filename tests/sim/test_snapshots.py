@@ -1,4 +1,4 @@
-"""A log that is not kept for ever: states on disk, and members that get them."""
+"""Simulation tests of log compaction and snapshot transfer."""
 
 from __future__ import annotations
 
@@ -12,40 +12,39 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Message, SnapshotChunk
 
-#: So much is ordered between two states: a few dozen entries.
-STATE_BYTES = 100_000
+#: The amount of log between two snapshots, which is a few dozen entries.
+SNAPSHOT_BYTES = 100_000
 
 
 def small(**parts: object) -> ProtocolConfig:
-    """States are made often, and little is kept for who is away."""
+    """Return a configuration that takes snapshots often."""
     members = (MemberConfig(1, "node1", Address("127.0.0.1", 8401)),)
-    return ProtocolConfig(1, members, state_bytes=STATE_BYTES, **parts)
+    return ProtocolConfig(1, members, state_bytes=SNAPSHOT_BYTES, **parts)
 
 
-class StatesCase(unittest.TestCase):
-    """A world whose log is cut often."""
+class SnapshotCase(unittest.TestCase):
+    """Base class for tests with a cluster that compacts its log often."""
 
     def world(self, **parts: object) -> World:
-        """One that has settled."""
+        """Return a settled cluster."""
         world = World(config=small(**parts))
         world.run_until(world.quiet, 10, "the cluster has a master")
         return world
 
     def write(self, world: World, count: int, node_id: int = 1, size: int = 1000) -> None:
-        """Have ``count`` transactions committed, one after the other."""
+        """Commit ``count`` transactions, one after the other."""
         for number in range(count):
             key = b"%d" % (number % 7)
             outcome = world.submit(node_id, key + b"=" + b"%d-%d " % (len(world.outcomes), number) + bytes(size))
             world.run_until(lambda outcome=outcome: outcome.answer is not None, 10, "it is committed")
 
     def begins(self, world: World) -> list[int]:
-        """Where the log of each node begins."""
+        """Return the seq up to which each node's log is compacted."""
         return [disk.begin for disk in world.disks.values()]
 
 
-class Bounded(StatesCase):
-    def test_log_is_dropped(self) -> None:
-        """When every member has it, what a state stands for goes, but for a part; a start reads the rest."""
+class CompactionTests(SnapshotCase):
+    def test_replicated_log_is_compacted_and_restart_restores_everything(self) -> None:
         world = self.world()
         self.write(world, 200)
         world.run(1)
@@ -59,9 +58,8 @@ class Bounded(StatesCase):
         self.assertEqual(len(performed), 200)
         world.check()
 
-    def test_length(self) -> None:
-        """Between one and two times what lies between two states, however long it goes on."""
-        world, between = self.world(), STATE_BYTES // (1000 + ENTRY_BYTES)
+    def test_log_stays_between_one_and_two_snapshot_intervals(self) -> None:
+        world, between = self.world(), SNAPSHOT_BYTES // (1000 + ENTRY_BYTES)
         self.write(world, between)
         lengths = []
         for _ in range(40):
@@ -72,8 +70,7 @@ class Bounded(StatesCase):
         self.assertGreaterEqual(min(lengths), between)
         self.assertLessEqual(max(lengths), 2 * between + 2)
 
-    def test_absent_member(self) -> None:
-        """For a member that is away the log stays."""
+    def test_log_is_retained_for_an_absent_member(self) -> None:
         world = self.world()
         self.write(world, 20)
         world.crash(3)
@@ -88,9 +85,8 @@ class Bounded(StatesCase):
         world.check()
 
 
-class Sent(StatesCase):
-    def test_away_for_longer_than_the_log(self) -> None:
-        """Who was away for longer than the log is kept gets the state, and then what has come since."""
+class SnapshotTransferTests(SnapshotCase):
+    def test_member_behind_the_retained_log_receives_a_snapshot(self) -> None:
         world = self.world(queue=QueueConfig(max_bytes=50_000))
         self.write(world, 20)
         world.crash(3)
@@ -109,7 +105,7 @@ class Sent(StatesCase):
         world.check()
 
 
-class WitnessTests(StatesCase):
+class WitnessTests(SnapshotCase):
     def test_member_far_behind_becomes_master_with_the_snapshot_of_the_witness(self) -> None:
         world = World(config=small(queue=QueueConfig(max_bytes=50_000)), witnesses=frozenset({3}))
         world.run_until(world.quiet, 10, "the cluster has a master")
@@ -128,9 +124,8 @@ class WitnessTests(StatesCase):
         world.check()
 
 
-class Spared(StatesCase):
-    def test_another_member_serves(self) -> None:
-        """Who lacks much asks another member than the master for it."""
+class CatchUpSourceTests(SnapshotCase):
+    def test_member_far_behind_fetches_from_a_follower(self) -> None:
         sent: Counter[int] = Counter()
 
         class Served(Watcher):
@@ -148,7 +143,7 @@ class Spared(StatesCase):
         world.check()
 
 
-class CorruptSnapshotTests(StatesCase):
+class CorruptSnapshotTests(SnapshotCase):
     """Node 3 needs a snapshot, but too few entries to prefer another source to the master."""
 
     def corrupt(self, *node_ids: int) -> World:

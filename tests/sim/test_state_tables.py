@@ -1,6 +1,6 @@
-"""The five state machines: every input in every state is decided once, and ``docs/design/state-machines.md`` says how.
+"""Tests that the state machines decide every input in every state, as ``docs/design/state-machines.md`` shows.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes the page anew.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates the page.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from txvbcast.sim.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, S
 
 PAGE = ROOT / "docs" / "design/state-machines.md"
 
-#: Automat looks through all transitions of a machine: beyond about this many it becomes slow.
+#: Automat scans all transitions of a machine, and becomes slow beyond about this many.
 TRANSITIONS_MAX = 30
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
@@ -29,26 +29,22 @@ def of(table: StateTable, decision: Decision) -> list[Cell]:
     return [cell for cell in table.cells if cell.decision is decision]
 
 
-class Completeness(unittest.TestCase):
-    """Nothing is left open, and nothing is said twice."""
-
+class CompletenessTests(unittest.TestCase):
     def test_every_pair_is_decided_once(self) -> None:
-        """Handled, ignored or forbidden; a new state or input makes this fail until all its pairs are decided."""
+        """A new state or input fails this test until each of its pairs is handled, ignored or forbidden."""
         for table in STATE_TABLES:
             pairs = Counter(product(table.states, table.inputs))
             decided = Counter((cell.state, cell.input) for cell in table.cells)
             self.assertEqual(sorted((pairs - decided).elements()), [], f"{table.name}: not decided")
             self.assertEqual(sorted((decided - pairs).elements()), [], f"{table.name}: decided twice, or unknown")
 
-    def test_states_are_those_of_the_machine(self) -> None:
-        """The order to read them in names every state, and the first is where the machine begins or its rest."""
+    def test_listed_states_match_the_machine(self) -> None:
         for table in STATE_TABLES:
             self.assertEqual(len(table.states), len(set(table.states)), table.name)
             self.assertEqual(set(table.states), table.known_states, table.name)
             self.assertIn(table.first_state, table.states)
 
-    def test_every_machine_has_its_reasons(self) -> None:
-        """The table of what is forbidden names the machines that there are, and gives a reason each time."""
+    def test_every_forbidden_input_has_a_reason(self) -> None:
         self.assertEqual([table.name for table in STATE_TABLES], list(FORBIDDEN))
         for table in STATE_TABLES:
             for never in table.never:
@@ -56,7 +52,6 @@ class Completeness(unittest.TestCase):
                 self.assertTrue(never.states and never.inputs, never)
 
     def test_forbidden_inputs_raise(self) -> None:
-        """They are in no table: Automat refuses them before any code of ours runs."""
         for table in STATE_TABLES:
             for cell in of(table, Decision.FORBIDDEN):
                 machine = table.at(cell.state, core=None)
@@ -64,19 +59,17 @@ class Completeness(unittest.TestCase):
                     getattr(machine, cell.input)()
 
     def test_ignored_inputs_do_nothing(self) -> None:
-        """They need no core to work on, whatever they carry."""
         for table in STATE_TABLES:
             for cell in of(table, Decision.IGNORED):
                 machine = table.at(cell.state, core=None)
                 self.assertIsNone(getattr(machine, cell.input)(None, None))
 
     def test_machines_stay_small(self) -> None:
-        """So that a step through one of them takes a few microseconds."""
+        """The limit keeps each transition down to a few microseconds."""
         for table in STATE_TABLES:
             self.assertLessEqual(len(table.transitions), TRANSITIONS_MAX, table.name)
 
     def test_every_state_can_be_reached(self) -> None:
-        """Along the transitions, from the first one."""
         for table in STATE_TABLES:
             reached = {table.first_state}
             for _ in table.states:
@@ -87,12 +80,11 @@ class Completeness(unittest.TestCase):
 class PageTests(unittest.TestCase):
     """``docs/design/state-machines.md``."""
 
-    def test_page(self) -> None:
-        """It is what the machines give today."""
-        self.assertEqual(PAGE.read_text(), page(), "TXVBCAST_REWRITE_DOCS=1 writes it anew")
+    def test_page_is_up_to_date(self) -> None:
+        self.assertEqual(PAGE.read_text(), page(), "regenerate it with TXVBCAST_REWRITE_DOCS=1")
 
-    def test_same_under_any_hash_seed(self) -> None:
-        """Automat keeps transitions in sets; the page may not show their order."""
+    def test_page_is_identical_under_any_hash_seed(self) -> None:
+        """Automat stores transitions in sets, whose order must not affect the page."""
         for seed in ("0", "1"):
             made = child_timeouts.run(
                 [sys.executable, "-c", "from txvbcast.sim.state_tables import page; print(page(), end='')"],
@@ -103,21 +95,19 @@ class PageTests(unittest.TestCase):
             self.assertEqual(made.returncode, 0, made.stderr)
             self.assertEqual(made.stdout.decode(), page(), f"PYTHONHASHSEED={seed}")
 
-    def test_of_each_kind_one(self) -> None:
-        """A transition, a loop with a behaviour, one without, and a reason why not, as they should read."""
+    def test_page_renders_each_kind_of_cell(self) -> None:
         text = page()
         for words in (
             "| `change_began` | **→ leaving** `on_change` | ignored | ignored | **→ inactive** `on_change_while_away` ",
             "| `voted` | `on_vote` | ignored | ignored | never (4) |",
-            "\n4. A flight that is done is taken off",
+            "\n4. A finished flight is removed from",
             "\n    [*] --> returning\n",
             "\n    voting --> done : expired, fenced, _refused\n",
-            "| `_refused` | Nothing is left of it. |",
+            "| `_refused` | Withdraw the flight, because all of its transactions were rejected. |",
         ):
             self.assertIn(words, text)
         self.assertNotIn("leaving --> leaving", text)
 
-    def test_lines_are_short(self) -> None:
-        """Everything but tables fits a narrow window."""
+    def test_prose_lines_fit_120_columns(self) -> None:
         long = [line for line in page().splitlines() if len(line) > 120 and not line.startswith("|")]
         self.assertEqual(long, [])

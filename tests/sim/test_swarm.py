@@ -1,7 +1,7 @@
-"""Random runs in simulation; that their checks can fail is in test_planted and test_sim_checks.
+"""Random simulation runs. ``test_mutants`` and ``test_checks`` show that their checks can fail.
 
-``scripts/test --thorough`` goes through all seeds and writes ``reaching.txt`` anew: the seeds that reach every rare
-situation.  Without it these run, and some that no commit before has tried.
+``scripts/test --thorough`` runs all seeds and regenerates ``reaching.txt``, the list of seeds that together hit every
+coverage probe. The extended tier runs those seeds, plus new ones derived from the commit hash.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.sim.mutants import GROUNDS, QUIET
+from tests.sim.mutants import PROFILES, QUIET
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.campaign import CampaignResult, Result, run
@@ -24,20 +24,20 @@ from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.swarm import Swarm
 
-#: Seeds and long runs of a thorough test.
+#: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
-#: How many every test goes through, besides one long run.  They follow from the commit, so that each change is tried on
-#: others.
+#: Number of seeds in the extended tier, which also has one soak run. They are derived from the commit hash, so that
+#: each commit tries different ones.
 FEW_SEEDS = 70
 #: The seeds of the default tier.
 FIXED_SEEDS = range(6)
-#: Seeds that together have reached every rare situation, one a line.
+#: Seeds that together hit every coverage probe, one per line.
 REACHING = Path(__file__).with_name("reaching.txt")
-#: So many seeds more are tried at a time if those do not reach everything any more: the protocol has changed.
+#: Number of extra seeds to try at a time if a protocol change means that those no longer hit every probe.
 MORE_SEEDS = 100
 #: Masters are frozen while an operator moves mastership.
 MOVES = attrs.evolve(QUIET, nodes=5, seconds=10.0, faults=("frozen", "moved"), fault_every_s=0.15)
-#: Who has missed much claims mastership, and others do so, too, while it fetches the log entry by entry.
+#: Lagging nodes compete in elections while they fetch the log one entry at a time.
 CONTESTS = attrs.evolve(
     QUIET,
     nodes=5,
@@ -47,27 +47,27 @@ CONTESTS = attrs.evolve(
     window=1,
     fault_every_s=0.12,
 )
-#: What the drawn options bring about too seldom: where it is looked for, and the seed that had it the last time.
+#: Probes that random options hit too rarely, each with a fault profile and the seed that last hit it.
 RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
     CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
-    CoverageProbe.SNAPSHOT_NOT_NEEDED: (GROUNDS["states one after the other"], 34),
+    CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 34),
 }
-#: One run of these in some dozens has it.
+#: Maximum number of seeds to try for each of those probes. About one run in a few dozen hits it.
 RARE_MAX = 400
-#: How much time must pass in these runs together, in virtual hours.
+#: Minimum total simulated time of the campaign, in hours.
 HOURS = 20 if THOROUGH else 0.75
 
 
 @cpu_bound
 class SwarmTests(unittest.SynchronousTestCase):
-    """Whatever the faults: what clients heard is what happened, and afterwards all goes on."""
+    """Safety and liveness under random faults."""
 
-    timeout = 3600  # trial's own is two minutes; how fast this machine is decides nothing
+    timeout = 3600  # trial's default of two minutes would make the result depend on the machine's speed
 
     @extended
     def test_campaign(self) -> None:
-        """Nothing is violated, and every rare situation is met by some run."""
+        """The campaign violates no invariant and hits every coverage probe."""
         soaks = self.campaign(range(SOAKS) if THOROUGH else [seeds_of_commit()[0] % SOAKS], soak=True)
         results = list(soaks.results)
         reached = CoverageReport((CoverageProbe,))
@@ -82,7 +82,7 @@ class SwarmTests(unittest.SynchronousTestCase):
                 break
         hours = sum(result.virtual_s for result in results) / 3600
         cores = sum(result.cpu_s for result in results)
-        say(f"{hours:.1f} virtual hours, {hours * 60 * 60 / cores:.0f} times as fast as life on one core")
+        say(f"{hours:.1f} virtual hours, {hours * 60 * 60 / cores:.0f} times real time on one core")
         for line in reached.report():
             say(line)
         self.assertEqual([describe(result) for result in results if result.violation], [])
@@ -92,20 +92,20 @@ class SwarmTests(unittest.SynchronousTestCase):
             REACHING.write_text("".join(f"{seed}\n" for seed in cover(results)))
 
     def seeds(self) -> Iterator[Sequence[int]]:
-        """What to run, one portion after the other, until every situation was met."""
+        """Yield batches of seeds, to be run until every probe has been hit."""
         if THOROUGH:
             yield range(SEEDS)
             return
         reaching = [int(line) for line in REACHING.read_text().split()]
         few = seeds_of_commit()
-        say(f"seeds {few[0]} to {few[-1]}, by the commit, and {len(reaching)} that reach every situation")
+        say(f"seeds {few[0]} to {few[-1]}, from the commit, and {len(reaching)} that hit every probe")
         yield [*few, *reaching]
         others = [seed for seed in range(SEEDS) if seed not in reaching]
         for begin in range(0, len(others), MORE_SEEDS):
             yield others[begin : begin + MORE_SEEDS]
 
     def campaign(self, seeds: Sequence[int], soak: bool) -> CampaignResult:
-        """Run these seeds on all cores, and say how far it is."""
+        """Run seeds on all cores, and print the progress."""
         count = 0
 
         def on_result(result: Result) -> None:
@@ -117,7 +117,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         return run(seeds, soak=soak, on_result=on_result)
 
     def rare(self) -> Iterator[frozenset[CoverageProbe]]:
-        """What runs reach in which the rarest situations are looked for, until each was found."""
+        """Run the fault profile of each rare probe until it is hit, yielding the probes of each run."""
         for mark, (options, known) in RARE.items():
             for seed in sorted(range(RARE_MAX), key=lambda seed, known=known: seed != known):
                 watcher = CoverageWatcher()
@@ -131,8 +131,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         self.assertEqual([describe(result) for result in results if result.violation], [])
         self.assertEqual(len(results), len(FIXED_SEEDS))
 
-    def test_every_fault_is_drawn(self) -> None:
-        """So many seeds have among them every kind of fault and every number of nodes."""
+    def test_seeds_cover_every_fault_and_cluster_size(self) -> None:
         options = [Options.draw(seed) for seed in range(FEW_SEEDS)]
         self.assertEqual({kind for option in options for kind in option.faults}, FAULTS.keys() - MEMBER_FAULTS)
         self.assertEqual({option.comings for option in options}, {False, True})
@@ -140,7 +139,7 @@ class SwarmTests(unittest.SynchronousTestCase):
 
 
 def seeds_of_commit() -> range:
-    """Seeds that the present commit names; the first ones where there is none."""
+    """Return seeds derived from the current commit hash, or the first seeds outside a Git checkout."""
     words = ("git", "rev-parse", "HEAD")
     commit = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False).stdout
     begin = SEEDS + int(commit[:6], 16) if commit else 0
@@ -148,7 +147,7 @@ def seeds_of_commit() -> range:
 
 
 def cover(results: Iterable[Result]) -> list[int]:
-    """Few seeds that reach all that these runs have reached: each time the one that adds the most."""
+    """Greedily select a few seeds that together hit all probes that these runs hit."""
     marks = {result.seed: result.marks for result in results if not result.soak}
     left = frozenset[CoverageProbe]().union(*marks.values())
     seeds: list[int] = []
@@ -159,11 +158,11 @@ def cover(results: Iterable[Result]) -> list[int]:
 
 
 def say(text: str) -> None:
-    """Tell whoever watches the tests how far this is: it takes minutes."""
+    """Print a progress line, since these tests take minutes."""
     sys.stdout.write(f"\n{text}")
     sys.stdout.flush()
 
 
 def describe(result: Result) -> str:
-    """What failed, and what repeats it."""
+    """Return a failing run's command line and violation."""
     return f"python -m txvbcast.sim --seed {result.seed}{' --soak' if result.soak else ''}: {result.violation}"

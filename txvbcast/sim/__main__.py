@@ -1,4 +1,4 @@
-"""``python -m txvbcast.sim``: random runs of a simulated cluster, one to look at or many; noisy ones; quiet ones."""
+"""``python -m txvbcast.sim``: run randomized simulations, scheduling-noise tests and message counts."""
 
 from __future__ import annotations
 
@@ -22,40 +22,38 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.progress import CampaignProgress, rate_of
 from txvbcast.sim.trace import Trace
 
-#: So many events before a violation are told, unless ``--events`` says otherwise.
-EVENTS_TOLD = 60
-#: So many false alarms are told: the first ones.
-ALARMS_TOLD = 20
-#: A failing run is traced for so long before its end, in virtual seconds; events and diagram come from there.
+#: Default number of events to print before a violation (``--events``).
+EVENTS_SHOWN = 60
+#: Maximum number of false alarms to print.
+ALARMS_SHOWN = 20
+#: How many virtual seconds at the end of a failing run are traced to list its last events.
 TRACED_S = 20.0
-#: How much of a run is drawn, unless ``--from`` and ``--to`` say otherwise, in virtual seconds.
+#: Default length of a diagram, in virtual seconds.
 DRAWN_S = 3.0
-#: When faults begin: a run without a violation is drawn from here.
+#: Virtual time of the first fault. The diagram of a passing run starts here by default.
 FAULTS_BEGIN_S = 1.5
 
 
 class Seeds(click.ParamType[range]):
-    """``A-B``: every seed from A to B."""
+    """A command-line parameter for an inclusive range of seeds, written ``A-B``."""
 
     name = "A-B"
 
     def convert(self, value: str | range, param: click.Parameter | None, ctx: click.Context | None) -> range:
-        """The seeds; both ends are meant."""
         if isinstance(value, range):
             return value
         found = re.fullmatch(r"(\d+)-(\d+)", value)
         if found is None or int(found[1]) > int(found[2]):
-            self.fail(f"{value!r} is not a range of seeds; write it like 1-1000, the lower one first", param, ctx)
+            self.fail(f"{value!r} is not a range of seeds; write it like 1-1000, with the lower seed first", param, ctx)
         return range(int(found[1]), int(found[2]) + 1)
 
 
 class VirtualDuration(click.ParamType[float]):
-    """``800ms``, ``1h``: seconds."""
+    """A command-line parameter for a positive duration such as ``800ms`` or ``1h``, converted to seconds."""
 
     name = "duration"
 
     def convert(self, value: str | float, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """The seconds, more than none."""
         if isinstance(value, float):
             return value
         try:
@@ -63,19 +61,19 @@ class VirtualDuration(click.ParamType[float]):
         except ValueError as error:
             self.fail(str(error), param, ctx)
         if duration_s == 0.0:
-            self.fail(f"{value!r} is no time at all", param, ctx)
+            self.fail(f"{value!r} must be greater than zero", param, ctx)
         return duration_s
 
 
 @attrs.frozen
 class DiagramWindow:
-    """What is to be drawn, in virtual seconds; None where the user has not said it."""
+    """The time range to draw, in virtual seconds. A limit is None if the user did not specify it."""
 
     from_s: float | None
     to_s: float | None
 
     def of(self, result: Result) -> tuple[float, float]:
-        """From when to when a run is drawn."""
+        """Return the start and end of the diagram for ``result``, filling in the defaults."""
         if self.to_s is not None:
             to_s = self.to_s
         elif self.from_s is not None and not result.violation:
@@ -86,46 +84,50 @@ class DiagramWindow:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--seed", type=click.IntRange(0), metavar="N", help="Run one seed, and say what happened.")
+@click.option("--seed", type=click.IntRange(0), metavar="N", help="Run one seed and print a summary.")
 @click.option("--seeds", type=Seeds(), help="Run every seed from A to B.")
-@click.option("--soak", is_flag=True, help="Runs of about half an hour with rarer faults and a lower load.")
-@click.option("--jobs", type=click.IntRange(1), metavar="J", help="So many processes; default: one per processor.")
+@click.option("--soak", is_flag=True, help="Simulate about half an hour, with rarer faults and a lower load.")
+@click.option("--jobs", type=click.IntRange(1), metavar="J", help="Number of worker processes. Default: one per CPU.")
 @click.option(
     "--failures", type=click.IntRange(1), metavar="K", default=3, show_default=True,
-    help="Begin no more seeds after K violations.",
+    help="Stop starting seeds after K violations.",
 )  # fmt: skip
-@click.option("--keep-going", is_flag=True, help="Run all seeds, however many violations there are.")
-@click.option("--marks", is_flag=True, help="Fail if a rare branch was reached by none of the seeds.")
+@click.option("--keep-going", is_flag=True, help="Run all seeds, regardless of violations.")
+@click.option("--marks", is_flag=True, help="Fail if any coverage probe is not hit by any seed.")
 @click.option(
     "--events", type=click.IntRange(0), metavar="N",
-    help=f"Tell the last N events; default: {EVENTS_TOLD} before a violation, else none.",
+    help=f"Print the last N events. Default: {EVENTS_SHOWN} after a violation, otherwise none.",
 )  # fmt: skip
-@click.option("--svg", type=click.File("w", "utf-8", lazy=False), metavar="FILE", help="Draw the run of --seed.")
+@click.option(
+    "--svg", type=click.File("w", "utf-8", lazy=False), metavar="FILE", help="Write a diagram of the run to FILE."
+)
 @click.option(
     "--from", "from_s", type=click.FloatRange(0.0), metavar="SECONDS",
-    help=f"Draw from this virtual time; default: {DRAWN_S:g} s before --to.",
+    help=f"Start the diagram at this virtual time. Default: {DRAWN_S:g} s before --to.",
 )  # fmt: skip
 @click.option(
     "--to", "to_s", type=click.FloatRange(0.0), metavar="SECONDS",
-    help="Draw up to this virtual time; default: the violation.",
+    help="End the diagram at this virtual time. Default: the time of the violation.",
 )  # fmt: skip
-@click.option("--heartbeats", is_flag=True, help="Draw heartbeats, too.")
+@click.option("--heartbeats", is_flag=True, help="Include heartbeats in the diagram.")
 @click.option(
     "--noise", "noise_s", type=VirtualDuration(), metavar="DURATION",
-    help="Run a healthy cluster whose nodes are all scheduled badly, and look for false alarms.",
+    help="Run a healthy cluster under scheduling noise for this long, and report false alarms.",
 )  # fmt: skip
 @click.option(
-    "--nodes", type=click.IntRange(2, 101), metavar="N", default=3, show_default=True, help="Of the noisy cluster."
+    "--nodes", type=click.IntRange(2, 101), metavar="N", default=3, show_default=True, help="Cluster size for --noise."
 )
 @click.option(
     "--timeout", "timeout_s", type=VirtualDuration(), metavar="DURATION", default="800ms", show_default=True,
-    help="The noisy cluster's heartbeat timeout.",
+    help="Heartbeat timeout for --noise.",
 )  # fmt: skip
 @click.option(
     "--worst-stall", "stall_s", type=VirtualDuration(), metavar="DURATION", default="500ms", show_default=True,
-    help="The longest time for which a noisy node does not run.",
+    help="Longest stall of a node for --noise.",
 )  # fmt: skip
-@click.option("--cost", is_flag=True, help="Count what flights and heartbeats cost in clusters of 2 to 101 nodes.")
+@click.option(
+    "--cost", is_flag=True, help="Count the messages per flight and per heartbeat in clusters of 2 to 101 nodes."
+)
 @click.pass_context
 def main(
     context: click.Context,
@@ -147,9 +149,9 @@ def main(
     stall_s: float,
     cost: bool,
 ) -> None:
-    """Run simulated clusters under faults that are drawn from seeds, and check that what must hold does.
+    """Run simulated clusters under random faults and check the protocol's invariants.
 
-    The exit status is 0 if it does, 1 if not, 2 for wrong usage, and 130 after Ctrl-C.
+    The exit status is 0 on success, 1 after a violation, 2 for a usage error, and 130 after Ctrl-C.
     """
     _check_usage(context)
     if cost:
@@ -166,11 +168,11 @@ def main(
     assert seeds is not None
     with CampaignProgress(len(seeds), campaign.jobs_for(seeds, jobs)) as progress:
         done = campaign.run(seeds, jobs, soak, progress.on_result, failures_max=None if keep_going else failures)
-    context.exit(report(done, EVENTS_TOLD if events is None else events, marks))
+    context.exit(report(done, EVENTS_SHOWN if events is None else events, marks))
 
 
-#: Options that mean something with only one of ``--seed`` and ``--seeds``.
-_BELONGS = {
+#: For each mode of operation, the options that are valid only in that mode.
+_OPTIONS_BY_MODE = {
     "seed": ("svg", "from_s", "to_s", "heartbeats"),
     "seeds": ("jobs", "failures", "keep_going", "marks"),
     "noise_s": ("nodes", "timeout_s", "stall_s"),
@@ -183,21 +185,19 @@ def _check_usage(context: click.Context) -> None:
     given = {
         name for name in context.params if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
     }
-    ways = given & set(_BELONGS)
-    if "noise_s" in ways:
-        ways -= {"seed"}  # the seed of the noise
-    if len(ways) != 1:
-        raise click.UsageError(
-            "Say which runs: --seed N for one, --seeds A-B for many, --noise 1h for a noisy one, --cost for quiet ones."
-        )
-    for way, names in _BELONGS.items():
-        wrong = [name for name in names if name in given and way not in ways]
+    modes = given & set(_OPTIONS_BY_MODE)
+    if "noise_s" in modes:
+        modes -= {"seed"}  # with --noise, --seed only seeds the noise
+    if len(modes) != 1:
+        raise click.UsageError("Specify exactly one of --seed N, --seeds A-B, --noise DURATION and --cost.")
+    for mode, names in _OPTIONS_BY_MODE.items():
+        wrong = [name for name in names if name in given and mode not in modes]
         if wrong:
-            raise click.UsageError(f"{option_of[wrong[0]]} goes with {option_of[way]} only.")
-    if ways & {"noise_s", "cost"} and given & {"soak", "events"}:
-        raise click.UsageError("--soak and --events go with --seed or --seeds only.")
+            raise click.UsageError(f"{option_of[wrong[0]]} can only be used with {option_of[mode]}.")
+    if modes & {"noise_s", "cost"} and given & {"soak", "events"}:
+        raise click.UsageError("--soak and --events can only be used with --seed or --seeds.")
     if "svg" not in given and given & {"from_s", "to_s", "heartbeats"}:
-        raise click.UsageError("--from, --to and --heartbeats say what --svg FILE draws.")
+        raise click.UsageError("--from, --to and --heartbeats require --svg FILE.")
     from_s, to_s = context.params["from_s"], context.params["to_s"]
     if from_s is not None and to_s is not None and from_s >= to_s:
         raise click.UsageError(f"--from {from_s:g} must be before --to {to_s:g}.")
@@ -208,7 +208,7 @@ def _check_usage(context: click.Context) -> None:
 
 @attrs.frozen
 class DiagramRequest:
-    """Where to draw what."""
+    """The output file and the options of a diagram."""
 
     file: TextIO
     window: DiagramWindow
@@ -216,34 +216,34 @@ class DiagramRequest:
 
 
 def replay(seed: int, soak: bool, events: int | None, drawing: DiagramRequest | None) -> int:
-    """Run a seed and tell of it; the exit status.
+    """Run one seed, print a report and return the exit status.
 
-    It is run without a trace first: only then is it known which part is worth keeping.
+    The first run is not traced, because the interesting time range is only known afterwards.
     """
-    _say(f"seed {seed}{' --soak' if soak else ''}", options_lines(Options.draw(seed, soak)))
+    _print_section(f"seed {seed}{' --soak' if soak else ''}", options_lines(Options.draw(seed, soak)))
     result = campaign.run_seed(seed, soak)
-    _say("what happened", happened_lines(result))
-    told = events if events is not None else EVENTS_TOLD if result.violation else 0
+    _print_section("summary", result_lines(result))
+    event_count = events if events is not None else EVENTS_SHOWN if result.violation else 0
     if result.violation:
         click.echo(f"\nVIOLATION\n{_indented(result.violation)}")
-    if told:
-        _say(f"the last {told} events", last_events(result, told))
+    if event_count:
+        _print_section(f"the last {event_count} events", last_events(result, event_count))
     if drawing is not None:
         _draw(result, drawing)
     if result.violation:
-        _say("this repeats it", [command(result)])
+        _print_section("to reproduce", [command(result)])
         return 1
-    click.echo("\nEverything that must hold did, and all was settled in the end.")
+    click.echo("\nAll invariants held, and the cluster settled.")
     return 0
 
 
 def command(result: Result) -> str:
-    """What repeats a run."""
+    """Return the command line that reproduces a run."""
     return f"python -m txvbcast.sim --seed {result.seed}{' --soak' if result.soak else ''}"
 
 
 def last_events(result: Result, count: int) -> list[str]:
-    """The last events of a run that has been done before; it is done again, with a trace."""
+    """Repeat a run with tracing enabled, and return its last ``count`` events."""
     return _traced(result, Trace(max(0.0, result.virtual_s - TRACED_S))).lines(count)
 
 
@@ -251,8 +251,9 @@ def _traced(result: Result, trace: Trace) -> Trace:
     again = campaign.run_seed(result.seed, result.soak, (trace,))
     if again.trace_hash != result.trace_hash:
         click.echo(
-            f"The second run of seed {result.seed} was another one ({again.trace_hash}, not {result.trace_hash}): "
-            "something in it does not follow from the seed."
+            f"The second run of seed {result.seed} differed from the first "
+            f"(trace hash {again.trace_hash}, not {result.trace_hash}): "
+            "the simulation is not deterministic."
         )
     return trace
 
@@ -274,39 +275,39 @@ def _draw(result: Result, drawing: DiagramRequest) -> None:
 
 
 def report(done: CampaignResult, events: int, marks: bool) -> int:
-    """Tell of many runs, and of each one with a violation; the exit status."""
-    _say("what was run", summary_lines(done))
-    _say("rare branches", done.reached.report())
+    """Print the summary of a campaign and the details of each failing run. Return the exit status."""
+    _print_section("summary", summary_lines(done))
+    _print_section("coverage probes", done.reached.report())
     for result in done.failing:
         report_failing(result, events)
     failed = bool(done.failing or (marks and done.reached.missing))
     if done.failing:
-        _say("seeds with a violation", [", ".join(str(result.seed) for result in done.failing)])
+        _print_section("seeds with a violation", [", ".join(str(result.seed) for result in done.failing)])
     elif failed:
-        click.echo(f"\n{len(done.reached.missing)} rare branches were never reached.")
+        click.echo(f"\n{len(done.reached.missing)} coverage probes were never hit.")
     if done.interrupted:
         click.echo("\nInterrupted.")
     return 1 if failed else 130 if done.interrupted else 0
 
 
 def report_failing(result: Result, events: int) -> None:
-    """Tell of a run with a violation, as far as there is anything to tell."""
-    _say(f"seed {result.seed}", options_lines(Options.draw(result.seed, result.soak)))
+    """Print a failing run's options, its violation and, if it finished, its last events."""
+    _print_section(f"seed {result.seed}", options_lines(Options.draw(result.seed, result.soak)))
     click.echo(f"\nVIOLATION\n{_indented(result.violation)}")
     if events and not result.lost:
-        _say(f"the last {events} events", last_events(result, events))
-    _say("this repeats it", [command(result)])
+        _print_section(f"the last {events} events", last_events(result, events))
+    _print_section("to reproduce", [command(result)])
 
 
 def summary_lines(done: CampaignResult) -> Iterator[str]:
-    """Totals of many runs."""
+    """Yield the totals of a campaign as aligned lines."""
     yield from _columns(
         {
             "seeds": f"{len(done.results)} of {done.asked}, {len(done.failing)} with a violation",
             "virtual time": f"{done.virtual_s / 3600:.3f} h",
             "rate": f"{rate_of(done.virtual_s, done.wall_s * done.jobs):.2f} virtual h per minute and core, "
             f"{done.wall_s:.1f} s on {done.jobs} cores",
-            "CPU time": f"{done.cpu_s:.1f} s, {rate_of(done.virtual_s, done.cpu_s):.2f} virtual h per minute of it",
+            "CPU time": f"{done.cpu_s:.1f} s, {rate_of(done.virtual_s, done.cpu_s):.2f} virtual h per CPU minute",
             "transactions": _counts(done.total(lambda result: result.outcomes)),
             "faults": _counts(done.total(lambda result: result.faults)),
             "standings": _counts(done.total(lambda result: result.standings)),
@@ -319,18 +320,18 @@ def summary_lines(done: CampaignResult) -> Iterator[str]:
 
 
 def report_noise(result: NoiseResult, timeout_s: float) -> int:
-    """Tell of a noisy run; the exit status."""
-    _say("what happened", noise_lines(result, timeout_s))
+    """Print the result of a noise run and return the exit status."""
+    _print_section("summary", noise_lines(result, timeout_s))
     if not result.alarms:
-        click.echo("\nNo false alarm.")
+        click.echo("\nNo false alarms.")
         return 0
-    _say("false alarms", [f"{at_s:12.6f}  {text}" for at_s, text in result.alarms[:ALARMS_TOLD]])
+    _print_section("false alarms", [f"{at_s:12.6f}  {text}" for at_s, text in result.alarms[:ALARMS_SHOWN]])
     click.echo(f"\n{len(result.alarms)} false alarms.")
     return 1
 
 
 def noise_lines(result: NoiseResult, timeout_s: float) -> Iterator[str]:
-    """What a noisy run came to."""
+    """Yield the statistics of a noise run as aligned lines."""
     stalls = ", ".join(f">= {step_ms} ms {count}" for step_ms, count in result.stalls.items())
     yield from _columns(
         {
@@ -348,7 +349,7 @@ def noise_lines(result: NoiseResult, timeout_s: float) -> Iterator[str]:
 
 
 def options_lines(options: Options) -> Iterator[str]:
-    """The options of a run, one a line."""
+    """Yield the options of a run, one per line."""
     values: dict[str, str] = {}
     for field in attrs.fields(Options):
         value = getattr(options, field.name)
@@ -359,8 +360,8 @@ def options_lines(options: Options) -> Iterator[str]:
     yield from _columns(values)
 
 
-def happened_lines(result: Result) -> Iterator[str]:
-    """What a run came to."""
+def result_lines(result: Result) -> Iterator[str]:
+    """Yield the statistics of one run as aligned lines."""
     yield from _columns(
         {
             "virtual time": f"{result.virtual_s:.3f} s in {result.steps} steps, {result.cpu_s:.2f} s of CPU time",
@@ -368,7 +369,7 @@ def happened_lines(result: Result) -> Iterator[str]:
             "faults": _counts(result.faults),
             "epochs": str(result.epochs),
             "standings": _counts(result.standings),
-            "rare branches": str(len(result.marks)),
+            "coverage probes": str(len(result.marks)),
             "trace hash": result.trace_hash,
         }
     )
@@ -383,7 +384,7 @@ def _text(value: object) -> str:
 
 
 def _counts(counts: Mapping[str, int]) -> str:
-    """The most frequent first."""
+    """Format counts in descending order."""
     ordered = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))
     return ", ".join(f"{name} {count}" for name, count in ordered) or "none"
 
@@ -397,12 +398,12 @@ def _indented(text: str) -> str:
     return "\n".join(f"  {line}".rstrip() for line in text.splitlines())
 
 
-def _say(title: str, lines: Iterator[str] | list[str]) -> None:
+def _print_section(title: str, lines: Iterator[str] | list[str]) -> None:
     click.echo(f"\n{title}")
     for line in lines:
         click.echo(f"  {line}")
 
 
 if __name__ == "__main__":
-    globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)  # nodes tell much
+    globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)  # discard the nodes' logs
     main(prog_name="python -m txvbcast.sim")

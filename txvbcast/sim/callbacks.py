@@ -1,4 +1,4 @@
-"""Who hears of what happens: the methods ``on_…`` of a class, and the objects that override them."""
+"""Dispatch ``on_…`` callbacks to the objects that override them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 
 class Callbacks:
-    """By name of a method, those objects that override it; the others cost nothing.
+    """A registry of callbacks by method name. Methods that an object does not override are never called.
 
-    :param kind: the class whose methods ``on_…`` can be overridden.
+    :param kind: the base class that declares the ``on_…`` methods.
     """
 
     def __init__(self, kind: type) -> None:
@@ -17,11 +17,11 @@ class Callbacks:
         self._hooks: dict[str, list[Callable[..., None]]] = {name: [] for name in vars(kind) if name.startswith("on_")}
 
     def add(self, watcher: object) -> None:
-        """Tell an object of that class from now on."""
+        """Register every callback that ``watcher`` overrides."""
         for name, hooks in self._hooks.items():
             if getattr(type(watcher), name) is not getattr(self._kind, name):
                 hooks.append(getattr(watcher, name))
 
     def of(self, name: str) -> Sequence[Callable[..., Any]]:
-        """Those who want to hear of ``name``: the live list, so that it can be kept."""
+        """Return the callbacks for the method ``name``. The list is live, so callers may cache it."""
         return self._hooks[name]

@@ -1,7 +1,6 @@
-"""Many random runs in worker processes: no seed is lost, whatever becomes of its worker.
+"""Run many random simulations in worker processes.
 
-A worker gets one seed at a time, so that the parent always knows which seed a worker was
-busy with when it died or fell silent.
+A worker receives one seed at a time, so the parent can report the seed if the worker dies or hangs.
 """
 
 from __future__ import annotations
@@ -30,23 +29,25 @@ from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.trace import TraceCounters
 from txvbcast.sim.watch import Watcher
 
-#: How many new objects a worker lets gather before it looks for garbage among them.
+#: Garbage collection threshold of a worker, in new objects.
 GARBAGE_OBJECTS = 100_000
-#: A worker that has not answered after so many seconds is given up, and its seed reported.
+#: Seconds after which a worker without a result is killed and its seed is reported as failed.
 TIMEOUT_S = 1800.0
 
 
 @attrs.frozen
 class Result:
-    """What became of one seed.
+    """The result of simulating one seed.
 
-    :ivar violation: what does not hold, or why there is no result; empty if all is well.
-    :ivar trace_hash: the hash of every byte sent; empty if the run did not come to an end.
-    :ivar virtual_s: how much time passed in the world; cpu_s: what it took of a processor.
-    :ivar steps: calls of the world's clock.
-    :ivar outcomes: transactions by what their clients heard; faults: by kind, how many began.
-    :ivar standings: by kind, how often some node told of a member's standing.
-    :ivar marks: the rare branches that it came to.
+    :ivar violation: the violated invariant, or the reason why there is no result. Empty if the run passed.
+    :ivar trace_hash: the hash of every byte sent. Empty if the run did not finish.
+    :ivar virtual_s: the simulated time, in seconds.
+    :ivar cpu_s: the CPU time used, in seconds.
+    :ivar steps: the number of calls that the virtual clock ran.
+    :ivar outcomes: the number of transactions with each outcome.
+    :ivar faults: the number of injected faults of each kind.
+    :ivar standings: the number of reported standing changes of each kind.
+    :ivar marks: the coverage probes that the run hit.
     """
 
     seed: int
@@ -64,16 +65,17 @@ class Result:
 
     @property
     def lost(self) -> bool:
-        """Whether the run did not come to an end: its worker died, or was given up."""
+        """Whether the run did not finish because its worker died or timed out."""
         return not self.trace_hash
 
 
 @attrs.frozen
 class CampaignResult:
-    """What became of many seeds.
+    """The results of simulating many seeds.
 
-    :ivar results: by rising seed; asked: how many seeds there were to do.
-    :ivar interrupted: it was ended by Ctrl-C.
+    :ivar results: one result per finished seed, sorted by seed.
+    :ivar asked: the number of seeds requested.
+    :ivar interrupted: whether Ctrl-C ended the campaign early.
     """
 
     results: tuple[Result, ...]
@@ -84,21 +86,21 @@ class CampaignResult:
 
     @property
     def failing(self) -> tuple[Result, ...]:
-        """The seeds with a violation."""
+        """The results that have a violation."""
         return tuple(result for result in self.results if result.violation)
 
     @property
     def virtual_s(self) -> float:
-        """Virtual time of all runs together."""
+        """The total simulated time of all runs, in seconds."""
         return sum(result.virtual_s for result in self.results)
 
     @property
     def cpu_s(self) -> float:
-        """What all runs together took of the processors."""
+        """The total CPU time of all runs, in seconds."""
         return sum(result.cpu_s for result in self.results)
 
     def total(self, what: Callable[[Result], Mapping[str, int]]) -> Counter[str]:
-        """The sum of one kind of count over all runs."""
+        """Sum the counters that ``what`` selects from each result."""
         counts: Counter[str] = Counter()
         for result in self.results:
             counts.update(what(result))
@@ -106,45 +108,47 @@ class CampaignResult:
 
     @property
     def reached(self) -> CoverageReport:
-        """Which rare branches how many of the runs came to."""
+        """The number of runs that hit each coverage probe."""
         reached = CoverageReport((CoverageProbe,))
         for result in self.results:
             reached.add(result.marks)
         return reached
 
 
-#: Makes the result of a seed; ``bool``: whether its options are those of a soak.
+#: A function that simulates a seed. Its second argument says whether this is a soak run.
 Task = Callable[[int, bool], Result]
 
 
 def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = ()) -> Result:
-    """One run, in this process.
+    """Simulate one seed in this process and return its result.
 
-    What was only logged as a failure is a violation too: nothing in a simulated world may
-    fail that nobody hears of.
+    A failure that is only logged also counts as a violation, so that no error goes unnoticed.
+
+    :param soak: simulate about half an hour, with rarer faults and a lower load.
+    :param watchers: observers of the run, in addition to the invariant checks.
     """
     began_s = time.process_time()
-    tally, reach, complaints = TraceCounters(), CoverageWatcher(), _Complaints()
-    globalLogPublisher.addObserver(complaints)
+    counters, reach, critical = TraceCounters(), CoverageWatcher(), _CriticalEvents()
+    globalLogPublisher.addObserver(critical)
     try:
-        swarm = Swarm(seed, Options.draw(seed, soak), (tally, reach, *watchers))
+        swarm = Swarm(seed, Options.draw(seed, soak), (counters, reach, *watchers))
         violation = _violation(swarm)
-        gc.collect()  # an error that was left in a Deferred is logged when that goes: in its own run
+        gc.collect()  # log unhandled Deferred errors now, so that they count against this run
     finally:
-        globalLogPublisher.removeObserver(complaints)
+        globalLogPublisher.removeObserver(critical)
     world = swarm.world
     return Result(
         seed,
         soak,
-        violation or "\n".join(complaints.texts),
+        violation or "\n".join(critical.texts),
         world.network.digest(),
         world.clock.seconds(),
         time.process_time() - began_s,
         world.clock.calls,
-        tally.outcomes,
-        tally.faults,
-        tally.standings,
-        tally.epochs,
+        counters.outcomes,
+        counters.faults,
+        counters.standings,
+        counters.epochs,
         reach.reached,
     )
 
@@ -156,14 +160,14 @@ def _violation(swarm: Swarm) -> str:
         cause = violation.__cause__
         known = cause is None or str(cause) == str(violation)
         return str(violation) if known else f"{violation}\n{''.join(traceback.format_exception(cause))}"
-    except Exception:  # noqa: BLE001 - a campaign must name the seed, whatever its run came to
+    except Exception:  # noqa: BLE001 - a campaign must report the seed after any error
         return f"the run failed:\n{traceback.format_exc()}"
     return ""
 
 
 @implementer(ILogObserver)
-class _Complaints:
-    """Keeps what is logged as critical: an error that somebody has caught, or that nobody has."""
+class _CriticalEvents:
+    """A log observer that collects the text of critical events, such as logged failures."""
 
     def __init__(self) -> None:
         self.texts: list[str] = []
@@ -177,10 +181,10 @@ class _Complaints:
 
 
 def _work(pipe: Connection, soak: bool, task: Task) -> None:
-    """A worker's life: answer each seed with its result, until there is none left."""
+    """Run a worker's main loop: receive seeds and send results until the pipe closes."""
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
-    gc.freeze()  # the modules are not garbage
-    gc.set_threshold(GARBAGE_OBJECTS)  # a world is thrown away as a whole
+    gc.freeze()  # exclude the imported modules from garbage collection
+    gc.set_threshold(GARBAGE_OBJECTS)  # collect rarely, since each world is discarded as a whole
     with suppress(EOFError):
         while True:
             pipe.send(task(pipe.recv(), soak))
@@ -193,21 +197,21 @@ class _Worker:
     seed: int = 0
     since_s: float = 0.0
 
-    def give(self, seed: int) -> None:
-        """Let it begin with a seed; if it is dead already, that is noticed when it is asked for the result."""
+    def assign(self, seed: int) -> None:
+        """Send a seed to the worker. A dead worker is detected later, when its result is read."""
         self.seed, self.since_s = seed, time.monotonic()
         with suppress(ConnectionError):
             self.pipe.send(seed)
 
     def end(self) -> None:
-        """Stop it, whatever it does."""
+        """Kill the worker and close its pipe."""
         self.process.kill()
         self.process.join()
         self.pipe.close()
 
 
 def jobs_for(seeds: Sequence[int], jobs: int | None) -> int:
-    """How many processes are worth having; ``jobs`` None: as many as there are processors."""
+    """Return the number of workers to start: ``jobs`` or the CPU count, but at most one per seed."""
     return min(jobs or os.cpu_count() or 1, max(1, len(seeds)))
 
 
@@ -221,13 +225,16 @@ def run(
     timeout_s: float = TIMEOUT_S,
     task: Task = run_seed,
 ) -> CampaignResult:
-    """Run many seeds, each in one of ``jobs`` processes (None: as many as there are processors).
+    """Simulate many seeds in worker processes and return their results.
 
-    To be called from the main thread; Ctrl-C ends it early, with the results so far.
+    Call this from the main thread. Ctrl-C ends the campaign early and returns the results so far.
 
-    :param on_result: told of each result as it comes, in no certain order.
-    :param failures_max: give out no more seeds after so many violations; None: go on to the end.
-    :param task: what a worker does with a seed; a function of some module, so that it can be sent to it.
+    :param jobs: the number of worker processes, or None for one per CPU.
+    :param soak: simulate about half an hour per seed, with rarer faults and a lower load.
+    :param on_result: called with each result as it arrives, in no particular order.
+    :param failures_max: stop starting seeds after this many violations. None runs all seeds.
+    :param timeout_s: seconds after which a worker is killed and its seed is reported as failed.
+    :param task: the function that a worker calls for each seed. It must be picklable.
     """
     wanted = list(seeds)
     jobs = jobs_for(wanted, jobs)
@@ -260,65 +267,65 @@ class _Campaign:
     begun: int = 0
 
     def run(self) -> None:
-        """All seeds, or until there are enough violations."""
-        self._give_out()
+        """Run seeds until all are done or the limit on violations is reached."""
+        self._assign_seeds()
         while self.busy:
             due_s = min(worker.since_s for worker in self.busy.values()) + self.timeout_s
             for pipe in wait(list(self.busy), max(0.0, due_s - time.monotonic())):
                 assert isinstance(pipe, Connection)
-                self._take(self.busy.pop(pipe))
-            self._give_up_the_silent()
-            self._give_out()
+                self._receive_result(self.busy.pop(pipe))
+            self._kill_hung_workers()
+            self._assign_seeds()
 
     def end(self) -> None:
         """Stop all workers."""
         for worker in (*self.idle, *self.busy.values()):
             worker.end()
 
-    def _give_out(self) -> None:
-        """Give seeds to whoever can take one."""
+    def _assign_seeds(self) -> None:
+        """Assign the next seeds to idle or new workers."""
         enough = self.failures_max is not None and self.failures >= self.failures_max
         while self.begun < len(self.seeds) and len(self.busy) < self.jobs and not enough:
-            worker = self.idle.pop() if self.idle else self._hire()
+            worker = self.idle.pop() if self.idle else self._spawn_worker()
             self.busy[worker.pipe] = worker
-            worker.give(self.seeds[self.begun])
+            worker.assign(self.seeds[self.begun])
             self.begun += 1
 
-    def _hire(self) -> _Worker:
-        context = multiprocessing.get_context("spawn")  # nothing of this process's state gets into a run
+    def _spawn_worker(self) -> _Worker:
+        context = multiprocessing.get_context("spawn")  # runs must not inherit this process's state
         ours, theirs = context.Pipe()
         process = context.Process(target=_work, args=(theirs, self.soak, self.task), daemon=True)
-        # Ctrl-C goes to all processes of a terminal; a process started while it is ignored ignores it.
-        heeded = signal.signal(signal.SIGINT, signal.SIG_IGN)
+        # A terminal sends SIGINT to the whole process group. Workers inherit SIG_IGN, so only the parent handles it.
+        previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
             process.start()
         finally:
-            signal.signal(signal.SIGINT, heeded)
+            signal.signal(signal.SIGINT, previous_handler)
         theirs.close()
         return _Worker(process, ours)
 
-    def _take(self, worker: _Worker) -> None:
+    def _receive_result(self, worker: _Worker) -> None:
         try:
             result = worker.pipe.recv()
-        except (EOFError, OSError):  # the worker is gone, perhaps in the middle of a result
+        except (EOFError, OSError):  # the worker died, possibly while sending a result
             worker.process.join()
-            why = f"its worker died with exit status {worker.process.exitcode}"
+            why = f"the worker died with exit status {worker.process.exitcode}"
             worker.end()
             result = Result(worker.seed, self.soak, why)
         else:
             self.idle.append(worker)
-        self._keep(result)
+        self._record(result)
 
-    def _give_up_the_silent(self) -> None:
+    def _kill_hung_workers(self) -> None:
         now_s = time.monotonic()
         for pipe, worker in list(self.busy.items()):
             if now_s - worker.since_s >= self.timeout_s:
                 del self.busy[pipe]
                 worker.end()
-                why = f"its worker had no result after {self.timeout_s:g} s and was stopped"
-                self._keep(Result(worker.seed, self.soak, why))
+                why = f"the worker returned no result within {self.timeout_s:g} s and was killed"
+                self._record(Result(worker.seed, self.soak, why))
 
-    def _keep(self, result: Result) -> None:
+    def _record(self, result: Result) -> None:
         self.results.append(result)
         self.failures += bool(result.violation)
         self.on_result(result)

@@ -1,4 +1,4 @@
-"""Connections of client programs to the real client ports of simulated nodes, with delay, loss and silence."""
+"""Simulated connections from clients to the nodes' real native ports, with delays, resets and stalls."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.client_messages import ClientMessage, NodeLine
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 
-#: Clients are hosts of the network's record, too: so far above the nodes.
+#: Offset that keeps client IDs apart from node IDs in the trace hash.
 CLIENT_IDS = 1000
-#: Where each node listens for clients; no such address is ever dialled.
+#: Template for a node's client address. These addresses are never dialled.
 ADDRESS = "192.0.2.{}:8411"
 
 
 @attrs.frozen
 class ClientConditions:
-    """How well clients and nodes hear each other; times in seconds, chances from 0 to 1.
+    """The quality of client connections. Times are in seconds, and probabilities range from 0 to 1.
 
-    :ivar link_break: the chance that a connection is reset under a message, and what is under way is lost.
-    :ivar clog: the chance that from a message on a connection carries nothing for up to ``clog_s``.
-    :ivar silent_death: the chance that a client does not hear of it when a node dies: its host died with it.
+    :ivar link_break: the probability that sending a message resets the connection and drops the data in transit.
+    :ivar clog: the probability that sending a message stalls the connection for up to ``clog_s``.
+    :ivar silent_death: the probability that a client is not notified of a node's crash, because the host died too.
     """
 
     delay_min_s: float = 0.0002
@@ -40,26 +40,27 @@ class ClientConditions:
 
 
 class ClientEnd(Protocol):
-    """The program at the client's end."""
+    """The client side of a simulated connection."""
 
     number: int
 
     def opened(self, link: int) -> None:
-        """The connection stands."""
+        """Handle an established connection."""
 
     def closed(self, link: int, reason: str) -> None:
-        """It is gone, or could not be made."""
+        """Handle a connection that closed or could not be established."""
 
     def received(self, link: int, message: ClientMessage) -> None:
-        """A message of the node."""
+        """Handle a message from the node."""
 
 
 @attrs.define(eq=False)
 class SimConnection:
-    """One program's connection to one life of a node.
+    """One client's connection to one incarnation of a node.
 
-    :ivar up: it carries what is sent from now on; lost: what is under way does not arrive either.
-    :ivar heard: the program wants to hear of it.
+    :ivar up: whether the connection accepts new messages.
+    :ivar lost: whether messages that are already in transit are dropped.
+    :ivar client_open: whether the client still receives events for this connection.
     """
 
     caller: ClientEnd
@@ -68,7 +69,7 @@ class SimConnection:
     at_node: ClientConnection | None = None
     up: bool = True
     lost: bool = False
-    heard: bool = True
+    client_open: bool = True
     clogged_until_s: float = 0.0
     arrival_s: dict[bool, float] = attrs.field(factory=lambda: {True: 0.0, False: 0.0})
     to_node: FrameDecoder[ClientMessage] = attrs.field(factory=lambda: FrameDecoder(family=CLIENTS))
@@ -76,7 +77,7 @@ class SimConnection:
 
 
 class ClientLinks(Watcher):
-    """The client port of every node of a world, and the network before it."""
+    """The native ports of all simulated nodes, and the network between them and their clients."""
 
     def __init__(self, random: Random, conditions: ClientConditions) -> None:
         self.random = random
@@ -86,11 +87,11 @@ class ClientLinks(Watcher):
 
     @property
     def addresses(self) -> list[str]:
-        """Of all nodes, as endpoint strings."""
+        """The client addresses of all nodes, as endpoint strings."""
         return [f"tcp:{ADDRESS.format(node_id)}" for node_id in self.world.nodes]
 
     def on_life(self, node: SimNode) -> None:
-        """Its port is opened."""
+        """Open the node's native port."""
         config = node.driver.config
         context = node.driver.replica.context
 
@@ -101,7 +102,7 @@ class ClientLinks(Watcher):
                 for node_id, name in known.items()
             )
 
-        facts = PortInfo(
+        port_info = PortInfo(
             cluster_id=CLUSTER_ID,
             cluster_name="simulated",
             node_id=node.node_id,
@@ -111,80 +112,82 @@ class ClientLinks(Watcher):
             nodes=nodes,
             heartbeat_timeout_ms=round(config.heartbeat.timeout_s * 1000),
         )
-        connections = self.connections[node.node_id] = ClientConnections(node.driver, (), facts)
+        connections = self.connections[node.node_id] = ClientConnections(node.driver, (), port_info)
         if config.witness:
             connections.leave(f"node {node.node_id} is a witness")
 
     def on_members(self, node: SimNode) -> None:
-        """Its clients hear of it."""
+        """Send the new node list to the node's clients."""
         if node.node_id in self.connections:
             self.connections[node.node_id].send_node_list()
 
     def on_stop(self, node: SimNode) -> None:
-        """An operator stops it: clients hear of it first."""
+        """Notify the node's clients that it is shutting down."""
         self.connections[node.node_id].leave(f"node {node.node_id} stops")
 
     def on_death(self, node: SimNode) -> None:
-        """Its kernel closes what it had open, unless that is gone, too."""
+        """Close the crashed node's connections. Clients are not notified if the host died too."""
         for connection in [each for each in self._connections.values() if each.node is node]:
             connection.lost = self.random.random() < 0.5
             if self.random.random() >= self.conditions.silent_death:
                 self._end(connection, "the node has died")
             connection.up = False
 
-    def make_peace(self) -> None:
-        """Nothing breaks any more, and whoever is still connected with a dead host hears that it is not there."""
+    def stop_faults(self) -> None:
+        """Stop injecting faults, and close the connections that still lead to a dead host."""
         self.conditions = attrs.evolve(self.conditions, link_break=0.0, clog=0.0, silent_death=0.0)
         for connection in self._connections.values():
             if not connection.up:
                 self.world.clock.post(0.0, self._ended, connection, "there is no such host")
 
-    # --- the program's end -------------------------------------------------------------------
+    # --- the client's end --------------------------------------------------------------------
 
     def dial(self, caller: ClientEnd, link: int, address: str) -> None:
-        """Connect; the kernel of a stopped process accepts, too."""
+        """Connect to a node. This also succeeds if the node is frozen, because its kernel accepts the connection."""
         node_id = 1 + self.addresses.index(address)
-        self.world.clock.post(self._way_s(), self._accept, caller, link, node_id)
+        self.world.clock.post(self._transit_s(), self._accept, caller, link, node_id)
 
     def _accept(self, caller: ClientEnd, link: int, node_id: int) -> None:
         node = self.world.nodes[node_id]
         connection = SimConnection(caller, link, node)
         self._connections[caller.number, link] = connection
         if not node.running:
-            self._end(connection, "nobody listens there")
+            self._end(connection, "connection refused")
             return
         node.deliver(self._open, connection)
         self._carry(connection, False, self._opened, connection)
 
     def _open(self, connection: SimConnection) -> None:
-        def say(message: ClientMessage) -> None:
-            self._say(connection, message)
+        def send_to_client(message: ClientMessage) -> None:
+            self._send_to_client(connection, message)
 
         connections = self.connections[connection.node.node_id]
-        connection.at_node = connections.open("192.0.2.1", say, lambda: self._end(connection, "the node hung up"))
+        connection.at_node = connections.open(
+            "192.0.2.1", send_to_client, lambda: self._end(connection, "the node hung up")
+        )
 
     def _opened(self, connection: SimConnection) -> None:
-        if connection.heard:
+        if connection.client_open:
             connection.caller.opened(connection.link)
 
     def send(self, caller: ClientEnd, link: int, message: ClientMessage) -> None:
-        """A message to the node; one over a connection that is gone is lost, as its end is not heard of yet."""
+        """Send a message to the node. The message is silently dropped if the connection is already broken."""
         connection = self._connections.get((caller.number, link))
-        if connection is not None and self._bears(connection):
+        if connection is not None and self._can_carry(connection):
             data = self._note(connection, True, message)
             self._carry(connection, True, self._to_node, connection, data)
 
-    def hang_up(self, caller: ClientEnd, link: int) -> None:
-        """The program's end is closed; the node hears of it behind what was sent."""
+    def close(self, caller: ClientEnd, link: int) -> None:
+        """Close the client's end. The node notices after it has received the messages in transit."""
         connection = self._connections.pop((caller.number, link), None)
         if connection is not None:
-            connection.heard = False
+            connection.client_open = False
             self._carry(connection, True, self._gone, connection)
 
     # --- the node's end --------------------------------------------------------------------------
 
-    def _say(self, connection: SimConnection, message: ClientMessage) -> None:
-        if connection.node.running and self._bears(connection):
+    def _send_to_client(self, connection: SimConnection, message: ClientMessage) -> None:
+        if connection.node.running and self._can_carry(connection):
             data = self._note(connection, False, message)
             self._carry(connection, False, self._to_client, connection, data)
 
@@ -198,7 +201,7 @@ class ClientLinks(Watcher):
 
     def _to_client(self, connection: SimConnection, data: bytes) -> None:
         for message in connection.to_client.feed(data):
-            if connection.heard:
+            if connection.client_open:
                 connection.caller.received(connection.link, message)
 
     def _gone(self, connection: SimConnection) -> None:
@@ -209,10 +212,10 @@ class ClientLinks(Watcher):
         if connection.at_node is not None:
             connection.at_node.gone()
 
-    # --- what lies between ------------------------------------------------------------------------
+    # --- the network ------------------------------------------------------------------------------
 
-    def _bears(self, connection: SimConnection) -> bool:
-        """Whether a connection carries a message; this is also where it may break or be clogged."""
+    def _can_carry(self, connection: SimConnection) -> bool:
+        """Return whether the connection carries the next message, after randomly resetting or stalling it."""
         if not connection.up:
             return False
         chance, conditions = self.random.random(), self.conditions
@@ -226,13 +229,13 @@ class ClientLinks(Watcher):
         return True
 
     def _end(self, connection: SimConnection, reason: str) -> None:
-        """Nothing is carried any more; the program hears of it behind what is under way."""
+        """Shut the connection down. The client notices after it has received the messages in transit."""
         connection.up = False
         self._post(connection, False, self._ended, connection, reason)
 
     def _ended(self, connection: SimConnection, reason: str) -> None:
-        if connection.heard:
-            connection.heard = False
+        if connection.client_open:
+            connection.client_open = False
             del self._connections[connection.caller.number, connection.link]
             connection.caller.closed(connection.link, reason)
 
@@ -244,13 +247,13 @@ class ClientLinks(Watcher):
             handle(*args)
 
     def _post(self, connection: SimConnection, to_node: bool, handle: Callable[..., None], *args: Any) -> None:
-        """In order, each way."""
+        """Schedule a delivery, preserving the order in each direction."""
         now_s = self.world.clock.seconds()
-        at_s = max(now_s + self._way_s(), connection.arrival_s[to_node], connection.clogged_until_s)
+        at_s = max(now_s + self._transit_s(), connection.arrival_s[to_node], connection.clogged_until_s)
         connection.arrival_s[to_node] = at_s
         self.world.clock.post(at_s - now_s, handle, *args)
 
-    def _way_s(self) -> float:
+    def _transit_s(self) -> float:
         return self.random.uniform(self.conditions.delay_min_s, self.conditions.delay_max_s)
 
     def _note(self, connection: SimConnection, to_node: bool, message: ClientMessage) -> bytes:

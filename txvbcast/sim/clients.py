@@ -1,4 +1,4 @@
-"""The clients of a random run: they hand in, ask again by request id, and read."""
+"""The workload of a random run: clients that submit transactions, retry them by request ID, and read."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.watch import Watcher
 
-#: The longest that a client waits, in seconds.
+#: The longest client timeout, in seconds.
 TIMEOUT_S = 4.0
-#: How often a client tries in all.
+#: Maximum number of attempts per request.
 ATTEMPTS_MAX = 4
 
 
 class Clients(Watcher):
-    """Many clients with a common rate; :meth:`stop` ends it.
+    """A random workload at the configured rate, which runs until :meth:`stop` is called.
 
-    A request's attempts have payloads of their own, so that the log shows which one took effect.
+    Each attempt at a request has its own payload, so that the log shows which attempt took effect.
     """
 
     def __init__(self, options: Options, random: Random) -> None:
@@ -30,12 +30,12 @@ class Clients(Watcher):
         self._attempts: dict[str, int] = {}
 
     def on_world(self, world: Cluster) -> None:
-        """Begin after a moment."""
+        """Start the workload after a short delay."""
         self.world = world
         world.clock.post(0.5, self._load)
 
     def stop(self) -> None:
-        """Hand in nothing new."""
+        """Stop submitting transactions."""
         self._stopped = True
 
     def _load(self) -> None:
@@ -69,7 +69,7 @@ class Clients(Watcher):
         self.world.submit(node_id, payload, mode, self._timeout_s(), request_id)
 
     def on_answer(self, outcome: Outcome) -> None:
-        """Whoever has no answer asks again, at any node; some ask again although they have one."""
+        """Retry a failed request on a random node. Some committed requests are also retried, to test deduplication."""
         request_id = outcome.request_id
         if request_id is None or self._stopped or self._attempts.get(request_id, ATTEMPTS_MAX) >= ATTEMPTS_MAX:
             return

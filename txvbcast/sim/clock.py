@@ -1,4 +1,4 @@
-"""Virtual time: an own heap, so that the same seed gives the same run."""
+"""Deterministic virtual clocks for the simulated world and its nodes."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from typing import Any
 
 import attrs
 
-#: Sums of delays in floating point may differ by this much.
+#: Tolerance for rounding errors in sums of delays.
 CLOCK_ERROR_S = 1e-9
 
 
 @attrs.define(eq=False, slots=True)
 class Call:
-    """A call to come; the part of IDelayedCall that is used."""
+    """A scheduled call. It implements the subset of ``IDelayedCall`` that nodes use."""
 
     at_s: float
     function: Callable[..., Any] | None
     args: tuple[Any, ...]
 
     def cancel(self) -> None:
-        """Do not call."""
+        """Cancel the call."""
         self.function = None
 
     def active(self) -> bool:
-        """Whether it is still to come."""
+        """Return whether the call is still pending."""
         return self.function is not None
 
     def run(self) -> None:
-        """Call now."""
+        """Run the call now, unless it was cancelled or has already run."""
         function, self.function = self.function, None
         if function is not None:
             function(*self.args)
 
 
 class SimClock:
-    """The time of a whole simulated world; calls due at the same time run first in, first out."""
+    """The virtual clock of a simulated world. Calls that are due at the same time run in FIFO order."""
 
     def __init__(self) -> None:
         self._now_s = 0.0
@@ -46,11 +46,11 @@ class SimClock:
         self.calls = 0
 
     def seconds(self) -> float:
-        """Seconds since the world began."""
+        """Return the seconds since the simulation started."""
         return self._now_s
 
     def post(self, delay_s: float, function: Callable[..., object], *args: Any) -> None:
-        """Call ``function`` after ``delay_s`` seconds, whatever happens meanwhile."""
+        """Call ``function`` after ``delay_s`` seconds. The call cannot be cancelled."""
         at_s = self._now_s + delay_s if delay_s > 0.0 else self._now_s
         heapq.heappush(self._heap, (at_s, next(self._order), function, args))
 
@@ -61,7 +61,7 @@ class SimClock:
         return call
 
     def run(self, until_s: float) -> None:
-        """Run every call that is due by ``until_s``; then it is ``until_s``."""
+        """Advance the clock to ``until_s``, running every call that is due by then."""
         heap = self._heap
         while heap and heap[0][0] <= until_s:
             self._now_s, _, function, args = heapq.heappop(heap)
@@ -71,11 +71,10 @@ class SimClock:
 
 
 class NodeClock:
-    """The clock of one node's process: while the process is stopped its calls pile up.
+    """The clock of one node's process, which holds calls back while the process is frozen.
 
-    When it goes on, overdue calls run before anything that came in over the network, as
-    they do in a real event loop.  A hypervisor may stop the guest's clock too: the guest
-    then never learns of the pause, and what was due comes later by as much.
+    When the process resumes, overdue calls run before any network input, as in a real event loop. A hypervisor may also
+    stop the guest's clock. The guest then cannot see the pause, and its calls are delayed by the length of the pause.
     """
 
     def __init__(self, world: SimClock) -> None:
@@ -86,11 +85,11 @@ class NodeClock:
         self._dead = False
 
     def seconds(self) -> float:
-        """The node's own time."""
+        """Return the node's local time, which excludes pauses during which its clock was stopped."""
         return self._world.seconds() - self._behind_s
 
     def callLater(self, delay_s: float, function: Callable[..., Any], *args: Any) -> Call:
-        """Call ``function`` after ``delay_s`` seconds, or when the process goes on."""
+        """Call ``function`` after ``delay_s`` seconds or, if the process is frozen then, when it resumes."""
         due_s = self.seconds() + delay_s
         call = Call(due_s, function, args)
         self._world.post(delay_s, self._due, due_s, call)
@@ -107,11 +106,11 @@ class NodeClock:
             call.run()
 
     def freeze(self) -> None:
-        """The process is stopped."""
+        """Hold back all calls until :meth:`thaw`."""
         self._frozen_at_s = self._world.seconds()
 
     def thaw(self, clock_stood: bool = False) -> None:
-        """The process goes on; ``clock_stood``: its clock was stopped with it."""
+        """Resume running calls. If ``clock_stood`` is true, local time did not advance during the pause."""
         if self._frozen_at_s is None:
             return
         if clock_stood:
@@ -122,6 +121,6 @@ class NodeClock:
             self._due(due_s, call)
 
     def kill(self) -> None:
-        """The process is gone: nothing of it is ever called again."""
+        """Discard all pending and future calls, because the process has died."""
         self._dead = True
         self._overdue.clear()

@@ -26,22 +26,22 @@ from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, 
 
 
 class Cluster:
-    """A cluster of ``nodes`` nodes and everything around it, from one seed; :meth:`start` begins it.
+    """A simulated cluster with its network, disks and clients, determined by one seed. :meth:`start` starts it.
 
-    :param watchers: told of all that happens.
-    :param disk_s: the shortest and longest time that a transaction of a store takes.
-    :param vote_delay: how long a resource manager takes to vote; None for no time at all.
-    :param witnesses: nodes that perform nothing.
-    :param upgraded: the cluster was begun by programs of level 1: its log does not say who has which disk.
-    :ivar further_managers: makes the resource managers that a node has besides its recorder.
-    :ivar refuse: why a node's resource manager refuses a transaction, empty to accept.
-    :ivar disk_factor: per node, how many times slower its disk is now.
-    :ivar given_up: members whose disk an operator has given up for lost.
-    :ivar lost_disks: those that nodes have had before, as they were then.
-    :ivar removed: nodes that have heard that they are members no longer, and ended.
+    :param watchers: the callbacks to notify of every event.
+    :param disk_s: the minimum and maximum duration of a log store write.
+    :param vote_delay: returns how long a resource manager takes to vote. None makes it vote immediately.
+    :param upgraded: whether the cluster was bootstrapped at feature level 1, so that its log registers no disks.
+    :param witnesses: the IDs of the witness nodes.
+    :ivar further_managers: creates the resource managers that each node has in addition to its recorder.
+    :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
+    :ivar disk_factor: the current slowdown factor of each node's disk.
+    :ivar given_up: the members whose disk an operator has declared lost.
+    :ivar lost_disks: the nodes' former disks, as they were when they were replaced.
+    :ivar removed: the nodes that exited after learning of their removal.
     :ivar lossy: whether disks may silently lose committed entries, so that logs can diverge.
-    :ivar quarantined: the nodes that have stopped for that reason, each with its error message.
-    :ivar performed: the committed log, as whoever was first has performed it.
+    :ivar quarantined: the nodes that stopped because their log diverged, each with its error message.
+    :ivar performed: the committed log. Each entry comes from the first node that applied it.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class Cluster:
         self.lossy = False
         self.quarantined: list[tuple[int, str]] = []
         self._joined: dict[int, tuple[MemberConfig, ...]] = {}
-        self._lives = itertools.count(1)
+        self._starts = itertools.count(1)
         self.nodes: dict[int, SimNode] = {}
 
     def start(self) -> None:
-        """Let every node begin, and then connect them."""
+        """Start all nodes, then connect them."""
         for node_id in self.disks:
             self._create(node_id)
         for node in self.nodes.values():
@@ -95,56 +95,56 @@ class Cluster:
         node = self.nodes[node_id] = SimNode(self, node_id, self.disks[node_id])
         node.driver.events.subscribe(lambda event: self.events.append((self.clock.seconds(), node_id, event)))
         self.network.add(node)
-        self.tell("on_life", node)
+        self.notify_watchers("on_life", node)
         return node
 
     def config_of(self, node_id: int) -> ProtocolConfig:
-        """A node's configuration: it has the members that there were when that was written."""
+        """Return a node's configuration, which lists the members at the time it was written."""
         members = self._joined.get(node_id, self.config.members)
         return attrs.evolve(self.config, node_id=node_id, members=members, witness=node_id in self.witnesses)
 
     def next_incarnation(self) -> int:
-        """Counts the lives of all nodes."""
-        return next(self._lives)
+        """Return the next value of a counter of process starts that all nodes share."""
+        return next(self._starts)
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
-        """Says how long the next transaction of a node's store takes."""
+        """Return a function that draws the duration of the next write to a node's log store."""
         shortest_s, longest_s = self._disk_s
         return lambda: self._disk_random.uniform(shortest_s, longest_s) * self.disk_factor[node_id]
 
-    def tell(self, what: str, subject: object) -> None:
-        """Tell the watchers by one of their methods."""
+    def notify_watchers(self, what: str, subject: object) -> None:
+        """Call the method named ``what`` on the watchers, with ``subject`` as its argument."""
         for hook in self.watchers.of(what):
             hook(subject)
 
     def violated(self, violation: Violation) -> None:
-        """Let it come out of the clock: there may be a Deferred between here and whoever runs the world."""
+        """Raise ``violation`` from the clock, where no Deferred can swallow it."""
         self.clock.post(0.0, _raise, violation)
 
     def note(self, fault: str) -> None:
-        """Something is done to the world: let the watchers know, in a line for people."""
-        self.tell("on_fault", fault)
+        """Report an injected fault to the watchers, as one line of text."""
+        self.notify_watchers("on_fault", fault)
 
     # --- time ---------------------------------------------------------------------------
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time by ``seconds``."""
         self.clock.run(self.clock.seconds() + seconds)
 
     def run_until(self, condition: Callable[[], bool], within_s: float, what: str, every_s: float = 0.001) -> float:
-        """Let time pass until ``condition`` holds, looked at ``every_s``; how long it took.
+        """Advance virtual time until ``condition`` holds, checking every ``every_s``. Return the elapsed time.
 
-        :raises AssertionError: it does not hold within ``within_s``.
+        :raises AssertionError: if the condition does not hold within ``within_s``.
         """
         began_s = self.clock.seconds()
         until_s = began_s + within_s
         while not condition():
             now_s = self.clock.seconds()
-            assert now_s < until_s, f"not within {within_s} s: {what}; {self.describe()}"
+            assert now_s < until_s, f"timed out after {within_s} s waiting for: {what}; {self.describe()}"
             self.clock.run(min(now_s + every_s, until_s))
         return self.clock.seconds() - began_s
 
-    # --- acts -----------------------------------------------------------------------------
+    # --- actions--------------------------------------------------------------------------
 
     def submit(
         self,
@@ -154,24 +154,26 @@ class Cluster:
         timeout_s: float = 5.0,
         request_id: str | None = None,
     ) -> Outcome:
-        """A client of ``node_id`` hands in a transaction."""
+        """Submit a transaction on node ``node_id``. The returned outcome is filled in when the node responds."""
         outcome = Outcome(payload, node_id, self.clock.seconds(), mode, request_id)
         self.outcomes.append(outcome)
-        self.tell("on_submitted", outcome)
+        self.notify_watchers("on_submitted", outcome)
 
-        def heard(answer: Committed | Failure) -> None:
+        def on_response(answer: Committed | Failure) -> None:
             outcome.answer = answer.value if isinstance(answer, Failure) else answer
             outcome.ended_s = self.clock.seconds()
-            self.clock.post(0.0, self.tell, "on_answer", outcome)  # a violation must come out of the clock
+            self.clock.post(
+                0.0, self.notify_watchers, "on_answer", outcome
+            )  # so that the Deferred cannot swallow a violation
 
         deferred: Deferred[Committed] = self.nodes[node_id].driver.submit(
             "recorder", payload, mode, timeout_s, request_id
         )
-        deferred.addBoth(heard)
+        deferred.addBoth(on_response)
         return outcome
 
     def read(self, node_id: int, key: bytes, timeout_s: float = 5.0) -> ClientRead:
-        """A client of ``node_id`` reads a register, linearizably."""
+        """Start a linearizable read of a register on node ``node_id``."""
         node = self.nodes[node_id]
         read = ClientRead(key, node_id, self.clock.seconds())
         self.reads.append(read)
@@ -184,43 +186,43 @@ class Cluster:
 
         def ended(_: None) -> None:
             read.ended_s = self.clock.seconds()
-            self.clock.post(0.0, self.tell, "on_read", read)
+            self.clock.post(0.0, self.notify_watchers, "on_read", read)
 
         node.driver.read_barrier(timeout_s).addCallbacks(answered, failed).addCallback(ended)
         return read
 
     def freeze(self, node_id: int) -> None:
-        """Stop a process as SIGSTOP does."""
+        """Pause a node's process, like SIGSTOP."""
         self.nodes[node_id].freeze()
 
     def thaw(self, node_id: int, clock_stood: bool = False) -> None:
-        """Let it go on; ``clock_stood``: as after a hypervisor's stop, its clock did not run meanwhile."""
+        """Resume a frozen node. If ``clock_stood`` is true, its clock was stopped too, as in a hypervisor pause."""
         self.nodes[node_id].thaw(clock_stood)
 
     def crash(self, node_id: int, keep: float = 0.0) -> None:
-        """Kill a process; ``keep``: how much of what its disk had under way is kept."""
+        """Kill a node's process. ``keep`` is the fraction of its pending writes that reach the disk."""
         node = self.nodes[node_id]
         node.crash(keep)
         for other in self.nodes:
             if other != node_id:
                 self.network.break_link(node_id, other, "the peer is gone")
-        self.tell("on_death", node)
+        self.notify_watchers("on_death", node)
 
     def change_disk(self, node_id: int, disk: Disk) -> None:
-        """Give a node that does not run another disk; it may have had it before."""
+        """Replace the disk of a node that is down. The new disk may be one of its former disks."""
         self.lost_disks = [(owner, lost) for owner, lost in self.lost_disks if lost is not disk]
         self.lost_disks.append((node_id, self.disks[node_id]))
         self.disks[node_id] = disk
 
     def change_member(self, asked: int, change: ChangeMember) -> Deferred[None]:
-        """An operator asks a node for another list of members; a new member begins once it is one."""
+        """Request a membership change on node ``asked``. An added member is started once the change succeeds."""
         done = self.nodes[asked].driver.change_member(change)
         if change.what is MemberChange.ADD:
             done.addCallback(lambda _: self.begin_member(asked, change.member))
         return done
 
     def begin_member(self, asked: int, node_id: int) -> None:
-        """Start the first process of a new member, which is configured with what node ``asked`` knows; only once."""
+        """Configure a new member from node ``asked``'s member list and start it, unless it already exists."""
         if node_id in self.nodes:
             return
         self.configure(node_id, asked)
@@ -229,12 +231,12 @@ class Cluster:
         self._create(node_id).start()
 
     def configure(self, node_id: int, asked: int) -> None:
-        """Have a node's configuration name the members that node ``asked`` knows."""
+        """Rewrite a node's configuration to list the members that node ``asked`` knows."""
         lines = self.nodes[asked].driver.replica.context.members
         self._joined[node_id] = tuple(MemberConfig(line.id, line.name, parse_address(line.peer)) for line in lines)
 
     def retire(self, node_id: int) -> None:
-        """A node has heard that it was removed: its process ends."""
+        """Terminate a node that has learned of its removal."""
         self.removed.add(node_id)
         self.crash(node_id)
 
@@ -245,16 +247,16 @@ class Cluster:
         self.change_disk(node_id, Disk(f"{NEW_DISK}after-quarantine-{len(self.quarantined)}"))
 
     def stop(self, node_id: int) -> Deferred[None]:
-        """An operator stops a node in order; fires when nothing keeps it, and the process may end."""
+        """Shut a node down cleanly. Return a Deferred that fires when its process may exit."""
         node = self.nodes[node_id]
-        self.tell("on_stop", node)
+        self.notify_watchers("on_stop", node)
         return node.driver.stop()
 
     def restart(self, node_id: int) -> None:
-        """Start a killed process again on its disk."""
+        """Restart a killed node from its disk."""
         self._create(node_id).start()
 
-    # --- looking -----------------------------------------------------------------------
+    # --- inspection--------------------------------------------------------------------
 
     @property
     def present(self) -> Mapping[int, SimNode]:
@@ -263,27 +265,27 @@ class Cluster:
 
     @property
     def serving(self) -> Mapping[int, SimNode]:
-        """Those of them that perform transactions."""
+        """The nodes that apply transactions: all except witnesses and removed nodes."""
         return {node_id: node for node_id, node in self.present.items() if node_id not in self.witnesses}
 
     @property
     def alive(self) -> Sequence[SimNode]:
-        """Nodes whose process runs, stopped or not."""
+        """The nodes whose process is alive, including frozen ones."""
         return [node for node in self.nodes.values() if node.running]
 
     def master(self) -> int:
-        """The one node that all running nodes take for master; 0 if they do not agree."""
+        """Return the master that all running, unfrozen nodes agree on, or 0 if they disagree."""
         masters = {node.driver.replica.master for node in self.alive if not node.frozen}
         return masters.pop() if len(masters) == 1 else 0
 
     def settled(self) -> bool:
-        """Whether every node is normal, follows one master and has applied the same log."""
+        """Return whether every node is normal, follows the same master and has applied the same log."""
         return not any(self._unsettled())
 
     def _unsettled(self) -> Sequence[str]:
-        """What keeps the cluster from being settled, in words."""
+        """Return the reasons why the cluster is not settled."""
         replicas = {node.node_id: node.driver.replica for node in self.alive}
-        found = [f"node {node_id} does not run" for node_id in self.present if node_id not in replicas]
+        found = [f"node {node_id} is not running" for node_id in self.present if node_id not in replicas]
         if not self.master():
             found.append("the nodes do not agree on a master")
         applied = {replica.journal.applied for replica in replicas.values()}
@@ -294,7 +296,7 @@ class Cluster:
             if replica.own.state != "normal":
                 found.append(f"node {node_id} is {replica.own.state}")
             if node_id in journal.table.removed:
-                found.append(f"node {node_id} was removed and still runs")
+                found.append(f"node {node_id} was removed and is still running")
             if not journal.applied == journal.tail == journal.stored:
                 found.append(f"node {node_id} has entries that are not stored, committed and applied")
             for peer, seen in replica.peers.items():
@@ -303,35 +305,35 @@ class Cluster:
         return found
 
     def waiting_for(self) -> Sequence[str]:
-        """Why the world is not quiet yet, in words; empty if it is."""
+        """Return the reasons why the cluster is not :meth:`quiet`, or an empty list if it is."""
         found = list(self._unsettled())
         waiting = [outcome.payload for outcome in self.outcomes if outcome.answer is None]
         if waiting:
-            found.append(f"{len(waiting)} clients wait for an answer, {waiting[0]!r} first")
+            found.append(f"{len(waiting)} clients are waiting for a response, starting with {waiting[0]!r}")
         reading = sum(read.seq is None and not read.failed for read in self.reads)
         if reading:
-            found.append(f"{reading} reads wait for an answer")
+            found.append(f"{reading} reads are waiting for a response")
         for node in self.alive:
             if node.driver.replica.membership.requests:
-                found.append(f"an operator waits for node {node.node_id}")
+                found.append(f"a membership change is pending on node {node.node_id}")
             if node.recorder.prepared:
                 found.append(f"node {node.node_id} still holds {next(iter(node.recorder.prepared))}")
             pending = node.driver.replica.submissions.pending
-            if pending:  # also what its client has long had answered by another node
+            if pending:  # includes transactions whose client already got a response from another node
                 found.append(f"{pending} transactions are pending on node {node.node_id}")
         return found
 
     def quiet(self) -> bool:
-        """Whether everything is settled, every client has an answer and nothing is left prepared or pending."""
+        """Return whether the cluster is settled, every client has a response, and nothing is prepared or pending."""
         return not self.waiting_for()
 
     def logs(self) -> dict[int, list[Entry]]:
-        """What each node's disk holds."""
+        """Return the log entries on each node's disk."""
         return {node_id: list(self.disks[node_id].entries) for node_id in self.present}
 
     def describe(self) -> str:
-        """What is waited for, and a line a node: for a failed test."""
-        lines = [f"it waits for: {'; '.join(self.waiting_for()) or 'nothing'}"]
+        """Describe the pending work and each node's state, for a failure message."""
+        lines = [f"pending: {'; '.join(self.waiting_for()) or 'nothing'}"]
         for node in self.nodes.values():
             replica = node.driver.replica
             journal = replica.journal
@@ -346,7 +348,7 @@ class Cluster:
 
 
 def _disk(node_id: int, upgraded: bool) -> Disk:
-    """With which a node begins."""
+    """Return a node's initial disk."""
     if not upgraded:
         return Disk(f"{NEW_DISK}{node_id}")
     epoch = epochs.pair(1, 1)

@@ -1,4 +1,4 @@
-"""What a flight and a heartbeat cost, by the number of nodes: messages, bytes and steps, counted in quiet clusters."""
+"""Count the messages, bytes and replica steps per flight and per heartbeat in idle clusters of various sizes."""
 
 from __future__ import annotations
 
@@ -18,24 +18,27 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Message, Mode
 
-#: The sizes of cluster that the table in docs/reference/performance.md is made of.
+#: The cluster sizes in the table in docs/reference/performance.md.
 SIZES = (2, 3, 5, 7, 15, 31, 51, 101)
-#: So many flights of a kind are counted, one after the other, each of one transaction of so many bytes.
+#: Number of consecutive single-transaction flights to average over, and their payload size.
 FLIGHTS, PAYLOAD_BYTES = 4, 128
-#: So long, in virtual seconds, until a flight has come to rest; and for so long heartbeats are counted.
+#: Virtual seconds to wait for a flight's traffic to end, and virtual seconds over which heartbeats are counted.
 REST_S, BEATS_S = 0.5, 2.0
-#: Every disk takes as long, and every way nearly: so the master's own disk is the first to have what it orders.
+#: Disk latency is constant and network delay nearly so, which makes the master the first to store each entry.
 DISK_S, CONDITIONS = (0.001, 0.001), Conditions(delay_min_s=0.0002, delay_max_s=0.0004)
-#: Who is master of a fresh cluster, and who coordinates flights elsewhere.
+#: The master of a new cluster, and the node that serves as a non-master coordinator.
 MASTER, OTHER = 1, 2
 
 _BEATS = (Heartbeat, HeartbeatReply)
 
 
 class Traffic(Watcher):
-    """Counts messages, their bytes and the steps of replicas; those of heartbeats apart from all others.
+    """A watcher that counts messages, bytes and replica steps, either for heartbeats or for all other traffic.
 
-    :ivar messages: by the name of their type; sent, steps: by node; sent_bytes: on the wire, with frames' headers.
+    :ivar messages: the number of messages of each type.
+    :ivar sent: the number of messages that each node sent.
+    :ivar sent_bytes: the number of bytes that each node sent, including frame headers.
+    :ivar steps: the number of replica steps on each node.
     """
 
     def __init__(self, beats: bool) -> None:
@@ -43,14 +46,14 @@ class Traffic(Watcher):
         self.reset()
 
     def reset(self) -> None:
-        """Forget what was."""
+        """Reset all counters."""
         self.messages: Counter[str] = Counter()
         self.sent: Counter[int] = Counter()
         self.sent_bytes: Counter[int] = Counter()
         self.steps: Counter[int] = Counter()
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-        """Nothing is lost here, so what comes in is what was sent."""
+        """Count a delivered message as sent, since this network loses nothing."""
         if isinstance(message, _BEATS) is self.beats:
             data = encode_frame(message) if by_link else encode_datagram(sender, CLUSTER_ID, message)
             self.messages[type(message).__name__] += 1
@@ -58,7 +61,7 @@ class Traffic(Watcher):
             self.sent_bytes[sender] += len(data)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """A step belongs to heartbeats if they or the ticks that make them lead to it."""
+        """Count a step. Steps caused by heartbeat messages or ticks count as heartbeat traffic."""
         of_beats = isinstance(event.message, _BEATS) if isinstance(event, Received) else _is_tick(event)
         if of_beats is self.beats:
             self.steps[node.node_id] += 1
@@ -70,11 +73,10 @@ def _is_tick(event: Input) -> bool:
 
 @attrs.frozen
 class Cost:
-    """Of one flight, or of one heartbeat of the master to all; on average.
+    """The average cost of one flight or of one round of heartbeats.
 
-    :ivar messages: by the name of their type, of all nodes together.
-    :ivar sent, sent_bytes, steps: of all nodes together.
-    :ivar busiest_sent, busiest_bytes, busiest_steps: of the node that has most of it.
+    ``messages`` (by type), ``sent``, ``sent_bytes`` and ``steps`` are totals over all nodes. Each ``busiest_`` field is
+    the maximum on any one node.
     """
 
     messages: Mapping[str, float]
@@ -87,7 +89,7 @@ class Cost:
 
     @classmethod
     def of(cls, traffic: Traffic, count: int) -> Cost:
-        """The traffic of ``count`` flights or beats, for one."""
+        """Average ``traffic`` over ``count`` flights or heartbeat rounds."""
         counters = (traffic.sent, traffic.sent_bytes, traffic.steps)
         messages = {name: number / count for name, number in sorted(traffic.messages.items())}
         totals = [sum(counter.values()) / count for counter in counters]
@@ -95,7 +97,7 @@ class Cost:
 
 
 class QuietCluster:
-    """A cluster in which nothing happens but what is counted."""
+    """An idle cluster whose only traffic is the traffic being measured."""
 
     def __init__(self, nodes: int, seed: int = 1) -> None:
         self._flights, self._beats = Traffic(beats=False), Traffic(beats=True)
@@ -104,7 +106,7 @@ class QuietCluster:
         self.world.run(self.world.config.heartbeat.interval_s / 5)  # counting begins and ends between two ticks
 
     def flight(self, mode: Mode, coordinator: int) -> Cost:
-        """What a flight of one transaction costs."""
+        """Measure the cost of a flight with one transaction."""
         self._flights.reset()
         for _ in range(FLIGHTS):
             outcome = self.world.submit(coordinator, b"x" * PAYLOAD_BYTES, mode)
@@ -113,7 +115,7 @@ class QuietCluster:
         return Cost.of(self._flights, FLIGHTS)
 
     def beat(self) -> Cost:
-        """What one heartbeat of the master to all others costs, and the ticks of every node in that time."""
+        """Measure the cost of one round of heartbeats, including every node's ticks during that interval."""
         self._beats.reset()
         self.world.run(BEATS_S)
         return Cost.of(self._beats, round(BEATS_S / self.world.config.heartbeat.interval_s))
@@ -123,11 +125,11 @@ class QuietCluster:
 
 
 def flight_messages(nodes: int, mode: Mode, coordinator: int) -> dict[str, int]:
-    """How many messages of each type a lonely flight leads to, if nothing is lost and nobody is away.
+    """Return the expected number of messages of each type for a single flight in a healthy cluster.
 
-    A node never sends to itself.  That an entry is committed is told to all at once; that every normal member has it,
-    at once to who waits for that, and to all others in a while (:class:`txvbcast.core.master_term.MasterTerm`).  Of two
-    nodes both have it when it is committed.
+    A node never sends to itself. The master announces a commit to all members immediately. It sends the fully
+    replicated watermark immediately to a coordinator that waits for it, and to the others after a delay (see
+    :class:`txvbcast.core.master_term.MasterTerm`). With two nodes, a committed entry is already fully replicated.
     """
     others = nodes - 1
     messages = {"Order": others, "Stored": others, "Committed": others * min(2, others)}
@@ -143,7 +145,7 @@ def flight_messages(nodes: int, mode: Mode, coordinator: int) -> dict[str, int]:
 
 
 def beat_messages(nodes: int) -> dict[str, int]:
-    """How many messages of each type a heartbeat leads to."""
+    """Return the expected number of messages of each type for one round of heartbeats."""
     return {"Heartbeat": nodes - 1, "HeartbeatReply": nodes - 1}
 
 
@@ -156,7 +158,7 @@ _HEAD = (
 
 
 def table(sizes: Sequence[int]) -> Iterator[str]:
-    """A line a size, as a table of Markdown: messages / kilobytes / steps, of all nodes together."""
+    """Yield a Markdown table with one row per cluster size. Each cell is total messages / kilobytes / steps."""
     yield f"| {' | '.join(_HEAD)} |"
     yield f"|{' --- |' * len(_HEAD)}"
     for nodes in sizes:

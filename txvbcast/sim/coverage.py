@@ -1,8 +1,7 @@
-"""Which rare situations a campaign of runs has been in, and which it never was.
+"""Track which coverage probes a campaign of simulation runs has hit.
 
-A campaign that never gets into a situation proves nothing about it.  Every run yields the
-set of marks that it has reached; a campaign counts them, and has failed if one of the marks
-that it was made for is missing.  The idea is that of FoundationDB's code probes.
+A campaign proves nothing about a branch that it never takes. Each run yields the set of probes that it hit, and the
+campaign reports those that no run hit. The idea comes from FoundationDB's code probes.
 """
 
 from __future__ import annotations
@@ -17,34 +16,35 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 
-#: Every enum of marks, under the title that it has in docs/contributing/coverage-probes.md.
-KINDS: Mapping[str, type[Enum]] = {"Situations of the protocol": CoverageProbe}
-#: How many of the marks that the fewest runs have reached a report names.
+#: Every enum of coverage probes, keyed by its heading in docs/contributing/coverage-probes.md.
+KINDS: Mapping[str, type[Enum]] = {"Protocol probes": CoverageProbe}
+#: Number of least frequently hit probes that a report lists.
 RAREST = 10
 
 
 class CoverageWatcher(Watcher):
-    """Sees what the replicas of one run reach, in all lives of all nodes."""
+    """A watcher that collects the coverage probes hit in one run, across all incarnations of all nodes."""
 
     def __init__(self) -> None:
-        self._lives: list[Set[CoverageProbe]] = []
+        self._probe_sets: list[Set[CoverageProbe]] = []
 
     def on_life(self, node: SimNode) -> None:
-        """Remember where this replica writes down what it reaches."""
-        self._lives.append(node.driver.replica.context.reached)
+        """Keep a reference to the new replica's set of hit probes."""
+        self._probe_sets.append(node.driver.replica.context.reached)
 
     @property
     def reached(self) -> frozenset[CoverageProbe]:
-        """What the run has reached so far."""
-        return frozenset().union(*self._lives)
+        """The probes that the run has hit so far."""
+        return frozenset().union(*self._probe_sets)
 
 
 @attrs.define
 class CoverageReport:
-    """How many runs of a campaign have reached each mark.
+    """The number of runs in a campaign that hit each coverage probe.
 
-    :ivar kinds: the enums whose members are the marks, in the order in which to report them.
-    :ivar runs: how many there were; counts: how many of them reached a mark.
+    :ivar kinds: the enums that define the probes, in reporting order.
+    :ivar runs: the total number of runs.
+    :ivar counts: the number of runs that hit each probe.
     """
 
     kinds: tuple[type[Enum], ...]
@@ -52,51 +52,52 @@ class CoverageReport:
     counts: Counter[Enum] = attrs.field(factory=Counter)
 
     def add(self, marks: Iterable[Enum]) -> None:
-        """Take note of one run; a mark that it names twice counts once."""
+        """Record the probes that one run hit. Duplicates count once."""
         self.runs += 1
         self.counts.update(set(marks))
 
     @property
     def marks(self) -> tuple[Enum, ...]:
-        """All that a campaign has to reach."""
-        return tuple(mark for kind in self.kinds for mark in kind)
+        """All probes that the campaign should hit."""
+        return tuple(probe for kind in self.kinds for probe in kind)
 
     @property
     def missing(self) -> tuple[Enum, ...]:
-        """What no run has reached."""
-        return tuple(mark for mark in self.marks if not self.counts[mark])
+        """The probes that no run has hit."""
+        return tuple(probe for probe in self.marks if not self.counts[probe])
 
     def report(self) -> list[str]:
-        """Lines for people: how much was reached, what the fewest runs did, and what none did."""
+        """Return report lines: the number of probes hit, the rarest probes, and those never hit."""
         marks, missing = self.marks, self.missing
-        reached = sorted((mark for mark in marks if self.counts[mark]), key=lambda mark: self.counts[mark])
-        lines = [f"{len(reached)} of {len(marks)} rare situations were reached in {self.runs} runs"]
+        reached = sorted((probe for probe in marks if self.counts[probe]), key=lambda probe: self.counts[probe])
+        lines = [f"{len(reached)} of {len(marks)} coverage probes were hit in {self.runs} runs"]
         if reached:
-            rarest = ", ".join(f"{mark.name} ({self.counts[mark]})" for mark in reached[:RAREST])
-            lines.append(f"reached by the fewest runs: {rarest}")
-        lines += [f"never reached: {mark.name}: {mark.value}" for mark in missing]
+            rarest = ", ".join(f"{probe.name} ({self.counts[probe]})" for probe in reached[:RAREST])
+            lines.append(f"hit by the fewest runs: {rarest}")
+        lines += [f"never hit: {probe.name}: {probe.value}" for probe in missing]
         return lines
 
 
 _INTRODUCTION = """\
-# The situations that a campaign of tests must reach
+# Coverage probes
 
 <!-- Generated from txvbcast/sim/coverage.py: TXVBCAST_REWRITE_DOCS=1 trial tests.sim.test_coverage -->
 
-A random run that never gets into a situation proves nothing about it. So the code says where a defect could hide: each
-mark below stands in one rare branch, and a replica keeps the set of those that it has been in. Nothing depends on that
-set, and it costs one addition to it. The simulator unites the sets of all nodes, in all their lives, over all seeds of
-a campaign, prints the marks that none of them has reached, and fails if there is one.
+A simulation proves nothing about a branch that it never takes. Each coverage probe below marks one rare branch in which
+a bug could hide. A replica records the probes that it hits in a set, which costs one insertion and never affects its
+behaviour. The [simulator](simulation.md) merges the sets of all incarnations of all nodes over all seeds of a campaign,
+and prints the probes that were never hit. With `--marks`, and in the test suite, a probe that was never hit is a
+failure.
 
-The idea is that of the code probes of FoundationDB and of the "sometimes" assertions of Antithesis.
+The idea comes from FoundationDB's code probes and Antithesis's "sometimes" assertions.
 """
 
 
 def page() -> str:
-    """``docs/contributing/coverage-probes.md``."""
+    """Return the text of ``docs/contributing/coverage-probes.md``."""
     lines = [_INTRODUCTION]
     for title, kind in KINDS.items():
-        lines += [f"## {title}", "", "| mark | the situation |", "| --- | --- |"]
-        lines += [f"| `{mark.name}` | {mark.value} |" for mark in kind]
+        lines += [f"## {title}", "", "| probe | situation |", "| --- | --- |"]
+        lines += [f"| `{probe.name}` | {probe.value} |" for probe in kind]
         lines.append("")
     return "\n".join(lines)

@@ -1,7 +1,7 @@
-"""A run as a space-time diagram: a lane per node, time downwards, messages as arrows.
+"""Draw a run as a space-time diagram, with one lane per node, time running downwards and messages as arrows.
 
-Time is stretched where much happens and squeezed where nothing does, so that a flight of two
-milliseconds can be read next to an absence of two seconds; the left margin says what time it is.
+Busy periods are stretched and idle periods compressed, so that a 2 ms flight is readable next to a 2 s absence. The
+left margin shows the time.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from txvbcast.sim.svg import Drawing, shortened, width_of
 from txvbcast.sim.trace import STANDINGS, Phase, Trace, TracedMessage, TraceEvent
 from txvbcast.wire import messages
 
-#: So many messages are drawn at most, so many lines of text and so many small marks: the latest.
+#: Maximum numbers of messages, text rows and markers in a diagram. The latest ones are drawn.
 ARROWS_MAX, ROWS_MAX, MARKS_MAX = 500, 300, 1000
 
-#: A moment's height: by its length, within these bounds.
+#: The vertical gap between two events is proportional to the time between them, within these limits.
 _PX_PER_S, _GAP_MIN, _GAP_MAX = 1200.0, 4.0, 40.0
 _ROW = 14.0
 _LANE, _TERM, _STOPPED = 12.0, 20.0, 30.0
 _TIME_WIDTH, _EDGE, _TEXT_WIDTH = 86.0, 34.0, 470.0
 
-#: A node's own state, in the order of an absence.
+#: Lane colour for each of a node's own states, in the order of an absence.
 OWN = {
     "normal": "#7cbf7c",
     "leaving": "#f4a95c",
@@ -38,7 +38,7 @@ OWN = {
     "returning": "#f2d14e",
     "catching_up": "#74abdf",
 }  # fmt: skip
-#: What stands around a lane for a role.
+#: Colour of the lane's border for each mastership role.
 TERMS = {
     "master": "#27335e",
     "starting": "#8794cf",
@@ -46,9 +46,9 @@ TERMS = {
     "claiming": "#e79ac0",
     "probing": "#f6d5e4",
 }
-#: The stripe beside a lane: another colour for another epoch.
+#: Colours of the stripe beside a lane, which changes with the epoch.
 EPOCHS = ("#0b7a75", "#c8553d", "#6a4c93", "#e0a100", "#1982c4", "#8a5a44", "#7b9e00")
-#: Families of messages: colour, and the beginning and end of their opcodes.
+#: The colour and opcode range of each family of messages.
 FAMILIES = {
     "flights": ("#2b8a4b", range(10, 13)),
     "log": ("#1f5fbf", range(13, 16)),
@@ -67,9 +67,20 @@ _FAMILY_OF = {
     for name, (_, codes) in FAMILIES.items()
     if opcode in codes
 }
-#: What is said in a row of its own, besides the first of those who see a member's standing.
-_TOLD = ("fault", "cut", "life", "death", "frozen", "thawed", "own_standing", "mastership", "node_disk", "quorum_lost")
-#: What is a small mark at a lane, and on which side.
+#: Kinds of event that get a text row. The first report of each standing change also gets one.
+_ROW_KINDS = (
+    "fault",
+    "cut",
+    "life",
+    "death",
+    "frozen",
+    "thawed",
+    "own_standing",
+    "mastership",
+    "node_disk",
+    "quorum_lost",
+)
+#: Kinds of event that are drawn as a marker on a lane.
 _MARKED = ("applied", "submitted", "answered", "read")
 
 _STYLE = """
@@ -98,18 +109,19 @@ svg { background: #fff; font-family: "Helvetica Neue", Arial, "DejaVu Sans", san
 
 
 def draw(trace: Trace, title: str, notes: Sequence[str] = (), violation: str = "") -> str:
-    """The run in ``trace`` as an SVG document, once it has ended.
+    """Return an SVG diagram of a finished run.
 
-    :param notes: lines below the title; violation: what does not hold, if it was at the end of the trace.
+    :param notes: lines to show below the title.
+    :param violation: the violation that ended the run. It is shown only if the trace extends to the end.
     """
     return _Diagram(trace, violation).draw(title, notes)
 
 
 class _Scale:
-    """Where on the page a time is."""
+    """The mapping from virtual time to vertical position."""
 
     def __init__(self, rows: Counter[float], top: float) -> None:
-        """:param rows: the moments of interest, and how many rows of text each needs."""
+        """:param rows: the number of text rows needed at each event time."""
         self._times = sorted(rows)
         self._ys: list[float] = []
         y, free = top, top
@@ -122,22 +134,22 @@ class _Scale:
         self.bottom = max(y, free) + _GAP_MAX / 2
 
     def y(self, at_s: float) -> float:
-        """A time before the first moment is at the top, one after the last at the bottom."""
-        place = bisect_left(self._times, at_s)
-        if place == len(self._times):
+        """Return the vertical position of a time. Times outside the diagram are clamped to its top or bottom."""
+        index = bisect_left(self._times, at_s)
+        if index == len(self._times):
             return self.bottom
-        if place == 0 or self._times[place] == at_s:
-            return self._ys[place]
-        (before_s, after_s), (above, below) = self._times[place - 1 : place + 1], self._ys[place - 1 : place + 1]
+        if index == 0 or self._times[index] == at_s:
+            return self._ys[index]
+        (before_s, after_s), (above, below) = self._times[index - 1 : index + 1], self._ys[index - 1 : index + 1]
         return above + (below - above) * (at_s - before_s) / (after_s - before_s)
 
     def moments(self) -> Iterator[tuple[float, float]]:
-        """Times of interest and where they are, from the top on."""
+        """Return the (time, vertical position) pair of each event, from top to bottom."""
         return zip(self._times, self._ys, strict=True)
 
 
-class _Places:
-    """Where text stands already."""
+class _OccupiedAreas:
+    """The rectangles already occupied by text, used to keep labels from overlapping."""
 
     _CELL = 16.0
 
@@ -145,7 +157,7 @@ class _Places:
         self._boxes: dict[int, list[tuple[float, float, float, float]]] = defaultdict(list)
 
     def take(self, x1: float, y1: float, x2: float, y2: float) -> bool:
-        """Occupy a box, unless something is there."""
+        """Reserve a rectangle if it is free, and return whether it was."""
         cells = range(int(y1 // self._CELL), int(y2 // self._CELL) + 1)
         for cell in cells:
             if any(x1 < right and left < x2 and y1 < low and high < y2 for left, high, right, low in self._boxes[cell]):
@@ -157,25 +169,25 @@ class _Places:
 
 @attrs.frozen
 class _Part:
-    """What of a trace is drawn: all of it, or the latest that is not too much to look at.
+    """The part of a trace that is drawn: all of it, or the latest part that fits the limits.
 
-    :ivar omitted: whether something was left out before ``from_s``.
+    :ivar omitted: whether events before ``from_s`` were left out.
     """
 
     from_s: float
     to_s: float
     omitted: bool
-    passages: Sequence[TracedMessage]
+    traced_messages: Sequence[TracedMessage]
     rows: Sequence[TraceEvent]
     marks: Sequence[TraceEvent]
 
     @classmethod
     def of(cls, trace: Trace) -> _Part:
-        rows = list(_rows(trace.happenings))
-        marks = [each for each in trace.happenings if each.kind in _MARKED and each.node_id]
+        rows = list(_rows(trace.trace_events))
+        marks = [each for each in trace.trace_events if each.kind in _MARKED and each.node_id]
         from_s = max(
             trace.from_s,
-            _latest_s([each.sent_s for each in trace.passages], ARROWS_MAX),
+            _latest_s([each.sent_s for each in trace.traced_messages], ARROWS_MAX),
             _latest_s([each.at_s for each in rows], ROWS_MAX),
             _latest_s([each.at_s for each in marks], MARKS_MAX),
         )
@@ -183,32 +195,32 @@ class _Part:
             from_s,
             min(trace.to_s, trace.world.clock.seconds()),
             from_s > trace.from_s,
-            [each for each in trace.passages if each.sent_s >= from_s],
+            [each for each in trace.traced_messages if each.sent_s >= from_s],
             [each for each in rows if each.at_s >= from_s],
             [each for each in marks if each.at_s >= from_s],
         )
 
 
 def _latest_s(times: Iterable[float], count: int) -> float:
-    """From when on no more than ``count`` of these are left."""
+    """Return the earliest start time that leaves at most ``count`` of ``times``."""
     ordered = sorted(times)
     return math.nextafter(ordered[-count - 1], math.inf) if len(ordered) > count else 0.0
 
 
-def _rows(happenings: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
-    """What is said in words; of those who see the same standing of a member only the first."""
+def _rows(trace_events: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
+    """Yield the events that get a text row. If several nodes report the same standing, yield only the first."""
     seen: dict[int, str] = {}
-    for each in happenings:
+    for each in trace_events:
         if each.kind in STANDINGS:
             if seen.get(each.about) != each.kind:
                 seen[each.about] = each.kind
                 yield each
-        elif each.kind in _TOLD:
+        elif each.kind in _ROW_KINDS:
             yield each
 
 
 class _Diagram:
-    """The picture while it is drawn."""
+    """A diagram under construction."""
 
     def __init__(self, trace: Trace, violation: str) -> None:
         self.trace = trace
@@ -219,14 +231,14 @@ class _Diagram:
         self.words_x = self.x(self.nodes[-1]) + _EDGE + 6.0
         self.width = self.words_x + _TEXT_WIDTH
         self.drawing = Drawing()
-        self.places = _Places()
+        self.occupied = _OccupiedAreas()
 
     def x(self, node_id: int) -> float:
-        """The middle of a node's lane."""
+        """Return the horizontal centre of a node's lane."""
         return _TIME_WIDTH + _EDGE + self.nodes.index(node_id) * self.spacing
 
     def draw(self, title: str, notes: Sequence[str]) -> str:
-        """All of it, from the back to the front."""
+        """Draw all layers from back to front, and return the SVG text."""
         top = self.draw_head(title, notes)
         self.scale = _Scale(self._moments(), top)
         self.draw_cuts()
@@ -234,25 +246,25 @@ class _Diagram:
         self.draw_rows()
         for node_id in self.nodes:
             self.draw_lane(node_id)
-        for passage in self.part.passages:
-            self.draw_passage(passage)
+        for traced in self.part.traced_messages:
+            self.draw_message(traced)
         for mark in self.part.marks:
             self.draw_mark(mark)
-        for passage in self.part.passages:
-            self.draw_label(passage)
+        for traced in self.part.traced_messages:
+            self.draw_label(traced)
         for node_id in self.nodes:
             self.draw_ids(node_id)
         bottom = self.draw_violation()
         return self.drawing.render(self.width, bottom, title, _STYLE + _colours(), _definitions())
 
     def _moments(self) -> Counter[float]:
-        """When anything happens, and how many rows of text that takes."""
+        """Return the time of every event, with the number of text rows that it needs."""
         part = self.part
         rows = Counter({part.from_s: 0, part.to_s: 0})
         rows.update(each.at_s for each in part.rows)
         times = [each.at_s for each in part.marks]
-        for passage in part.passages:
-            times += [passage.sent_s, passage.sent_s if passage.received_s is None else passage.received_s]
+        for traced in part.traced_messages:
+            times += [traced.sent_s, traced.sent_s if traced.received_s is None else traced.received_s]
         times += [phase.at_s for phases in self.trace.phases.values() for phase in phases]
         times += [at_s for at_s, _ in self.trace.cuts]
         for at_s in times:
@@ -263,34 +275,36 @@ class _Diagram:
     # --- around the lanes -----------------------------------------------------------------
 
     def draw_head(self, title: str, notes: Sequence[str]) -> float:
-        """Title, notes, legend and the nodes' names; where the lanes begin."""
+        """Draw the title, notes, legend and node names. Return the vertical position at which the lanes start."""
         drawing, part = self.drawing, self.part
         drawing.text("title", 16.0, 28.0, title)
-        said = [*notes, f"from {part.from_s:.4f} s to {part.to_s:.4f} s; time is stretched where much happens"]
+        notes_shown = [*notes, f"from {part.from_s:.4f} s to {part.to_s:.4f} s; busy periods are stretched"]
         if part.omitted:
-            said.append(f"earlier events are left out: more than {ARROWS_MAX} messages or {ROWS_MAX} lines")
+            notes_shown.append(f"earlier events are left out: more than {ARROWS_MAX} messages or {ROWS_MAX} lines")
         y = 46.0
-        for line in said:
-            for piece in textwrap.wrap(line, int((self.width - 32.0) / 6.0)):
-                drawing.text("note", 16.0, y, piece)
+        for line in notes_shown:
+            for wrapped in textwrap.wrap(line, int((self.width - 32.0) / 6.0)):
+                drawing.text("note", 16.0, y, wrapped)
                 y += 15.0
-        y = _Legend(drawing, self.width).draw(y + 6.0, {_FAMILY_OF[type(each.message)] for each in part.passages})
+        y = _Legend(drawing, self.width).draw(
+            y + 6.0, {_FAMILY_OF[type(each.message)] for each in part.traced_messages}
+        )
         for node_id in self.nodes:
             drawing.text("head", self.x(node_id), y + 22.0, f"node {node_id}")
         return y + 40.0
 
     def draw_cuts(self) -> None:
-        """A band across all lanes while some nodes cannot reach others."""
+        """Draw a band across all lanes for each network partition."""
         ends = [at_s for at_s, _ in self.trace.cuts][1:] + [self.part.to_s]
         for (from_s, cut), to_s in zip(self.trace.cuts, ends, strict=True):
             if cut and to_s > self.part.from_s:
                 y1, y2 = self.scale.y(from_s), self.scale.y(to_s)
                 pairs = ", ".join(f"{one} to {other}" for one, other in sorted(cut))
                 x1 = self.x(self.nodes[0]) - _EDGE
-                self.drawing.rect("cut", x1, y1, self.words_x - 8.0 - x1, y2 - y1, f"nothing passes from {pairs}")
+                self.drawing.rect("cut", x1, y1, self.words_x - 8.0 - x1, y2 - y1, f"no traffic from {pairs}")
 
     def draw_times(self) -> None:
-        """What time it is, wherever there is room to say so."""
+        """Draw time labels and grid lines wherever they fit."""
         free = 0.0
         for at_s, y in self.scale.moments():
             if y >= free:
@@ -299,7 +313,7 @@ class _Diagram:
                 free = y + 26.0
 
     def draw_rows(self) -> None:
-        """What is said in words, to the right of the lanes."""
+        """Draw the event descriptions to the right of the lanes."""
         taken = Counter[float]()
         for row in self.part.rows:
             y = self.scale.y(row.at_s)
@@ -313,14 +327,14 @@ class _Diagram:
             self.drawing.text(name, self.words_x, row_y + 3.5, shown, f"{row.at_s:.6f} s: {text}")
 
     def draw_violation(self) -> float:
-        """What does not hold, where the run ended; the lower end of the picture."""
+        """Draw the violation, if any, below the lanes. Return the height of the diagram."""
         y = self.scale.bottom
         if not self.violation:
             return y + 20.0
         self.drawing.line("violation", (_TIME_WIDTH, y, self.width - 12.0, y))
         letters = int((self.width - 64.0) / 6.4)
-        lines = [piece for line in self.violation.splitlines() for piece in textwrap.wrap(line, letters) or [""]]
-        shown = lines if len(lines) <= 16 else [*lines[:16], f"{len(lines) - 16} lines more"]
+        lines = [wrapped for line in self.violation.splitlines() for wrapped in textwrap.wrap(line, letters) or [""]]
+        shown = lines if len(lines) <= 16 else [*lines[:16], f"{len(lines) - 16} more lines"]
         self.drawing.rect("box", 16.0, y + 12.0, self.width - 32.0, 34.0 + 16.0 * len(shown))
         self.drawing.text("what-title", 28.0, y + 32.0, "Violation")
         for number, line in enumerate(shown):
@@ -330,14 +344,14 @@ class _Diagram:
     # --- lanes ------------------------------------------------------------------------------
 
     def _spans(self, node_id: int) -> Iterator[tuple[Phase, float, float]]:
-        """A node's phases in the picture, from where to where."""
+        """Yield each visible phase of a node, with its top and bottom positions."""
         phases = list(self.trace.phases.get(node_id, ()))
         for phase, to_s in zip(phases, [*(each.at_s for each in phases[1:]), self.part.to_s], strict=True):
             if to_s >= self.part.from_s:
                 yield phase, self.scale.y(phase.at_s), self.scale.y(to_s)
 
     def draw_lane(self, node_id: int) -> None:
-        """How a node was all the time."""
+        """Draw a node's lane."""
         self.drawing.begin("node", f"node {node_id}")
         spans = list(self._spans(node_id))
         for phase, y1, y2 in spans:
@@ -347,86 +361,86 @@ class _Diagram:
         self.drawing.end()
 
     def draw_phase(self, x: float, phase: Phase, y1: float, y2: float) -> None:
-        """As long as nothing about a node changes."""
-        if not phase.life:
-            self.drawing.line("dead", (x, y1, x, y2), "does not run")
+        """Draw one section of a lane, during which the node's state is constant."""
+        if not phase.incarnation:
+            self.drawing.line("dead", (x, y1, x, y2), "not running")
             return
-        told = f"{phase.own}, {phase.role}, life {phase.life}, epoch {epochs.text(phase.epoch)}"
-        told += ", stopped" if phase.frozen else ""
+        tooltip = f"{phase.own}, {phase.role}, incarnation {phase.incarnation}, epoch {epochs.text(phase.epoch)}"
+        tooltip += ", frozen" if phase.frozen else ""
         if phase.frozen:
-            self.drawing.rect("stopped", x - _STOPPED / 2, y1, _STOPPED, y2 - y1, told)
+            self.drawing.rect("stopped", x - _STOPPED / 2, y1, _STOPPED, y2 - y1, tooltip)
         if phase.role in TERMS:
-            self.drawing.rect("term", x - _TERM / 2, y1, _TERM, y2 - y1, told, TERMS[phase.role])
-        self.drawing.rect("lane", x - _LANE / 2, y1, _LANE, y2 - y1, told, OWN[phase.own])
+            self.drawing.rect("term", x - _TERM / 2, y1, _TERM, y2 - y1, tooltip, TERMS[phase.role])
+        self.drawing.rect("lane", x - _LANE / 2, y1, _LANE, y2 - y1, tooltip, OWN[phase.own])
         if phase.epoch:
-            self.drawing.rect("stripe", x + _TERM / 2 + 1.0, y1, 3.0, y2 - y1, told, _epoch_colour(phase.epoch))
+            self.drawing.rect("stripe", x + _TERM / 2 + 1.0, y1, 3.0, y2 - y1, tooltip, _epoch_colour(phase.epoch))
 
     def draw_change(self, x: float, before: Phase, after: Phase, y: float) -> None:
-        """A death, a new life, another epoch."""
-        if before.life and not after.life:
+        """Mark a crash, restart or epoch change between two phases."""
+        if before.incarnation and not after.incarnation:
             for dx in (-6.0, 6.0):
                 self.drawing.line("crash", (x - dx, y - 6.0, x + dx, y + 6.0), "killed")
-        elif after.life != before.life:
-            self.drawing.circle("birth", x, y, 5.0, f"life {after.life}")
-        if after.life and after.epoch != before.epoch:
+        elif after.incarnation != before.incarnation:
+            self.drawing.circle("birth", x, y, 5.0, f"incarnation {after.incarnation}")
+        if after.incarnation and after.epoch != before.epoch:
             text = epochs.text(after.epoch)
             x1 = x + _TERM / 2 + 6.0
-            if self.places.take(x1, y, x1 + width_of(text, 9.0), y + 10.0):
+            if self.occupied.take(x1, y, x1 + width_of(text, 9.0), y + 10.0):
                 self.drawing.text("epoch", x1, y + 9.0, text, f"follows the log of epoch {text}")
 
     def draw_ids(self, node_id: int) -> None:
-        """Whose lane it is, now and then."""
+        """Repeat the node's ID at intervals along its lane."""
         y = self.scale.y(self.part.from_s) + 120.0
         while y < self.scale.bottom:
             self.drawing.text("id", self.x(node_id), y, str(node_id))
             y += 240.0
 
     def draw_mark(self, mark: TraceEvent) -> None:
-        """An entry that takes effect, or a client's coming and going."""
+        """Draw the marker for an applied entry, a submission or a response."""
         x, y = self.x(mark.node_id), self.scale.y(mark.at_s)
-        told = f"{mark.at_s:.6f} s: node {mark.node_id}: {mark.text}"
+        tooltip = f"{mark.at_s:.6f} s: node {mark.node_id}: {mark.text}"
         edge = x - _TERM / 2
         if mark.kind == "applied":
-            self.drawing.circle("applied", x, y, 2.4, told)
+            self.drawing.circle("applied", x, y, 2.4, tooltip)
             width = width_of(mark.label, 8.5)
-            if self.places.take(edge - 3.0 - width, y - 8.0, edge - 3.0, y + 1.0):
-                self.drawing.text("seq", edge - 3.0, y + 0.5, mark.label, told)
+            if self.occupied.take(edge - 3.0 - width, y - 8.0, edge - 3.0, y + 1.0):
+                self.drawing.text("seq", edge - 3.0, y + 0.5, mark.label, tooltip)
         elif mark.kind == "submitted":
             points = [(edge - 8.0, y - 3.5), (edge - 1.0, y), (edge - 8.0, y + 3.5)]
-            self.drawing.path("submitted", points, True, told)
+            self.drawing.path("submitted", points, True, tooltip)
         else:
             points = [(edge - 1.0, y - 3.5), (edge - 8.0, y), (edge - 1.0, y + 3.5)]
-            self.drawing.path(_ANSWERS.get(mark.label, "unknown"), points, True, told)
+            self.drawing.path(_ANSWERS.get(mark.label, "unknown"), points, True, tooltip)
 
     # --- messages -----------------------------------------------------------------------------
 
-    def _ends(self, passage: TracedMessage) -> tuple[float, float, float, float]:
-        """Where a message begins and ends; a lost one ends before its receiver."""
-        way = 1 if self.x(passage.to) > self.x(passage.sender) else -1
+    def _ends(self, traced: TracedMessage) -> tuple[float, float, float, float]:
+        """Return the end points of a message's arrow. An undelivered message's arrow stops short of the receiver."""
+        way = 1 if self.x(traced.to) > self.x(traced.sender) else -1
         edge = way * (_TERM / 2 + 1.0)
-        x1, x2, y1 = self.x(passage.sender) + edge, self.x(passage.to) - edge, self.scale.y(passage.sent_s)
-        if passage.received_s is not None:
-            return x1, y1, x2, self.scale.y(passage.received_s)
+        x1, x2, y1 = self.x(traced.sender) + edge, self.x(traced.to) - edge, self.scale.y(traced.sent_s)
+        if traced.received_s is not None:
+            return x1, y1, x2, self.scale.y(traced.received_s)
         return x1, y1, x2 - way * 0.25 * self.spacing, y1 + 10.0
 
-    def draw_passage(self, passage: TracedMessage) -> None:
-        """A message from where it was sent to where it was received, or to nowhere."""
-        ends = self._ends(passage)
+    def draw_message(self, traced: TracedMessage) -> None:
+        """Draw the arrow for a delivered, lost or in-transit message."""
+        ends = self._ends(traced)
         _, _, x2, y2 = ends
-        family = _FAMILY_OF[type(passage.message)]
-        sent = f"{passage.sender} to {passage.to}: {message_text(passage.message)}\nsent at {passage.sent_s:.6f} s"
-        way = f"way {'link' if passage.by_link else 'datagram'} f-{family}"
-        if passage.received_s is not None:
-            self.drawing.begin("message arrived", f"{sent}, received at {passage.received_s:.6f} s")
-            shown = passage.received_s <= self.part.to_s
+        family = _FAMILY_OF[type(traced.message)]
+        sent = f"{traced.sender} to {traced.to}: {message_text(traced.message)}\nsent at {traced.sent_s:.6f} s"
+        way = f"way {'link' if traced.by_link else 'datagram'} f-{family}"
+        if traced.received_s is not None:
+            self.drawing.begin("message arrived", f"{sent}, received at {traced.received_s:.6f} s")
+            shown = traced.received_s <= self.part.to_s
             self._draw_way(way if shown else f"{way} waiting", ends, f"a-{family}" if shown else "")
-        elif self.trace.lost(passage):
+        elif self.trace.lost(traced):
             self.drawing.begin("message lost", f"{sent}, lost")
             self._draw_way(way, ends)
             self.drawing.path(f"cross f-{family}", [(x2 - 3.5, y2 - 3.5), (x2 + 3.5, y2 + 3.5)])
             self.drawing.path(f"cross f-{family}", [(x2 - 3.5, y2 + 3.5), (x2 + 3.5, y2 - 3.5)])
         else:
-            self.drawing.begin("message on-its-way", f"{sent}, on its way when the run ended")
+            self.drawing.begin("message on-its-way", f"{sent}, in transit when the run ended")
             self._draw_way(f"{way} waiting", ends)
         self.drawing.end()
 
@@ -434,25 +448,25 @@ class _Diagram:
         self.drawing.line("hit", ends)
         self.drawing.line(name, ends, arrow=arrow)
 
-    def draw_label(self, passage: TracedMessage) -> None:
-        """A message's name, in the first gap between lanes that has room for it."""
-        x1, y1, x2, y2 = self._ends(passage)
-        text = short_text(passage.message)
+    def draw_label(self, traced: TracedMessage) -> None:
+        """Draw a message's label in the first gap between lanes where it fits."""
+        x1, y1, x2, y2 = self._ends(traced)
+        text = short_text(traced.message)
         half = width_of(text, 9.0) / 2
-        first, last = self.nodes.index(passage.sender), self.nodes.index(passage.to)
+        first, last = self.nodes.index(traced.sender), self.nodes.index(traced.to)
         step = 1 if last > first else -1
-        for place in range(first, last, step):
-            x = self.x(self.nodes[place]) + step * self.spacing / 2
+        for index in range(first, last, step):
+            x = self.x(self.nodes[index]) + step * self.spacing / 2
             part = (x - x1) / (x2 - x1)
             if part > 1.0 or half > (self.spacing - _TERM) / 2 - 4.0:
                 return
             for y in (y1 + (y2 - y1) * part - 2.0, y1 + (y2 - y1) * part + 9.0):
-                if self.places.take(x - half, y - 8.0, x + half, y + 1.0):
-                    self.drawing.text(f"label l-{_FAMILY_OF[type(passage.message)]}", x, y, text)
+                if self.occupied.take(x - half, y - 8.0, x + half, y + 1.0):
+                    self.drawing.text(f"label l-{_FAMILY_OF[type(traced.message)]}", x, y, text)
                     return
 
 
-#: The class of a mark by what the client heard.
+#: CSS class of a response marker, by outcome.
 _ANSWERS = {
     "committed": "committed",
     "Aborted": "refused",
@@ -468,14 +482,14 @@ def _epoch_colour(epoch: int) -> str:
 
 
 def _colours() -> str:
-    """The style of each family of messages."""
+    """Return the CSS rules for the message families."""
     return "\n".join(
         f".f-{name} {{ stroke: {colour}; }} .l-{name} {{ fill: {colour}; }}" for name, (colour, _) in FAMILIES.items()
     )
 
 
 def _definitions() -> str:
-    """Arrowheads, and the hatching of a stopped process."""
+    """Return the SVG definitions for arrowheads and for the hatching of a frozen process."""
     heads = "".join(
         f'<marker id="a-{name}" viewBox="0 0 8 8" refX="7.5" refY="4" markerWidth="7" markerHeight="7" '
         f'markerUnits="userSpaceOnUse" orient="auto"><path d="M 0 .6 L 8 4 L 0 7.4 Z" fill="{colour}"/></marker>'
@@ -488,19 +502,19 @@ def _definitions() -> str:
     )
 
 
-#: Draws a sample at the left end of a line of text.
+#: A function that draws a legend symbol at the given position.
 _Show = Callable[[float, float], None]
 
 
 class _Legend:
-    """What shapes and colours mean, in as many lines as it takes."""
+    """The legend that explains a diagram's shapes and colours."""
 
     def __init__(self, drawing: Drawing, width: float) -> None:
         self._drawing = drawing
         self._right = width - 16.0
 
     def draw(self, y: float, families: set[str]) -> float:
-        """All of it; its lower end."""
+        """Draw the legend at ``y`` and return the position of its bottom edge."""
         for items in (self._lanes(), self._terms(), self._ways(families), self._marks()):
             y = self._row(y, items)
         return y
@@ -508,15 +522,15 @@ class _Legend:
     def _lanes(self) -> list[tuple[str, _Show]]:
         return [
             *((state.replace("_", " "), self._box("lane", 4.0, 12.0, colour)) for state, colour in OWN.items()),
-            ("stopped", self._box("stopped", 0.0, 20.0)),
-            ("does not run", self._line("dead")),
+            ("frozen", self._box("stopped", 0.0, 20.0)),
+            ("not running", self._line("dead")),
         ]
 
     def _terms(self) -> list[tuple[str, _Show]]:
         return [
             *((role.replace("_", " "), self._box("term", 0.0, 20.0, colour)) for role, colour in TERMS.items()),
             ("epoch followed", self._box("stripe", 8.0, 3.0, EPOCHS[0])),
-            ("nodes cut off from each other", self._box("cut", 0.0, 20.0)),
+            ("network partition", self._box("cut", 0.0, 20.0)),
         ]
 
     def _ways(self, families: set[str]) -> list[tuple[str, _Show]]:
@@ -529,11 +543,11 @@ class _Legend:
         return [
             ("lost", self._cross),
             ("applies an entry (its seq)", self._dot),
-            ("a client hands in", self._triangle("submitted", 1)),
-            ("hears committed", self._triangle("committed", -1)),
-            ("hears aborted, or not at all begun", self._triangle("refused", -1)),
-            ("hears that the outcome is unknown", self._triangle("unknown", -1)),
-            ("a read is answered", self._triangle("read", -1)),
+            ("transaction submitted", self._triangle("submitted", 1)),
+            ("committed", self._triangle("committed", -1)),
+            ("aborted or rejected", self._triangle("refused", -1)),
+            ("outcome unknown", self._triangle("unknown", -1)),
+            ("read served", self._triangle("read", -1)),
         ]
 
     def _row(self, y: float, items: Sequence[tuple[str, _Show]]) -> float:

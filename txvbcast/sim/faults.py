@@ -1,4 +1,4 @@
-"""What can be done to a simulated cluster while it works: one function for each kind of fault."""
+"""Fault injection for simulated clusters, with one function for each kind of fault."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Role
 
-#: How often mastership changes hands while a node is away: more often than a START has room for epochs.
+#: Number of handovers in the ``restless`` fault. It exceeds the number of epochs that a START can list.
 MOVES = 2 * RUNS_MAX
 
-#: No more are added.
+#: Cluster size at which the ``joined`` fault stops adding members.
 NODES_MAX = 7
 
 Fault = Callable[["FaultInjector", int], None]
@@ -43,47 +43,46 @@ def _swallow(failure: Failure, *expected: type[Exception]) -> None:
 
 
 def _log_of(node: SimNode) -> tuple[int, int]:
-    """How new and how long it is."""
+    """Return the log epoch and length of a node's log, by which logs are compared."""
     return (node.disk.log_epoch, len(node.disk.entries))
 
 
 class AppliedWatermark(Watcher):
-    """The latest entry that any node has performed: all before it were, too."""
+    """A watcher that tracks the latest entry that any node has applied."""
 
     def __init__(self) -> None:
         self.last: Entry | None = None
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        """Take note of it."""
         if self.last is None or entry.seq > self.last.seq:
             self.last = entry
 
 
 class FaultInjector:
-    """Does things to a world that end by themselves after a while."""
+    """An injector of faults that end automatically after a while."""
 
     def __init__(self, world: World, random: Random) -> None:
         self.world = world
         self.random = random
-        self.performed = AppliedWatermark()
+        self.watermark = AppliedWatermark()
         self.originals: dict[int, Disk] = {}
         self.disks = 0
-        world.watchers.add(self.performed)
+        world.watchers.add(self.watermark)
         self.stopping: set[SimNode] = set()
         self.held: list[DeferrableChange] = []
         self.restless = False
-        self.peaceful = False
+        self.faults_stopped = False
 
-    def disturb(self, kind: str) -> None:
-        """Let a fault of this kind begin, at a node drawn by chance."""
+    def inject(self, kind: str) -> None:
+        """Inject a fault of the given kind at a random node."""
         node_id = self.random.choice(list(self.world.nodes))
         self.world.note(f"{kind} at node {node_id}")
         FAULTS[kind](self, node_id)
 
-    def make_peace(self) -> None:
-        """Heal, thaw, restart; every change is over."""
+    def stop_faults(self) -> None:
+        """End all faults: heal the network, resume or restart every node, and end every VM change."""
         world = self.world
-        self.peaceful = True
+        self.faults_stopped = True
         world.note("peace")
         world.network.heal()
         world.disk_factor.update(dict.fromkeys(world.disks, 1.0))
@@ -104,7 +103,7 @@ class FaultInjector:
                 self.end(node_id, int(str(record["change_id"])))
 
     def operate(self) -> None:
-        """What an operator does: start new members, and give up disks that the nodes wait for and that are gone."""
+        """Act as an operator: start new members, and give up lost disks that block an election."""
         known = self.newest.driver.replica.journal.applied_table
         for node_id in {member.node_id for member in known.members} - self.world.nodes.keys():
             self.world.begin_member(self.newest.node_id, node_id)
@@ -119,22 +118,22 @@ class FaultInjector:
             self.world.note(f"the disk of node {member} is given up at node {node.node_id}")
             node.driver.replace_member(member).addErrback(_swallow, Unsafe, NoQuorum, OutcomeUnknown)
 
-    # --- what the kinds are made of ---------------------------------------------------------
+    # --- building blocks of faults ----------------------------------------------------------
 
     def later(self, delay_s: float, function: Callable[..., object], *args: object) -> None:
-        """Do something when ``delay_s`` seconds of the world's time have passed."""
+        """Call ``function`` after ``delay_s`` virtual seconds."""
         self.world.clock.post(delay_s, function, *args)
 
     def able(self, node_id: int) -> bool:
-        """Whether a node runs and is not stopped."""
+        """Return whether a node is running and not frozen."""
         return self.world.nodes[node_id].able
 
     def knows(self, asked: int, node_id: int) -> bool:
-        """Whether a node runs and takes another for a member."""
+        """Return whether node ``asked`` is running and considers ``node_id`` a member."""
         return self.able(asked) and self.world.nodes[asked].driver.replica.context.is_member(node_id)
 
     def others(self, node_id: int) -> list[int]:
-        """All nodes but this one."""
+        """Return the IDs of all nodes except ``node_id``."""
         return [peer for peer in self.world.nodes if peer != node_id]
 
     def announce(
@@ -145,8 +144,8 @@ class FaultInjector:
         then: Callable[[ChangeReceipt], None],
         member: int | None = None,
     ) -> None:
-        """A change begins on a node that is able, or it says so of ``member``; ``then`` hears the cluster's answer."""
-        if self.knows(node_id, member or node_id) and not self.peaceful:
+        """Announce an absence of a running node, or of ``member`` by proxy, and pass the receipt to ``then``."""
+        if self.knows(node_id, member or node_id) and not self.faults_stopped:
             begun = self.world.nodes[node_id].driver.absences.begin(
                 "migrate_out", expected_s, holdable=holdable, wait_s=1.0, member=member
             )
@@ -156,9 +155,9 @@ class FaultInjector:
     def freeze(
         self, node_id: int, seconds: float, then: Callable[[], None] | None = None, clock_stands: bool = False
     ) -> None:
-        """Stop a process that is able; let it go on later, if it is still the same one."""
+        """Freeze a running node for ``seconds``. Then resume it and call ``then``, unless it has crashed meanwhile."""
         node = self.world.nodes[node_id]
-        if node.able and not self.peaceful:
+        if node.able and not self.faults_stopped:
             node.freeze()
             self.later(seconds, self._thaw, node, then, clock_stands)
 
@@ -169,7 +168,7 @@ class FaultInjector:
                 then()
 
     def end(self, node_id: int, change_id: int, outcome: str = "done") -> None:
-        """The change is over, if the node still knows of it."""
+        """End a VM change, if the node is running and the change is still open."""
         if self.able(node_id):
             driver = self.world.nodes[node_id].driver
             if any(
@@ -178,13 +177,13 @@ class FaultInjector:
                 driver.absences.end(change_id, outcome)
 
     def kill(self, node_id: int) -> None:
-        """Kill a process; a random part of what its disk had under way is kept."""
+        """Kill a node, keeping a random fraction of its pending writes, and restart it later."""
         if self.world.nodes[node_id].running:
             self.world.crash(node_id, self.random.choice([0.0, 1.0, self.random.random()]))
         self.revive(node_id)
 
     def revive(self, node_id: int) -> None:
-        """Start it again later, if it does not run then."""
+        """Restart a node after a random delay, if it is down at that time."""
         self.later(self.random.choice([0.05, 0.5, 3.0]), self._restart, node_id)
 
     def _restart(self, node_id: int) -> None:
@@ -193,14 +192,14 @@ class FaultInjector:
             self.world.restart(node_id)
 
     def is_expendable(self, node_id: int) -> bool:
-        """Whether everything that was ever performed is on the disk of another member, and that was not touched.
+        """Return whether a node's disk may be lost, because another member's registered disk has every applied entry.
 
-        A node that was removed keeps its disk: with an empty one it might begin another cluster with its configuration.
-        What only a witness has needs an operator who makes it a full member.
+        A removed node keeps its disk, since with an empty one it might bootstrap a second cluster. A witness's disk
+        does not count, since an operator would first have to make the witness a full member.
         """
         if node_id in self.world.removed or not self._is_member(node_id):
             return False
-        last, newest = self.performed.last, self.newest.driver.replica.journal.table
+        last, newest = self.watermark.last, self.newest.driver.replica.journal.table
         disks = (
             disk
             for other, disk in self.world.disks.items()
@@ -217,8 +216,8 @@ class FaultInjector:
         return self.newest.driver.replica.journal.table.get(node_id) is not None
 
     @property
-    def are_named(self) -> bool:
-        """Whether the newest log names every node's disk."""
+    def disks_are_registered(self) -> bool:
+        """Whether every node's current disk is registered in the newest log."""
         newest = self.newest.driver.replica.journal.table
         return all(newest[node_id].disk_id == self.world.disks[node_id].disk_id for node_id in self.world.present)
 
@@ -228,25 +227,25 @@ class FaultInjector:
         return max(self.world.present.values(), key=_log_of)
 
     def new_disk_id(self) -> str:
-        """Of one that nobody has seen."""
+        """Return a disk ID that has not been used before."""
         self.disks += 1
         return f"{NEW_DISK}another-{self.disks}"
 
     def change_disk(self, node_id: int, disk: Disk) -> None:
-        """Kill a node, and start it on another disk later."""
+        """Kill a node, and restart it later on a different disk."""
         if self.world.nodes[node_id].running:
             self.world.crash(node_id)
         self.world.change_disk(node_id, disk)
         self.revive(node_id)
 
     def cut(self, pairs: Iterable[tuple[int, int]]) -> None:
-        """Nothing passes over these directed pairs for a while."""
+        """Drop all traffic for these (sender, receiver) pairs for a while."""
         cut = set(pairs)
         self.world.network.cut |= cut
         self.later(self.random.choice([0.3, 1.0, 3.0]), self.world.network.cut.difference_update, cut)
 
     def part(self, ones: Iterable[int], others: Iterable[int]) -> None:
-        """Nothing passes between these nodes for a while, and their connections break."""
+        """Partition two groups of nodes for a while, and break the links between them."""
         pairs = [(one, other) for one in ones for other in others]
         self.cut(pair for one, other in pairs for pair in ((one, other), (other, one)))
         for one, other in pairs:
@@ -257,192 +256,190 @@ class FaultInjector:
 
 
 @_fault
-def announced(disturber: FaultInjector, node_id: int) -> None:
-    """Announce, wait for the answer, be away about as long as announced, or much longer."""
-    random = disturber.random
+def announced(injector: FaultInjector, node_id: int) -> None:
+    """Announce an absence, wait for the response, then pause for a shorter or much longer time than announced."""
+    random = injector.random
     expected_s = random.uniform(0.3, 4.0)
     actual_s = expected_s * random.choice([0.2, 0.9, 1.2, 3.0])
     clock_stands = random.random() < 0.3
 
     def go(change: ChangeReceipt) -> None:
-        disturber.freeze(node_id, actual_s, lambda: disturber.end(node_id, change.change_id), clock_stands)
+        injector.freeze(node_id, actual_s, lambda: injector.end(node_id, change.change_id), clock_stands)
 
-    disturber.announce(node_id, expected_s, holdable=True, then=go)
+    injector.announce(node_id, expected_s, holdable=True, then=go)
 
 
 @_fault
-def punctual(disturber: FaultInjector, node_id: int) -> None:
-    """As it should be: announce when all are there, go only if the cluster can afford it, be back in time."""
-    expected_s = disturber.random.uniform(0.3, 3.0)
-    actual_s = expected_s * disturber.random.uniform(0.2, 0.9)
+def punctual(injector: FaultInjector, node_id: int) -> None:
+    """Simulate an ideal absence: announce while all nodes are normal, pause only if confirmed, and return on time."""
+    expected_s = injector.random.uniform(0.3, 3.0)
+    actual_s = expected_s * injector.random.uniform(0.2, 0.9)
 
     def go(change: ChangeReceipt) -> None:
         if change.confirmed:
-            disturber.freeze(node_id, actual_s, lambda: disturber.end(node_id, change.change_id))
+            injector.freeze(node_id, actual_s, lambda: injector.end(node_id, change.change_id))
         else:
-            disturber.end(node_id, change.change_id, "cancelled")
+            injector.end(node_id, change.change_id, "cancelled")
 
-    if all(node.able and node.driver.replica.own.state == "normal" for node in disturber.world.nodes.values()):
-        disturber.announce(node_id, expected_s, holdable=True, then=go)
+    if all(node.able and node.driver.replica.own.state == "normal" for node in injector.world.nodes.values()):
+        injector.announce(node_id, expected_s, holdable=True, then=go)
 
 
 @_fault
-def hasty(disturber: FaultInjector, node_id: int) -> None:
-    """Announce and be gone within milliseconds."""
-    expected_s = disturber.random.uniform(0.3, 3.0)
+def hasty(injector: FaultInjector, node_id: int) -> None:
+    """Announce an absence and pause within milliseconds, without waiting for confirmation."""
+    expected_s = injector.random.uniform(0.3, 3.0)
     opened: list[ChangeReceipt] = []
-    disturber.announce(node_id, expected_s, holdable=False, then=opened.append)
+    injector.announce(node_id, expected_s, holdable=False, then=opened.append)
 
     def end() -> None:
         for change in opened:
-            disturber.end(node_id, change.change_id)
+            injector.end(node_id, change.change_id)
 
-    actual_s = expected_s * disturber.random.uniform(0.5, 2.0)
-    disturber.later(disturber.random.uniform(0.0, 0.02), disturber.freeze, node_id, actual_s, end)
+    actual_s = expected_s * injector.random.uniform(0.5, 2.0)
+    injector.later(injector.random.uniform(0.0, 0.02), injector.freeze, node_id, actual_s, end)
 
 
 @_fault
-def late(disturber: FaultInjector, node_id: int) -> None:
-    """Be gone first; the announcement is made only when the process goes on again."""
-    random = disturber.random
+def late(injector: FaultInjector, node_id: int) -> None:
+    """Pause a node, and announce the absence only after it resumes."""
+    random = injector.random
 
     def announce() -> None:
-        disturber.announce(node_id, 2.0, holdable=False, then=end_later)
+        injector.announce(node_id, 2.0, holdable=False, then=end_later)
 
     def end_later(change: ChangeReceipt) -> None:
-        disturber.later(random.uniform(0.1, 2.0), disturber.end, node_id, change.change_id)
+        injector.later(random.uniform(0.1, 2.0), injector.end, node_id, change.change_id)
 
-    disturber.freeze(node_id, random.uniform(0.2, 2.0), announce)
-
-
-@_fault
-def cancelled(disturber: FaultInjector, node_id: int) -> None:
-    """Announce an absence that never comes."""
-    outcome = disturber.random.choice(["cancelled", "failed"])
-    holdable = disturber.random.random() < 0.5
-    disturber.announce(node_id, 2.0, holdable, lambda change: disturber.end(node_id, change.change_id, outcome))
+    injector.freeze(node_id, random.uniform(0.2, 2.0), announce)
 
 
 @_fault
-def overlapping(disturber: FaultInjector, node_id: int) -> None:
-    """Two changes at a time, one of them with a new estimate, each ended by itself."""
-    random = disturber.random
+def cancelled(injector: FaultInjector, node_id: int) -> None:
+    """Announce an absence, then cancel it without pausing."""
+    outcome = injector.random.choice(["cancelled", "failed"])
+    holdable = injector.random.random() < 0.5
+    injector.announce(node_id, 2.0, holdable, lambda change: injector.end(node_id, change.change_id, outcome))
+
+
+@_fault
+def overlapping(injector: FaultInjector, node_id: int) -> None:
+    """Begin two overlapping VM changes that update their estimates and end independently."""
+    random = injector.random
 
     def begin(expected_s: float) -> None:
-        disturber.announce(node_id, expected_s, holdable=True, then=lambda change: opened(change, expected_s))
+        injector.announce(node_id, expected_s, holdable=True, then=lambda change: opened(change, expected_s))
 
     def opened(change: ChangeReceipt, expected_s: float) -> None:
-        disturber.later(expected_s * random.uniform(0.3, 1.5), disturber.end, node_id, change.change_id)
-        disturber.later(expected_s * random.uniform(0.1, 1.0), estimate, change)
+        injector.later(expected_s * random.uniform(0.3, 1.5), injector.end, node_id, change.change_id)
+        injector.later(expected_s * random.uniform(0.1, 1.0), estimate, change)
 
     def estimate(change: ChangeReceipt) -> None:
-        driver = disturber.world.nodes[node_id].driver
+        driver = injector.world.nodes[node_id].driver
         known = any(
             record["change_id"] == change.change_id and not record["outcome"] for record in driver.absences.documents()
         )
-        if disturber.able(node_id) and known:
+        if injector.able(node_id) and known:
             driver.absences.update(change.change_id, random.uniform(0.1, 3.0))
 
     begin(random.uniform(0.5, 2.0))
-    disturber.later(random.uniform(0.0, 1.0), begin, random.uniform(0.5, 2.0))
-    disturber.later(random.uniform(0.0, 2.0), disturber.freeze, node_id, random.uniform(0.1, 1.0))
+    injector.later(random.uniform(0.0, 1.0), begin, random.uniform(0.5, 2.0))
+    injector.later(random.uniform(0.0, 2.0), injector.freeze, node_id, random.uniform(0.1, 1.0))
 
 
 @_fault
-def together(disturber: FaultInjector, node_id: int) -> None:
-    """Several nodes announce their absence at nearly the same time."""
-    several = disturber.random.sample(
-        list(disturber.world.nodes), disturber.random.randint(2, len(disturber.world.nodes))
-    )
+def together(injector: FaultInjector, node_id: int) -> None:
+    """Announce absences of several nodes at nearly the same time."""
+    several = injector.random.sample(list(injector.world.nodes), injector.random.randint(2, len(injector.world.nodes)))
     for each in several:
-        disturber.later(disturber.random.uniform(0.0, 0.05), announced, disturber, each)
+        injector.later(injector.random.uniform(0.0, 0.05), announced, injector, each)
 
 
 @_fault
-def forgotten(disturber: FaultInjector, node_id: int) -> None:
-    """Announce, and never say that it is over: its time limit has to end it."""
-    disturber.announce(node_id, disturber.random.uniform(0.2, 1.0), holdable=False, then=lambda change: None)
+def forgotten(injector: FaultInjector, node_id: int) -> None:
+    """Announce an absence and never end it, so that it has to time out."""
+    injector.announce(node_id, injector.random.uniform(0.2, 1.0), holdable=False, then=lambda change: None)
 
 
 @_fault
-def lingering(disturber: FaultInjector, node_id: int) -> None:
-    """Announce long before the stop, and serve clients meanwhile; some of these absences never come."""
-    random = disturber.random
+def lingering(injector: FaultInjector, node_id: int) -> None:
+    """Announce an absence long before the pause, and serve clients meanwhile. Sometimes the pause never happens."""
+    random = injector.random
     runs_s, away_s = random.uniform(0.5, 5.0), random.choice([0.0, 0.5, 2.0])
 
     def go(change: ChangeReceipt) -> None:
-        disturber.later(runs_s, disturber.freeze, node_id, away_s)
-        disturber.later(runs_s + away_s, disturber.end, node_id, change.change_id)
+        injector.later(runs_s, injector.freeze, node_id, away_s)
+        injector.later(runs_s + away_s, injector.end, node_id, change.change_id)
 
-    disturber.announce(node_id, runs_s + away_s, holdable=random.random() < 0.5, then=go)
+    injector.announce(node_id, runs_s + away_s, holdable=random.random() < 0.5, then=go)
 
 
 @_fault
-def in_turn(disturber: FaultInjector, node_id: int) -> None:
-    """Several nodes are to be away, each waits for its turn, and goes at its bound in any case."""
-    random = disturber.random
-    for each in random.sample(list(disturber.world.nodes), random.randint(2, len(disturber.world.nodes))):
-        disturber.later(random.uniform(0.0, 0.05), _hold, disturber, each, random.uniform(0.2, 2.0))
+def in_turn(injector: FaultInjector, node_id: int) -> None:
+    """Make several nodes wait for an absence slot. Each pauses when it gets one, or when its wait times out."""
+    random = injector.random
+    for each in random.sample(list(injector.world.nodes), random.randint(2, len(injector.world.nodes))):
+        injector.later(random.uniform(0.0, 0.05), _hold, injector, each, random.uniform(0.2, 2.0))
 
 
-def _hold(disturber: FaultInjector, node_id: int, expected_s: float) -> None:
-    node = disturber.world.nodes[node_id]
-    if not node.able or disturber.peaceful:
+def _hold(injector: FaultInjector, node_id: int, expected_s: float) -> None:
+    node = injector.world.nodes[node_id]
+    if not node.able or injector.faults_stopped:
         return
-    hold_s = disturber.random.choice([0.0, 0.5, 5.0])
+    hold_s = injector.random.choice([0.0, 0.5, 5.0])
     notice = Notice("migrate_out", {}, "told", True, hold_s, expected_s=expected_s)
     held = node.driver.absences.hold(notice)
-    disturber.held.append(held)
+    injector.held.append(held)
 
     def go(_: Clearance) -> None:
-        disturber.freeze(node_id, expected_s * disturber.random.choice([0.2, 0.9, 1.2]), end)
+        injector.freeze(node_id, expected_s * injector.random.choice([0.2, 0.9, 1.2]), end)
 
     def end() -> None:
-        if disturber.world.nodes[node_id] is node and node.able:
+        if injector.world.nodes[node_id] is node and node.able:
             held.end("done")
 
     held.go.addCallback(go)
 
 
 @_fault
-def told(disturber: FaultInjector, node_id: int) -> None:
-    """Another node's operator says that this one will be away: it is or is not, and somebody ends it or nobody does."""
-    random = disturber.random
-    teller, expected_s = random.choice(disturber.others(node_id)), random.uniform(0.2, 3.0)
+def told(injector: FaultInjector, node_id: int) -> None:
+    """Announce a node's absence by proxy. The node may or may not pause, and the absence may never be ended."""
+    random = injector.random
+    proxy, expected_s = random.choice(injector.others(node_id)), random.uniform(0.2, 3.0)
     away_s = expected_s * random.choice([0.0, 0.2, 0.9, 2.0])
     clock_stands, after_s = random.random() < 0.3, random.choice([0.0, 0.0, 0.05, 0.3])
 
     def go(change: ChangeReceipt) -> None:
-        disturber.later(random.uniform(0.0, 0.1), disturber.freeze, node_id, away_s, None, clock_stands)
+        injector.later(random.uniform(0.0, 0.1), injector.freeze, node_id, away_s, None, clock_stands)
         if random.random() < 0.7:
-            disturber.later(random.uniform(0.0, 2 * expected_s), disturber.end, teller, change.change_id)
+            injector.later(random.uniform(0.0, 2 * expected_s), injector.end, proxy, change.change_id)
 
     if after_s:
-        disturber.freeze(node_id, away_s or after_s, clock_stands=clock_stands)
-    disturber.later(after_s, disturber.announce, teller, expected_s, True, go, node_id)
+        injector.freeze(node_id, away_s or after_s, clock_stands=clock_stands)
+    injector.later(after_s, injector.announce, proxy, expected_s, True, go, node_id)
 
 
-# --- pauses without a word ---------------------------------------------------------------------------
-
-
-@_fault
-def frozen(disturber: FaultInjector, node_id: int) -> None:
-    """Stop a process."""
-    disturber.freeze(node_id, disturber.random.choice([0.1, 0.3, 1.0, 3.0, 8.0]))
+# --- unannounced pauses ------------------------------------------------------------------------------
 
 
 @_fault
-def clock_stopped(disturber: FaultInjector, node_id: int) -> None:
-    """Stop a whole guest with its clock: it cannot know that it was away."""
-    disturber.freeze(node_id, disturber.random.choice([0.1, 0.5, 1.5, 5.0]), clock_stands=True)
+def frozen(injector: FaultInjector, node_id: int) -> None:
+    """Pause a node's process without an announcement."""
+    injector.freeze(node_id, injector.random.choice([0.1, 0.3, 1.0, 3.0, 8.0]))
 
 
 @_fault
-def noticed(disturber: FaultInjector, node_id: int) -> None:
-    """A guest is stopped with its clock, and learns of it from something outside of its clock."""
-    seconds, node = disturber.random.choice([0.1, 0.5, 1.5]), disturber.world.nodes[node_id]
+def clock_stopped(injector: FaultInjector, node_id: int) -> None:
+    """Pause a guest together with its clock, so that it cannot detect the pause."""
+    injector.freeze(node_id, injector.random.choice([0.1, 0.5, 1.5, 5.0]), clock_stands=True)
+
+
+@_fault
+def noticed(injector: FaultInjector, node_id: int) -> None:
+    """Pause a guest together with its clock, then report the pause to it as an adapter would."""
+    seconds, node = injector.random.choice([0.1, 0.5, 1.5]), injector.world.nodes[node_id]
     notice = partial(_notice, node, seconds)
-    disturber.freeze(node_id, seconds, notice, clock_stands=True)
+    injector.freeze(node_id, seconds, notice, clock_stands=True)
 
 
 def _notice(node: SimNode, seconds: float) -> None:
@@ -451,128 +448,128 @@ def _notice(node: SimNode, seconds: float) -> None:
 
 
 @_fault
-def stuttering(disturber: FaultInjector, node_id: int) -> None:
-    """A node that gets too little of its CPU: many short pauses."""
+def stuttering(injector: FaultInjector, node_id: int) -> None:
+    """Starve a node of CPU time with many short pauses."""
     at_s = 0.0
     for _ in range(10):
-        at_s += disturber.random.uniform(0.05, 0.4)
-        disturber.later(at_s, disturber.freeze, node_id, disturber.random.uniform(0.02, 0.3))
+        at_s += injector.random.uniform(0.05, 0.4)
+        injector.later(at_s, injector.freeze, node_id, injector.random.uniform(0.02, 0.3))
 
 
 @_fault
-def all_frozen(disturber: FaultInjector, node_id: int) -> None:
-    """Every process stops, and they go on one after the other."""
-    for each in disturber.world.nodes:
-        disturber.freeze(each, disturber.random.uniform(0.5, 3.0))
+def all_frozen(injector: FaultInjector, node_id: int) -> None:
+    """Pause all nodes at once, and resume them at different times."""
+    for each in injector.world.nodes:
+        injector.freeze(each, injector.random.uniform(0.5, 3.0))
 
 
 # --- crashes and disks --------------------------------------------------------------------------------
 
 
 @_fault
-def crashed(disturber: FaultInjector, node_id: int) -> None:
-    """Kill, and start again later."""
-    disturber.kill(node_id)
+def crashed(injector: FaultInjector, node_id: int) -> None:
+    """Kill a node and restart it later."""
+    injector.kill(node_id)
 
 
 @_fault
-def crashed_sending(disturber: FaultInjector, node_id: int) -> None:
-    """Kill between two effects of a step: some of its messages are sent, the others are not."""
-    disturber.world.nodes[node_id].sends_left = disturber.random.randint(0, 12)
-    disturber.later(0.5, disturber.revive, node_id)
+def crashed_sending(injector: FaultInjector, node_id: int) -> None:
+    """Kill a node in the middle of a step, so that only some of the step's messages are sent."""
+    injector.world.nodes[node_id].sends_left = injector.random.randint(0, 12)
+    injector.later(0.5, injector.revive, node_id)
 
 
 @_fault
-def all_crashed(disturber: FaultInjector, node_id: int) -> None:
-    """The power fails everywhere."""
-    for each in disturber.world.nodes:
-        disturber.kill(each)
+def all_crashed(injector: FaultInjector, node_id: int) -> None:
+    """Kill all nodes at once, as in a power failure."""
+    for each in injector.world.nodes:
+        injector.kill(each)
 
 
 @_fault
-def stopped(disturber: FaultInjector, node_id: int) -> None:
-    """An operator stops a node in order, and starts it again."""
-    if disturber.able(node_id):
-        node = disturber.world.nodes[node_id]
+def stopped(injector: FaultInjector, node_id: int) -> None:
+    """Shut a node down cleanly and restart it later."""
+    if injector.able(node_id):
+        node = injector.world.nodes[node_id]
 
         def kill(_: None) -> None:
             if node.running:
-                disturber.kill(node_id)
+                injector.kill(node_id)
 
-        disturber.stopping.add(node)
-        disturber.world.stop(node_id).addCallback(kill)
-
-
-@_fault
-def disk_failed(disturber: FaultInjector, node_id: int) -> None:
-    """The next write of a disk fails: its node stops, and is started on the repaired disk."""
-    disturber.world.disks[node_id].error = OSError("the disk has failed")
-    disturber.later(0.5, disturber.revive, node_id)
+        injector.stopping.add(node)
+        injector.world.stop(node_id).addCallback(kill)
 
 
 @_fault
-def disk_slow(disturber: FaultInjector, node_id: int) -> None:
-    """A disk takes much longer for a while."""
-    disturber.world.disk_factor[node_id] = disturber.random.choice([10.0, 100.0])
-    disturber.later(2.0, disturber.world.disk_factor.update, {node_id: 1.0})
+def disk_failed(injector: FaultInjector, node_id: int) -> None:
+    """Fail the next write to a node's disk. The node stops, and is restarted on the repaired disk."""
+    injector.world.disks[node_id].error = OSError("the disk has failed")
+    injector.later(0.5, injector.revive, node_id)
 
 
 @_fault
-def wiped(disturber: FaultInjector, node_id: int) -> None:
-    """A node loses its disk, and is started on an empty one; its configuration names the members as they are then."""
-    if disturber.is_expendable(node_id):
-        disturber.world.configure(node_id, disturber.newest.node_id)
-        disturber.change_disk(node_id, Disk(disturber.new_disk_id()))
+def disk_slow(injector: FaultInjector, node_id: int) -> None:
+    """Slow down a node's disk for a while."""
+    injector.world.disk_factor[node_id] = injector.random.choice([10.0, 100.0])
+    injector.later(2.0, injector.world.disk_factor.update, {node_id: 1.0})
 
 
 @_fault
-def set_back(disturber: FaultInjector, node_id: int) -> None:
-    """A node's disk is set back to what it was a while ago, and the node sees that it is another one."""
-    past = disturber.world.disks[node_id].copy(disturber.new_disk_id())
-    disturber.later(disturber.random.choice([0.0, 0.5, 3.0]), _set_back, disturber, node_id, past)
-
-
-def _set_back(disturber: FaultInjector, node_id: int, past: Disk) -> None:
-    if disturber.is_expendable(node_id) and not disturber.peaceful:
-        disturber.change_disk(node_id, past)
+def wiped(injector: FaultInjector, node_id: int) -> None:
+    """Restart a node on an empty disk, with a configuration that lists the current members."""
+    if injector.is_expendable(node_id):
+        injector.world.configure(node_id, injector.newest.node_id)
+        injector.change_disk(node_id, Disk(injector.new_disk_id()))
 
 
 @_fault
-def cloned(disturber: FaultInjector, node_id: int) -> None:
-    """A copy of a node takes its place, is removed after a while, and the original goes on.
+def set_back(injector: FaultInjector, node_id: int) -> None:
+    """Roll a node's disk back to an earlier copy. The node detects this, because the disk ID changes."""
+    past = injector.world.disks[node_id].copy(injector.new_disk_id())
+    injector.later(injector.random.choice([0.0, 0.5, 3.0]), _set_back, injector, node_id, past)
 
-    The original does not see that it is older than what the copy has promised.  Nobody could know of two at a time, nor
-    of one that may go on alone.
+
+def _set_back(injector: FaultInjector, node_id: int, past: Disk) -> None:
+    if injector.is_expendable(node_id) and not injector.faults_stopped:
+        injector.change_disk(node_id, past)
+
+
+@_fault
+def cloned(injector: FaultInjector, node_id: int) -> None:
+    """Replace a node with a clone for a while, then bring the original back.
+
+    The original cannot detect that the clone has made newer promises. The fault is skipped if there already is a clone
+    or the cluster has a single voter, because no protocol could detect those cases.
     """
-    is_alone = len(disturber.newest.driver.replica.journal.table.voters) < 2
-    if disturber.originals or is_alone or not disturber.are_named or not disturber.is_expendable(node_id):
+    is_alone = len(injector.newest.driver.replica.journal.table.voters) < 2
+    if injector.originals or is_alone or not injector.disks_are_registered or not injector.is_expendable(node_id):
         return
-    original = disturber.originals[node_id] = disturber.world.disks[node_id]
-    disturber.change_disk(node_id, original.copy(disturber.new_disk_id()))
-    disturber.later(disturber.random.choice([1.0, 4.0]), _remove_clone, disturber, node_id)
+    original = injector.originals[node_id] = injector.world.disks[node_id]
+    injector.change_disk(node_id, original.copy(injector.new_disk_id()))
+    injector.later(injector.random.choice([1.0, 4.0]), _remove_clone, injector, node_id)
 
 
-def _remove_clone(disturber: FaultInjector, node_id: int) -> None:
-    original = disturber.originals.pop(node_id, None)
-    if original is not None and disturber.are_named and disturber.is_expendable(node_id):
-        disturber.change_disk(node_id, original)
+def _remove_clone(injector: FaultInjector, node_id: int) -> None:
+    original = injector.originals.pop(node_id, None)
+    if original is not None and injector.disks_are_registered and injector.is_expendable(node_id):
+        injector.change_disk(node_id, original)
 
 
 @_fault
-def rolled_back(disturber: FaultInjector, node_id: int) -> None:
-    """Some disks silently lose their latest entries, committed or not.  Nothing tells their nodes.
+def rolled_back(injector: FaultInjector, node_id: int) -> None:
+    """Make some disks silently lose their latest entries, committed or not, without their nodes noticing.
 
     The other nodes are killed as well and start later, so they neither object nor supply the lost entries in time.
     """
-    world, random = disturber.world, disturber.random
+    world, random = injector.world, injector.random
     victims = random.sample(sorted(world.nodes), random.randint(1, len(world.nodes) - 1))
     past = {victim: world.disks[victim].backup() for victim in victims}
-    disturber.later(random.choice([0.2, 1.0, 3.0]), _roll_back, disturber, past)
+    injector.later(random.choice([0.2, 1.0, 3.0]), _roll_back, injector, past)
 
 
-def _roll_back(disturber: FaultInjector, past: dict[int, Disk]) -> None:
-    world, random = disturber.world, disturber.random
-    if disturber.peaceful:
+def _roll_back(injector: FaultInjector, past: dict[int, Disk]) -> None:
+    world, random = injector.world, injector.random
+    if injector.faults_stopped:
         return
     for node in world.alive:
         world.crash(node.node_id)
@@ -584,81 +581,81 @@ def _roll_back(disturber: FaultInjector, past: dict[int, Disk]) -> None:
         world.change_disk(node_id, disk)
         world.restart(node_id)
     for node_id in sorted(world.nodes.keys() - past.keys()):
-        disturber.later(random.choice([0.0, 1.0, 3.0]), disturber.revive, node_id)
+        injector.later(random.choice([0.0, 1.0, 3.0]), injector.revive, node_id)
 
 
 # --- the network ------------------------------------------------------------------------------------------
 
 
 @_fault
-def isolated(disturber: FaultInjector, node_id: int) -> None:
-    """Cut a node off."""
-    disturber.part([node_id], disturber.others(node_id))
+def isolated(injector: FaultInjector, node_id: int) -> None:
+    """Cut a node off from all other nodes."""
+    injector.part([node_id], injector.others(node_id))
 
 
 @_fault
-def firewalled(disturber: FaultInjector, node_id: int) -> None:
-    """A firewall breaks a node's connections, and answers for the others that nobody listens there."""
-    pairs = {(node_id, other) for other in disturber.others(node_id)}
-    disturber.world.network.refused |= pairs
-    disturber.later(1.0, disturber.world.network.refused.difference_update, pairs)
-    disturber.part([node_id], disturber.others(node_id))
+def firewalled(injector: FaultInjector, node_id: int) -> None:
+    """Cut a node off with a firewall that refuses its connections, so that its peers appear to have crashed."""
+    pairs = {(node_id, other) for other in injector.others(node_id)}
+    injector.world.network.refused |= pairs
+    injector.later(1.0, injector.world.network.refused.difference_update, pairs)
+    injector.part([node_id], injector.others(node_id))
 
 
 @_fault
-def split(disturber: FaultInjector, node_id: int) -> None:
-    """Two halves that do not hear each other."""
-    nodes = disturber.random.sample(list(disturber.world.nodes), len(disturber.world.nodes))
-    middle = disturber.random.randint(1, len(nodes) - 1)
-    disturber.part(nodes[:middle], nodes[middle:])
+def split(injector: FaultInjector, node_id: int) -> None:
+    """Partition the cluster into two groups."""
+    nodes = injector.random.sample(list(injector.world.nodes), len(injector.world.nodes))
+    middle = injector.random.randint(1, len(nodes) - 1)
+    injector.part(nodes[:middle], nodes[middle:])
 
 
 @_fault
-def bridged(disturber: FaultInjector, node_id: int) -> None:
-    """Two halves that hear only this node, which hears both."""
-    nodes = disturber.others(node_id)
-    middle = disturber.random.randint(0, len(nodes))
-    disturber.part(nodes[:middle], nodes[middle:])
+def bridged(injector: FaultInjector, node_id: int) -> None:
+    """Partition the cluster into two groups that can both still reach this node."""
+    nodes = injector.others(node_id)
+    middle = injector.random.randint(0, len(nodes))
+    injector.part(nodes[:middle], nodes[middle:])
 
 
 @_fault
-def ringed(disturber: FaultInjector, node_id: int) -> None:
-    """Every node hears only its two neighbours."""
-    nodes = disturber.random.sample(list(disturber.world.nodes), len(disturber.world.nodes))
-    for place, one in enumerate(nodes):
-        disturber.part([one], [other for other in nodes[place + 2 :] if (nodes[0], nodes[-1]) != (one, other)])
+def ringed(injector: FaultInjector, node_id: int) -> None:
+    """Partition the cluster into a ring, in which each node reaches only its two neighbours."""
+    nodes = injector.random.sample(list(injector.world.nodes), len(injector.world.nodes))
+    for index, one in enumerate(nodes):
+        injector.part([one], [other for other in nodes[index + 2 :] if (nodes[0], nodes[-1]) != (one, other)])
 
 
 @_fault
-def one_way(disturber: FaultInjector, node_id: int) -> None:
-    """Cut one direction of one pair."""
-    disturber.cut([(node_id, disturber.random.choice(disturber.others(node_id)))])
+def one_way(injector: FaultInjector, node_id: int) -> None:
+    """Drop the traffic in one direction between this node and one peer."""
+    injector.cut([(node_id, injector.random.choice(injector.others(node_id)))])
 
 
 @_fault
-def deaf(disturber: FaultInjector, node_id: int) -> None:
-    """A node is heard and hears nobody, or the other way round."""
-    away = [(node_id, other) for other in disturber.others(node_id)]
-    disturber.cut(away if disturber.random.random() < 0.5 else [(other, one) for one, other in away])
+def deaf(injector: FaultInjector, node_id: int) -> None:
+    """Drop either all of a node's incoming traffic or all of its outgoing traffic."""
+    away = [(node_id, other) for other in injector.others(node_id)]
+    injector.cut(away if injector.random.random() < 0.5 else [(other, one) for one, other in away])
 
 
 @_fault
-def clogged(disturber: FaultInjector, node_id: int) -> None:
-    """What some connections carry comes only later, each at its own time, and all of it at once."""
-    now_s = disturber.world.clock.seconds()
-    for other in disturber.others(node_id):
-        if disturber.random.random() < 0.6:
-            disturber.world.network.clog(node_id, other, now_s + disturber.random.uniform(0.1, 2.0))
+def clogged(injector: FaultInjector, node_id: int) -> None:
+    """Stall some of a node's links for different times, after which their traffic arrives in a burst."""
+    now_s = injector.world.clock.seconds()
+    for other in injector.others(node_id):
+        if injector.random.random() < 0.6:
+            injector.world.network.clog(node_id, other, now_s + injector.random.uniform(0.1, 2.0))
 
 
 @_fault
-def slow_link(disturber: FaultInjector, node_id: int) -> None:
-    """One pair of nodes has a slow connection for a while."""
-    network = disturber.world.network
-    pair = (node_id, disturber.random.choice(disturber.others(node_id)))
-    network.slow_s.update(dict.fromkeys([pair, pair[::-1]], disturber.random.choice([0.02, 0.1, 0.5])))
+def slow_link(injector: FaultInjector, node_id: int) -> None:
+    """Add latency between this node and one peer for a while."""
+    network = injector.world.network
+    pair = (node_id, injector.random.choice(injector.others(node_id)))
+    network.slow_s.update(dict.fromkeys([pair, pair[::-1]], injector.random.choice([0.02, 0.1, 0.5])))
     for each in (pair, pair[::-1]):
-        disturber.later(3.0, _quicken, network, each)
+        injector.later(3.0, _quicken, network, each)
 
 
 def _quicken(network: SimNetwork, pair: tuple[int, int]) -> None:
@@ -666,79 +663,79 @@ def _quicken(network: SimNetwork, pair: tuple[int, int]) -> None:
 
 
 @_fault
-def flapping(disturber: FaultInjector, node_id: int) -> None:
-    """One connection breaks again and again."""
-    other = disturber.random.choice(disturber.others(node_id))
-    for place in range(8):
-        disturber.later(0.15 * place, disturber.world.network.break_link, node_id, other, "flapping")
+def flapping(injector: FaultInjector, node_id: int) -> None:
+    """Break one link repeatedly."""
+    other = injector.random.choice(injector.others(node_id))
+    for index in range(8):
+        injector.later(0.15 * index, injector.world.network.break_link, node_id, other, "flapping")
 
 
 @_fault
-def contested(disturber: FaultInjector, node_id: int) -> None:
-    """The master is silent, and the others hear of each other's claims at very different times."""
-    world, random = disturber.world, disturber.random
+def contested(injector: FaultInjector, node_id: int) -> None:
+    """Pause the master and add uneven delays between all nodes, to provoke competing elections."""
+    world, random = injector.world, injector.random
     master = world.master() or node_id
     for one in world.nodes:
-        for other in disturber.others(one):
+        for other in injector.others(one):
             world.network.slow_s[one, other] = random.choice([0.0, 0.05, 0.3, 1.0])
-            disturber.later(random.uniform(2.0, 4.0), _quicken, world.network, (one, other))
-    disturber.freeze(master, random.uniform(1.0, 4.0))
+            injector.later(random.uniform(2.0, 4.0), _quicken, world.network, (one, other))
+    injector.freeze(master, random.uniform(1.0, 4.0))
 
 
-# --- members that come and go ---------------------------------------------------------------------------------
+# --- membership changes ---------------------------------------------------------------------------------------
 
 
 @_fault
-def joined(disturber: FaultInjector, node_id: int) -> None:
-    """An operator adds a node, some of them without a vote, and starts it."""
-    world = disturber.world
-    asked, member = disturber.random.choice(list(world.nodes)), max(world.nodes) + 1
-    if len(world.present) < NODES_MAX and disturber.able(asked):
-        role = disturber.random.choice([Role.MEMBER, Role.MEMBER, Role.LEARNER])
+def joined(injector: FaultInjector, node_id: int) -> None:
+    """Add a member or a learner, and start it."""
+    world = injector.world
+    asked, member = injector.random.choice(list(world.nodes)), max(world.nodes) + 1
+    if len(world.present) < NODES_MAX and injector.able(asked):
+        role = injector.random.choice([Role.MEMBER, Role.MEMBER, Role.LEARNER])
         change = ChangeMember(MemberChange.ADD, member, f"node{member}", f"127.0.0.1:{8400 + member}", role)
         world.change_member(asked, change).addErrback(_swallow, Unsafe, NoQuorum, OutcomeUnknown)
 
 
 @_fault
-def left(disturber: FaultInjector, node_id: int) -> None:
-    """An operator removes that node, or gives it a vote if it has none."""
-    world = disturber.world
-    asked = disturber.random.choice(list(world.nodes))
-    if len(world.present) > 2 and disturber.able(asked):
-        what = disturber.random.choice([MemberChange.REMOVE, MemberChange.PROMOTE])
+def left(injector: FaultInjector, node_id: int) -> None:
+    """Ask the cluster either to remove this node or to promote it to a voter."""
+    world = injector.world
+    asked = injector.random.choice(list(world.nodes))
+    if len(world.present) > 2 and injector.able(asked):
+        what = injector.random.choice([MemberChange.REMOVE, MemberChange.PROMOTE])
         world.change_member(asked, ChangeMember(what, node_id)).addErrback(_swallow, Unsafe, NoQuorum, OutcomeUnknown)
 
 
-# --- people ---------------------------------------------------------------------------------------------------
+# --- operator actions -----------------------------------------------------------------------------------------
 
 
 @_fault
-def moved(disturber: FaultInjector, node_id: int) -> None:
-    """An operator wants that node to be master."""
-    asked = disturber.random.choice(list(disturber.world.nodes))
-    if disturber.knows(asked, node_id):
-        moving = disturber.world.nodes[asked].driver.move_master(node_id)
+def moved(injector: FaultInjector, node_id: int) -> None:
+    """Request a handover to this node, as an operator would."""
+    asked = injector.random.choice(list(injector.world.nodes))
+    if injector.knows(asked, node_id):
+        moving = injector.world.nodes[asked].driver.move_master(node_id)
         moving.addErrback(_swallow, Unsafe, NoQuorum, OutcomeUnknown)
 
 
 @_fault
-def restless(disturber: FaultInjector, node_id: int) -> None:
-    """While a node is away mastership goes round so often that no START names all epochs that it has missed."""
-    if disturber.restless or not disturber.world.nodes[node_id].running:
+def restless(injector: FaultInjector, node_id: int) -> None:
+    """Crash a node, then move mastership so often that one START cannot list all the epochs that it missed."""
+    if injector.restless or not injector.world.nodes[node_id].running:
         return
-    disturber.restless = True
-    disturber.world.crash(node_id)
-    _move_on(disturber, node_id, MOVES)
+    injector.restless = True
+    injector.world.crash(node_id)
+    _move_on(injector, node_id, MOVES)
 
 
-def _move_on(disturber: FaultInjector, absent: int, moves: int) -> None:
-    if moves == 0 or not disturber.restless:
-        disturber.restless = False
-        disturber.revive(absent)
+def _move_on(injector: FaultInjector, absent: int, moves: int) -> None:
+    if moves == 0 or not injector.restless:
+        injector.restless = False
+        injector.revive(absent)
         return
-    world = disturber.world
-    to = disturber.random.choice([other for other in disturber.others(absent) if other != world.master()] or [absent])
-    if disturber.able(to) and to in world.serving:
-        moved(disturber, to)
+    world = injector.world
+    to = injector.random.choice([other for other in injector.others(absent) if other != world.master()] or [absent])
+    if injector.able(to) and to in world.serving:
+        moved(injector, to)
         world.submit(to, b"%.6f" % world.clock.seconds())
-    disturber.later(disturber.world.config.heartbeat.interval_s, _move_on, disturber, absent, moves - 1)
+    injector.later(injector.world.config.heartbeat.interval_s, _move_on, injector, absent, moves - 1)

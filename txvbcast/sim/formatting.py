@@ -1,4 +1,4 @@
-"""Messages in words: their kind and their fields, short enough for a line."""
+"""Format protocol messages and log entries as single lines of text."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from txvbcast.wire.messages import (
 
 #: Fields that hold an epoch.
 _EPOCHS = ("epoch", "log_epoch", "of_epoch", "promised")
-#: Fields that tell a message from others of its kind, the best one first.
+#: Fields that identify a message among others of its type, in order of preference.
 _NAMING = ("flight", "id", "seq", "first", "member", "nonce", "epoch")
-#: Fields that tell people nothing.
-_SILENT = ("table_digest",)
-#: What the first disk of a simulated node is called: that is told of others only.
+#: Fields that are not useful to a human reader.
+_HIDDEN = ("table_digest",)
+#: Pattern of a simulated node's initial disk ID, which is omitted from the output.
 _FIRST_DISK = re.compile(rf"({NEW_DISK}|disk-)\d+")
-#: So many elements of a tuple are told; the rest are counted.
-_TOLD_MAX = 4
+#: Maximum number of tuple elements to show. The rest are only counted.
+_SHOWN_MAX = 4
 
 
 def message_text(message: Message) -> str:
-    """``Order epoch 2.1, seq 17, ...``; what is not set is left out."""
+    """Format a message with all fields that are set, such as ``Order epoch 2.1, seq 17, ...``."""
     return f"{type(message).__name__} {fields_text(message)}".rstrip()
 
 
 def short_text(message: Message) -> str:
-    """``Order 17``: its kind, and the one field that tells it from others of that kind."""
+    """Format a message as its type and one identifying field, such as ``Order 17``."""
     name = next((each for each in _NAMING if getattr(message, each, None) is not None), "")
     if isinstance(message, Committed):
         name = "committed"
@@ -58,16 +58,16 @@ def short_text(message: Message) -> str:
 
 
 def fields_text(message: msgspec.Struct) -> str:
-    """The fields of a message by name."""
-    told = []
+    """Format the fields of a message as a list of names and values, omitting empty ones."""
+    parts = []
     for name in message.__struct_fields__:
         value = getattr(message, name)
-        if name in _SILENT or value in (None, UNSET, "", ()) or value is False:
+        if name in _HIDDEN or value in (None, UNSET, "", ()) or value is False:
             continue
         if name == "disk_id" and _FIRST_DISK.fullmatch(value):
             continue
-        told.append(f"{name} {epochs.text(value) if name in _EPOCHS else _text(value)}")
-    return ", ".join(told)
+        parts.append(f"{name} {epochs.text(value) if name in _EPOCHS else _text(value)}")
+    return ", ".join(parts)
 
 
 @singledispatch
@@ -82,8 +82,8 @@ def _(value: enum.Enum) -> str:
 
 @_text.register
 def _(value: tuple) -> str:  # type: ignore[type-arg]
-    more = [f"{len(value) - _TOLD_MAX} more"] if len(value) > _TOLD_MAX else []
-    return f"[{', '.join([*map(_text, value[:_TOLD_MAX]), *more])}]"
+    more = [f"{len(value) - _SHOWN_MAX} more"] if len(value) > _SHOWN_MAX else []
+    return f"[{', '.join([*map(_text, value[:_SHOWN_MAX]), *more])}]"
 
 
 @_text.register
@@ -93,8 +93,8 @@ def _(value: FlightId) -> str:
 
 @_text.register
 def _(value: Flight) -> str:
-    payloads = [item.decode(errors="replace") for item in value.items[:_TOLD_MAX]]
-    more = [f"{len(value.items) - _TOLD_MAX} more"] if len(value.items) > _TOLD_MAX else []
+    payloads = [item.decode(errors="replace") for item in value.items[:_SHOWN_MAX]]
+    more = [f"{len(value.items) - _SHOWN_MAX} more"] if len(value.items) > _SHOWN_MAX else []
     return f"{_text(value.id)} {value.mode.value} [{', '.join([*payloads, *more])}]"
 
 
@@ -131,5 +131,5 @@ def _(value: Refusal) -> str:
 
 
 def entry_text(entry: Entry) -> str:
-    """``17 = 1.1.5 2pc [k0=3.1]``."""
+    """Format a log entry, such as ``17 = 1.1.5 2pc [k0=3.1]``."""
     return _text(entry)

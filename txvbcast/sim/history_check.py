@@ -1,11 +1,11 @@
-"""Whether what clients heard is what the log says, and the log is what the clients' times allow.
+"""Check an operation history against the log, which supplies the order of the operations.
 
-The log is a witness: it claims in which order everything happened, so nothing has to be searched.
-Every answered operation names its place; the model is led through the log, must give the same
-answers, and no operation may stand before one that had returned when it was called.  This takes
-O(n log n), and complements :mod:`txvbcast.sim.linearizability`, which believes nobody but the clients.
+No search is needed, because every completed operation reports its position in the log. The log is replayed on a model,
+which must give the same responses. No operation may precede one that returned before it was called. The check takes O(n
+log n) time. It complements :mod:`txvbcast.sim.linearizability`, which uses only the clients' observations.
 
-Pure: histories in, complaints out (none: all is well); times are of any unit, on one clock.
+The functions are pure and return a list of problems, which is empty on success. Times may be in any unit, but must come
+from one clock.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import attrs
 
 from txvbcast.sim.linearizability import NEVER, Action, Operation, RegisterRead, RegisterSwap, RegisterWrite
 
-#: Where something is in the log: the seq of the entry, and the index in it.
+#: A position in the log: the entry's seq, and the index within the entry.
 Place = tuple[int, int]
 
-#: The index of a read that saw all of an entry: above any that a transaction can have.
+#: The index of a read that saw a whole entry. It is greater than any transaction's index.
 AFTER_ALL: Final = 1 << 62
 
-#: So many complaints of one kind are told; the rest are counted.
+#: Maximum number of problems of one kind to report. The rest are only counted.
 TOLD_MAX: Final = 5
 
 
@@ -36,7 +36,11 @@ class Get:
 
 @attrs.frozen
 class Set:
-    """A write of a key; ``value`` None removes it, ``if_version`` is the one that it must have (0: none)."""
+    """A write to a key.
+
+    :ivar value: the new value, or None to delete the key.
+    :ivar if_version: the version that the key must have, 0 if it must not exist, or None to write unconditionally.
+    """
 
     key: str
     value: bytes | None
@@ -48,7 +52,7 @@ Request = Union[Get, Set]
 
 @attrs.frozen
 class GetResult:
-    """The answer to a :class:`Get`: value and version, None and 0 if there is no such key."""
+    """The response to a :class:`Get`. For a missing key, the value is None and the version is 0."""
 
     value: bytes | None
     version: int
@@ -56,7 +60,7 @@ class GetResult:
 
 @attrs.frozen
 class SetResult:
-    """The answer to a :class:`Set`: whether it did it, the version afterwards and that before."""
+    """The response to a :class:`Set`: whether it succeeded, and the key's version after and before it."""
 
     ok: bool
     version: int
@@ -68,12 +72,13 @@ Answer = Union[GetResult, SetResult]
 
 @attrs.frozen
 class ClientCall:
-    """What one client asked and heard.
+    """One client operation and its response.
 
-    :ivar name: tells it from all others; the log knows a write by it.
-    :ivar answer, place: None if it was never answered.  A read's index is :data:`AFTER_ALL`.
-    :ivar returned: :data:`~txvbcast.sim.linearizability.NEVER` if it was never answered.
-    :ivar refused: the client was told that it did not happen.
+    :ivar name: a unique name, which also identifies a write in the log.
+    :ivar returned: the time of the response, or :data:`~txvbcast.sim.linearizability.NEVER` if there was none.
+    :ivar answer: the response, or None if there was none.
+    :ivar place: the log position in the response, or None if there was none. A read's index is :data:`AFTER_ALL`.
+    :ivar refused: whether the client was told that the operation did not take effect.
     """
 
     name: str
@@ -95,20 +100,20 @@ class Logged:
 
 
 class Registers:
-    """The model: keys with values and versions.
+    """A sequential model of a versioned key-value store.
 
-    The version of a key is the seq of the entry that wrote it last.
+    The version of a key is the seq of the entry that last wrote it.
     """
 
     def __init__(self) -> None:
         self.values: dict[str, tuple[bytes, int]] = {}
 
     def get(self, key: str) -> GetResult:
-        """What a read of ``key`` hears now."""
+        """Return the current value and version of ``key``."""
         return GetResult(*self.values.get(key, (None, 0)))
 
     def perform(self, request: Set, seq: int) -> SetResult:
-        """What the writer hears; it is done, if it may be."""
+        """Apply a write if its version condition holds, and return the response."""
         found = self.get(request.key).version
         if request.if_version not in (None, found):
             return SetResult(False, found, found)
@@ -120,42 +125,43 @@ class Registers:
 
 
 def check(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
-    """What does not fit: between history and log, between the model and the answers, between the log and the times.
+    """Return the inconsistencies between the operation history, the log, the model and the real-time order.
 
-    :param log: all that takes effect, in order; a request that a client repeated is there once.
+    :param log: every write that took effect, in order. A retried request appears once.
     """
     return [
-        *_told("the log is out of order", _disorder(log)),
-        *_told("the log and the clients disagree", _differences(history, log)),
-        *_told("an answer is not what the log leads to", _wrong_answers(history, log)),
-        *_told("the log turns the order of two operations round", _reversals(history, log)),
+        *_summarize("the log is out of order", _disorder(log)),
+        *_summarize("the log and the clients disagree", _differences(history, log)),
+        *_summarize("a response does not match the log", _wrong_answers(history, log)),
+        *_summarize("the log reverses the real-time order of two operations", _reversals(history, log)),
     ]
 
 
 def check_prefixes(delivered: Mapping[str, Sequence[object]]) -> list[str]:
-    """Total order: each node's list must be a beginning of the longest one.
+    """Check total order: each node's sequence must be a prefix of the longest one. Return the problems found.
 
-    :param delivered: by name of a node (and of its life), what it performed, in order.
+    :param delivered: the items that each incarnation of each node applied, in order, keyed by a display name.
     """
     if not delivered:
         return []
     longest_name = max(delivered, key=lambda name: len(delivered[name]))
     longest = delivered[longest_name]
-    complaints = []
+    problems = []
     for name, items in delivered.items():
         for number, (own, others) in enumerate(zip(items, longest, strict=False), 1):
             if own != others:
-                complaints.append(f"number {number} at {name} is {own}, at {longest_name} it is {others}")
+                problems.append(f"number {number} at {name} is {own}, at {longest_name} it is {others}")
                 break
-    return _told("two nodes performed different things", complaints)
+    return _summarize("two nodes applied different transactions", problems)
 
 
 def operations(history: Iterable[ClientCall]) -> list[Operation]:
-    """The same history without the log's part: for :func:`txvbcast.sim.linearizability.check`.
+    """Convert an operation history to the input of :func:`txvbcast.sim.linearizability.check`.
 
-    What was refused is left out.  A version stands for the value that a client found with it.
+    Log positions and rejected operations are dropped. Each expected version is replaced by the value that a client read
+    at that version.
 
-    :raises ValueError: a version was expected that no client had found.
+    :raises ValueError: if a write expects a version that no client has read.
     """
     history = [asked for asked in history if not asked.refused]
     values: dict[tuple[str, int], bytes | None] = {
@@ -184,7 +190,7 @@ def _action(asked: ClientCall, values: Mapping[tuple[str, int], bytes | None]) -
     return RegisterSwap(expected, request.value, answer.ok if isinstance(answer, SetResult) else None)
 
 
-def _told(what: str, cases: Sequence[str]) -> list[str]:
+def _summarize(what: str, cases: Sequence[str]) -> list[str]:
     more = [f"{what}: {len(cases) - TOLD_MAX} cases more"] if len(cases) > TOLD_MAX else []
     return [f"{what}: {case}" for case in cases[:TOLD_MAX]] + more
 
@@ -210,7 +216,7 @@ def _differences(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[s
         elif operation.refused:
             cases.append(f"{operation} was refused, the log has it at {entry.place}")
         elif operation.place not in (None, entry.place):
-            cases.append(f"{operation} has another place in the log: {entry.place}")
+            cases.append(f"{operation} has a different position in the log: {entry.place}")
     return cases + [
         f"{operation} was answered and is not in the log"
         for operation in asked.values()
@@ -219,7 +225,7 @@ def _differences(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[s
 
 
 def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
-    """Lead the model through the log; reads come after the whole entry that they name."""
+    """Replay the log on the model and report responses that differ. A read follows the whole entry that it saw."""
     writers = {operation.name: operation for operation in history if isinstance(operation.request, Set)}
     steps: list[tuple[Place, Logged | ClientCall]] = [(entry.place, entry) for entry in log]
     steps += [
@@ -244,9 +250,9 @@ def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list
 
 
 def _reversals(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
-    """Operations that stand in the log before one that had returned before they were called.
+    """Report operations that the log orders before one that had returned before they were called.
 
-    Two reads may share a place.  A write that was never answered counts too, if the log has it.
+    Two reads may share a position. A write without a response also counts if it is in the log.
     """
     places = {entry.name: entry.place for entry in log}
     placed = [
@@ -258,7 +264,7 @@ def _reversals(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str
     calls = sorted(placed, key=lambda pair: pair[0].called)
     cases = []
     number = 0
-    latest: tuple[ClientCall, Place] | None = None  # the one that stands last, of those that have returned
+    latest: tuple[ClientCall, Place] | None = None  # the returned operation with the highest log position
     for operation, place in calls:
         while number < len(returns) and returns[number][0].returned < operation.called:
             if latest is None or returns[number][1] > latest[1]:

@@ -1,7 +1,7 @@
-"""Programs that hold leases, one on each node's machine: none may run out before its holder would expect it.
+"""Simulated lease holders, one on each node's machine, and checks that no lease expires early.
 
-They are stopped, killed and started with their machines.  What a holder knows is that its lease lasts from the moment
-at which it has asked for it, or to keep it, if it was told so.
+A holder is paused, killed and restarted together with its machine. After a successful grant or renewal, it may rely on
+its lease for one TTL from the time at which it sent the request.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from txvbcast.wire.kv_operations import Command, ExpireLeases, GrantLease, PutOp
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, LeaseTime, Mode, Standing
 
-#: How long leases last; their holders keep them three times as often.
-FULL_S: Final = 3
-#: No lease stands still for longer.
+#: The TTL of every lease. Holders renew three times per TTL.
+TTL_S: Final = 3
+#: The longest time for which a lease can be suspended.
 HOLD_MAX_S: Final = 8.0
-#: A lease may have run out for the master before its holder went away: so long it may take to say so.
+#: The longest time that the master may take to commit an expiry that it decided before the holder's absence began.
 DECIDED_S: Final = 2.5
 
 _commands = msgspec.msgpack.Decoder(Command)
@@ -37,9 +37,9 @@ _commands = msgspec.msgpack.Decoder(Command)
 
 @attrs.define(eq=False)
 class Holder:
-    """A program on a node's machine, with its lease.
+    """A client that holds a lease and runs on a node's machine.
 
-    :ivar until_s: until when it may rely on it; 0: it has none.
+    :ivar until_s: the time until which the client may rely on its lease, or 0 if it has none.
     """
 
     node: SimNode
@@ -48,7 +48,7 @@ class Holder:
 
 
 class Holders(Watcher):
-    """All programs that hold leases, the nodes' clocks of these, and what must hold of them."""
+    """A watcher that runs a lessor and a lease holder for each node, and checks every lease expiry."""
 
     def __init__(self) -> None:
         self._numbers = iter(range(1, 1 << 31))
@@ -57,12 +57,12 @@ class Holders(Watcher):
         self.ended = 0
 
     def on_world(self, world: Cluster) -> None:
-        """Its nodes have a key-value store each."""
+        """Give each node a key-value store."""
         super().on_world(world)
         world.further_managers = lambda: (KeyValueManager(),)
 
     def on_life(self, node: SimNode) -> None:
-        """A process begins, and a program beside it."""
+        """Start the node's lessor, and schedule the start of its lease holder."""
         if not node.managers:
             return
         (kv,) = node.managers
@@ -72,7 +72,7 @@ class Holders(Watcher):
         node.clock.callLater(1.0, self._begin, node, clock)
 
     def _begin(self, node: SimNode, clock: Lessor) -> None:
-        """Ask for a lease."""
+        """Request a new lease, and keep renewing it once it is granted."""
         holder = Holder(node, next(self._numbers))
         self._holders[holder.lease] = holder
         asked_s = self.world.clock.seconds()
@@ -81,30 +81,30 @@ class Holders(Watcher):
             if isinstance(answer, Failure) or decode_outcome(answer.result).failure:
                 node.clock.callLater(1.0, self._begin, node, clock)
                 return
-            holder.until_s = asked_s + FULL_S
+            holder.until_s = asked_s + TTL_S
             key = encode_command(PutOp(b"%d" % holder.lease, b"", holder.lease))
             node.driver.submit("kv", key).addErrback(lambda failure: None)
-            self._keep(holder, clock)
+            self._renew(holder, clock)
 
-        grant = encode_command(GrantLease(holder.lease, FULL_S))
+        grant = encode_command(GrantLease(holder.lease, TTL_S))
         node.driver.submit("kv", grant, Mode.BROADCAST, 1.0).addBoth(granted)
 
-    def _keep(self, holder: Holder, clock: Lessor) -> None:
+    def _renew(self, holder: Holder, clock: Lessor) -> None:
         asked_s = self.world.clock.seconds()
 
-        def kept(answer: LeaseTime | Failure) -> None:
+        def renewed(answer: LeaseTime | Failure) -> None:
             if isinstance(answer, Failure) or not answer.full_s:
                 holder.node.clock.callLater(0.1, self._begin, holder.node, clock)
                 return
-            holder.until_s = asked_s + FULL_S
-            holder.node.clock.callLater(FULL_S / 3, self._keep, holder, clock)
+            holder.until_s = asked_s + TTL_S
+            holder.node.clock.callLater(TTL_S / 3, self._renew, holder, clock)
 
-        clock.keep(holder.lease).addBoth(kept)
+        clock.keep(holder.lease).addBoth(renewed)
 
-    # --- what must hold ---------------------------------------------------------------------------
+    # --- checks -----------------------------------------------------------------------------------
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        """Look at each lease that runs out, where that is performed first."""
+        """Check each lease expiry when the first node applies it."""
         if entry.seq <= self._seen:
             return
         self._seen = entry.seq
@@ -117,17 +117,17 @@ class Holders(Watcher):
         now_s = self.world.clock.seconds()
         if now_s < holder.until_s:
             raise Violation(
-                f"a lease of a program beside node {holder.node.node_id} runs out {holder.until_s - now_s:.3f} s early"
+                f"the lease of a client on node {holder.node.node_id} expired {holder.until_s - now_s:.3f} s early"
             )
         member = node.driver.replica.peers[holder.node.node_id].core
         away_s = node.clock.seconds() - member.since_s
         is_held = member.standing is Standing.INACTIVE and member.kind not in TAKEOVER_KINDS
         if is_held and DECIDED_S < away_s < HOLD_MAX_S:
-            raise Violation(f"a lease runs out though its holder is away with node {holder.node.node_id}, as announced")
+            raise Violation(f"a lease expired during the announced absence of its holder's node {holder.node.node_id}")
 
 
 def _expiries(entry: Entry) -> Iterator[ExpireLeases]:
-    """What an entry says of leases that have run out."""
+    """Yield the lease expiry commands in a log entry."""
     if entry.flight is None:
         return
     names = chain.from_iterable(repeat(label.rm, label.count) for label in labels_of(entry.flight))

@@ -1,9 +1,9 @@
-"""Whether what clients heard of registers can have happened one operation after the other.
+"""Check whether a history of register operations is linearizable.
 
-The search is that of Wing and Gong (Testing and verifying concurrent objects, 1993) with the memo of
-Lowe (Testing for linearizability, 2017).  Every key is a register of its own, so a history is
-linearizable exactly if the history of each key is (Herlihy and Wing's locality), and each is searched
-alone.  Pure: a history in, a finding out; times are of any unit, on one clock.
+This is the search of Wing and Gong (Testing and verifying concurrent objects, 1993) with the memoization of Lowe
+(Testing for linearizability, 2017). Each key is a separate register and is searched separately, since a history is
+linearizable exactly if each key's history is (Herlihy and Wing's locality property). The functions are pure. Times may
+be in any unit, but must come from one clock.
 """
 
 from __future__ import annotations
@@ -16,35 +16,35 @@ from typing import Final, Union
 
 import attrs
 
-#: None: there is no such key.
+#: The value of a register. None means that the key does not exist.
 Value = Union[bytes, None]
 
-#: When an operation returned that was never answered: it may take effect at any later time, or never.
+#: The return time of an operation without a response, which may take effect at any later time or never.
 NEVER: Final = math.inf
 
-#: How many steps all keys of a history may take together.
+#: Default limit on the search steps for all keys of a history together.
 STEPS_MAX: Final = 5_000_000
 
 
 @attrs.frozen
 class RegisterRead:
-    """A client asked for the value and heard ``heard``."""
+    """A read of a register. ``heard`` is the value that it returned."""
 
     heard: Value
 
 
 @attrs.frozen
 class RegisterWrite:
-    """A client set the value; None removes the key."""
+    """A write to a register. A value of None deletes the key."""
 
     value: Value
 
 
 @attrs.frozen
 class RegisterSwap:
-    """A client set the value if it was ``expected``.
+    """A compare-and-swap, which sets ``value`` if the register holds ``expected``.
 
-    :ivar happened: what the client heard; None if it heard nothing.
+    :ivar happened: whether the swap succeeded, or None if the client received no response.
     """
 
     expected: Value
@@ -59,9 +59,9 @@ Action = Union[RegisterRead, RegisterWrite, RegisterSwap]
 class Operation:
     """An operation of one client on one register.
 
-    :ivar name: tells it from the others, for whoever reads a finding.
-    :ivar called: when the client asked.
-    :ivar returned: when it had the answer; :data:`NEVER` if it had none.
+    :ivar name: identifies the operation in a verdict.
+    :ivar called: the time of the request.
+    :ivar returned: the time of the response, or :data:`NEVER` if there was none.
     """
 
     name: str
@@ -72,21 +72,21 @@ class Operation:
 
 
 class Linearizability(Enum):
-    """What a search has come to."""
+    """The possible results of a linearizability search."""
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
-    #: The bound was reached: a failure of the run, which has to be designed so that it can be checked.
+    #: The step limit was reached. This fails the run, whose workload must be designed so that it can be checked.
     NOT_DECIDED = "not decided"
 
 
 @attrs.frozen
 class HistoryVerdict:
-    """The verdict on a history.
+    """The verdict on an operation history.
 
-    :ivar steps: how many steps the search took, over all keys.
-    :ivar key: of the register that is to blame; empty if none is.
-    :ivar stuck: the operation that the longest order found could not take in.
+    :ivar steps: the number of search steps for all keys together.
+    :ivar key: the key whose check failed or was undecided, or an empty string.
+    :ivar stuck: the operation that could not be added to the longest valid order found.
     """
 
     verdict: Linearizability
@@ -99,16 +99,15 @@ class HistoryVerdict:
             return f"linearizable, found in {self.steps} steps"
         if self.verdict is Linearizability.NOT_DECIDED:
             return f"key {self.key!r}: not decided within {self.steps} steps; use more keys, or fewer unknown outcomes"
-        return f"key {self.key!r}: not linearizable; no order has a place for {self.stuck}"
+        return f"key {self.key!r}: not linearizable; no valid order includes {self.stuck}"
 
 
 def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> HistoryVerdict:
-    """Search an order of ``history`` that explains every answer and never puts A after B if A returned before B was
-    called.
+    """Search for an order of ``history`` that explains every response and respects real-time order.
 
-    Unanswered reads say nothing and are left out.  Keys have no value at first.
+    Reads without a response are ignored. All keys are initially absent.
 
-    :param steps_max: for all keys together; beyond it the verdict is ``NOT_DECIDED``.
+    :param steps_max: the step limit for all keys together. If it is reached, the verdict is ``NOT_DECIDED``.
     """
     of_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
@@ -125,7 +124,7 @@ def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> HistoryVe
 
 
 def perform(action: Action, value: Value) -> tuple[bool, Value]:
-    """Whether a register of ``value`` would have answered ``action`` so, and its value afterwards."""
+    """Apply ``action`` to a register that holds ``value``. Return whether the response matches, and the new value."""
     if isinstance(action, RegisterRead):
         return action.heard == value, value
     if isinstance(action, RegisterWrite):
@@ -138,11 +137,11 @@ _HEAD: Final = 0
 
 
 class _Search:
-    """The search for one key.
+    """The linearizability search for one key.
 
-    Calls and returns are events in a doubly linked list in the order of time, after a head.  An operation that has
-    been given its place in the order is lifted out of the list; what it stood between is found again when it is put
-    back, because that is done in the reverse order.
+    Calls and returns are events in a doubly linked list, sorted by time, with a sentinel head. An operation that has
+    been linearized is unlinked from the list. It keeps its own links, so backtracking can reinsert operations in
+    reverse order.
     """
 
     def __init__(self, operations: Sequence[Operation]) -> None:
@@ -157,7 +156,7 @@ class _Search:
             for number, operation in enumerate(operations)
             if operation.returned != NEVER
         ]
-        events.sort()  # at the same time calls come first: such operations overlap
+        events.sort()  # on a tie calls sort before returns, so the operations overlap
         self._is_return = [False, *(is_return for _, is_return, _ in events)]
         self._number = [-1, *(number for _, _, number in events)]
         self._return_of = {number: event for event, (_, is_return, number) in enumerate(events, 1) if is_return}
@@ -165,9 +164,9 @@ class _Search:
         self._before = [len(events), *range(len(events))]
 
     def run(self, steps_max: int) -> Linearizability:
-        """Search; the verdict on this key."""
+        """Run the search and return the verdict for this key."""
         value: Value = None
-        placed = 0  # a set of numbers, as bits
+        placed = 0  # a bit set of the linearized operations
         seen: set[tuple[int, Value]] = set()
         undo: list[tuple[int, Value]] = []
         event = self._next[_HEAD]
@@ -176,7 +175,7 @@ class _Search:
                 return Linearizability.NOT_DECIDED
             self.steps += 1
             number = self._number[event]
-            if self._is_return[event]:  # an operation is over that no order so far has taken in
+            if self._is_return[event]:  # this operation returned without being linearized, so backtrack
                 self._note(number)
                 if not undo:
                     return Linearizability.NOT_LINEARIZABLE

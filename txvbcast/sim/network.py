@@ -1,4 +1,4 @@
-"""A simulated network: links that keep order until they break, datagrams that may be lost."""
+"""A simulated network with ordered links that can break and datagrams that can be lost."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ from txvbcast.wire.messages import Message
 
 CLUSTER_ID = "simulated"
 
-_PLACE = struct.Struct("<dHH?")
+_DIGEST_HEADER = struct.Struct("<dHH?")
 
 
 @attrs.frozen
 class Conditions:
-    """How well the network works; delays in seconds, chances from 0 to 1.
+    """The quality of the network. Delays are in seconds, and probabilities range from 0 to 1.
 
-    :ivar link_break: the chance that a connection breaks under a message.
-    :ivar datagram_late, late_s: the chance that a datagram is overtaken by what is sent within ``late_s`` after it.
-    :ivar reconnect_s: how long a broken link takes to be tried again.
+    :ivar datagram_late: the probability that a datagram is delayed, so that later ones overtake it.
+    :ivar late_s: the maximum extra delay of such a datagram.
+    :ivar link_break: the probability that sending a message breaks its link.
+    :ivar reconnect_s: the delay before a broken link is dialled again.
     """
 
     delay_min_s: float = 0.0001
@@ -41,26 +42,26 @@ class Conditions:
 
 
 class Host(Protocol):
-    """A node as the network sees it."""
+    """The interface through which the simulated network calls a node."""
 
     node_id: int
     running: bool
     frozen: bool
 
     def deliver(self, handle: Callable[..., None], *args: Any) -> None:
-        """Something came in: handle it now, or when the process goes on."""
+        """Call ``handle`` for incoming data now or, if the process is frozen, when it resumes."""
 
     def deliver_datagram(self, handle: Callable[..., None], *args: Any) -> None:
-        """The same, but what waits in the socket when the process goes on may be thrown away."""
+        """Call ``handle`` for a datagram like :meth:`deliver`. A resuming process may discard queued datagrams."""
 
     def on_message(self, peer: int, message: Message) -> None:
-        """A message of a peer."""
+        """Handle a message from a peer."""
 
     def identity(self) -> Identity:
-        """What it says of itself on a new link."""
+        """Return the identity that this host presents on a new link."""
 
     def refuses(self, peer: int, identity: Identity) -> bool:
-        """Whether there is to be no link with that process."""
+        """Return whether this host rejects a link to the peer with this identity."""
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return why the peer's log conflicts with this host's, or None."""
@@ -69,27 +70,27 @@ class Host(Protocol):
         """Handle a link that was rejected because of such a conflict."""
 
     def dismisses(self, peer: int) -> bool:
-        """Whether it says that the process of a peer is to end."""
+        """Return whether this host tells the peer that it was removed from the cluster."""
 
     def on_dismissal(self) -> None:
-        """It was removed from the cluster."""
+        """Handle the notice that this host was removed from the cluster."""
 
     def on_link(self, peer: int, identity: Identity) -> None:
-        """A link was opened."""
+        """Handle a newly opened link."""
 
     def on_link_lost(self, peer: int, reason: str) -> None:
-        """A link is gone."""
+        """Handle the loss of a link."""
 
     def on_refused(self, peer: int) -> None:
-        """Nobody listens at the address of a peer."""
+        """Handle a refused connection to a peer's address."""
 
 
 @attrs.define(eq=False)
 class SimLink:
-    """The one connection of a pair of nodes.
+    """The connection between a pair of nodes.
 
-    :ivar number: tells an old connection from a new one.
-    :ivar unaware: sides that have not heard yet that it broke; it is opened anew when both have.
+    :ivar number: a counter that distinguishes successive connections.
+    :ivar unaware: the number of sides that have not yet noticed a break. The link reopens only when this is 0.
     """
 
     number: int = 0
@@ -100,13 +101,13 @@ class SimLink:
 
 
 class SimNetwork:
-    """Carries frames and datagrams between hosts, through the real codec.
+    """A network that carries frames and datagrams between hosts, using the real codec.
 
-    :ivar cut: directed pairs (from, to) over which nothing passes; a link breaks under what is sent there.
-    :ivar clogged: directed pairs over which nothing arrives before that time; nothing is lost.
-    :ivar slow_s: what directed pairs take longer.
-    :ivar refused: directed pairs between which a firewall says that nobody listens.
-    :ivar on_delivery: told of each message that comes in, and when it was sent.
+    :param on_delivery: callbacks that receive each delivered message and the time at which it was sent.
+    :ivar cut: the (sender, receiver) pairs whose traffic is dropped. Sending a frame there breaks the link.
+    :ivar clogged: for each stalled pair, the time until which its traffic is held back.
+    :ivar slow_s: the extra delay of each slow pair.
+    :ivar refused: the pairs between which a firewall refuses connections.
     """
 
     def __init__(
@@ -130,7 +131,7 @@ class SimNetwork:
         self._digest = hashlib.blake2b(digest_size=16)
 
     def add(self, host: Host) -> None:
-        """A host (or its next life) joins."""
+        """Add a host, or replace it with its next incarnation."""
         self.hosts[host.node_id] = host
         for other in self.hosts:
             pair = self._pair(host.node_id, other)
@@ -140,13 +141,13 @@ class SimNetwork:
                     self.clock.post(self._delay(), self._try, pair)
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start opening links between all hosts."""
         self._is_started = True
         for pair in sorted(self._links):
             self.clock.post(self._delay(), self._try, pair)
 
     def digest(self) -> str:
-        """A hash of every byte that was ever sent, from whom to whom and when, in hex: the name of a run."""
+        """Return the trace hash in hex. It covers every byte sent, with its sender, receiver and time."""
         return self._digest.hexdigest()
 
     # --- links ---------------------------------------------------------------------------
@@ -176,12 +177,12 @@ class SimNetwork:
             self._arrive(link, peer.node_id, host, host.on_link, peer.node_id, peer.identity())
 
     def _is_unwanted(self, one: Host, other: Host) -> bool:
-        """Whether one of two nodes refuses the other; who is no member any more hears that."""
+        """Return whether either node rejects the link, and deliver any divergence report or removal notice."""
         sides = ((one, other, other.identity()), (other, one, one.identity()))
         for host, peer, identity in sides:
             if reason := host.conflict(peer.node_id, identity):
-                for told, sender, hello in sides:
-                    told.on_diverged(sender.node_id, hello, reason)
+                for side, sender, hello in sides:
+                    side.on_diverged(sender.node_id, hello, reason)
                 return True
         for host, peer, _ in sides:
             if host.dismisses(peer.node_id):
@@ -192,19 +193,19 @@ class SimNetwork:
     def _is_cut(self, pair: tuple[int, int]) -> bool:
         return pair in self.cut or (pair[1], pair[0]) in self.cut
 
-    def _way_s(self, sender: int, to: int) -> float:
-        """How long what is sent now takes."""
-        way_s = self._delay()
+    def _transit_s(self, sender: int, to: int) -> float:
+        """Draw the delay of a message that is sent now."""
+        transit_s = self._delay()
         if self.slow_s:
-            way_s += self.slow_s.get((sender, to), 0.0)
+            transit_s += self.slow_s.get((sender, to), 0.0)
         if self.clogged:
-            way_s = max(way_s, self.clogged.get((sender, to), 0.0) - self.clock.seconds())
-        return way_s
+            transit_s = max(transit_s, self.clogged.get((sender, to), 0.0) - self.clock.seconds())
+        return transit_s
 
     def _arrive(self, link: SimLink, sender: int, host: Host, handle: Callable[..., None], *args: Any) -> None:
-        """Order within a connection is kept; what a broken connection carried is lost."""
+        """Schedule an in-order delivery on a link. The delivery is dropped if the link breaks first."""
         now_s = self.clock.seconds()
-        at_s = max(now_s + self._way_s(sender, host.node_id), link.last_arrival_s.get(host.node_id, 0.0))
+        at_s = max(now_s + self._transit_s(sender, host.node_id), link.last_arrival_s.get(host.node_id, 0.0))
         link.last_arrival_s[host.node_id] = at_s
         self.clock.post(at_s - now_s, self._deliver, link, link.number, host, handle, args)
 
@@ -215,7 +216,7 @@ class SimNetwork:
             host.deliver(handle, *args)
 
     def send(self, sender: int, to: int, message: Message) -> None:
-        """Over the link; lost when there is none, or when it breaks on the way."""
+        """Send a message over the link. The message is lost if the link is down or breaks before delivery."""
         link = self._links.get(self._pair(sender, to))
         if link is None or not link.up:
             return
@@ -235,7 +236,7 @@ class SimNetwork:
             host.on_message(sender, message)
 
     def break_link(self, one: int, other: int, reason: str) -> None:
-        """The connection is gone; each side hears of it in its own time, while it runs."""
+        """Break a link. Each side that is still running notices after its own random delay."""
         pair = self._pair(one, other)
         link = self._links.get(pair)
         if link is None or not link.up:
@@ -243,17 +244,17 @@ class SimNetwork:
         link.up = False
         link.unaware = 2
         for node_id, peer in ((one, other), (other, one)):
-            self.clock.post(self._delay(), self._tell_lost, link, self.hosts[node_id], peer, reason)
+            self.clock.post(self._delay(), self._report_lost, link, self.hosts[node_id], peer, reason)
         self.clock.post(self.conditions.reconnect_s, self._try, pair)
 
-    def _tell_lost(self, link: SimLink, host: Host, peer: int, reason: str) -> None:
+    def _report_lost(self, link: SimLink, host: Host, peer: int, reason: str) -> None:
         link.unaware -= 1
         if host.running:
             host.deliver(host.on_link_lost, peer, reason)
-            self.clock.post(2 * self._delay(), self._knock, host, peer)
+            self.clock.post(2 * self._delay(), self._probe, host, peer)
 
-    def _knock(self, host: Host, peer: int) -> None:
-        """Whoever has lost a link asks whether anybody listens there: the machine of a dead process says no."""
+    def _probe(self, host: Host, peer: int) -> None:
+        """Simulate the connect probe after a lost link. The host of a crashed process refuses the connection."""
         pair = (host.node_id, peer)
         is_dead = not self.hosts[peer].running and not self._is_cut(pair)
         if host.running and (is_dead or pair in self.refused):
@@ -262,7 +263,7 @@ class SimNetwork:
     # --- datagrams --------------------------------------------------------------------------
 
     def send_datagram(self, sender: int, to: int, message: Message) -> None:
-        """At once; may be lost, copied or overtaken."""
+        """Send a datagram, which may be lost, duplicated or reordered."""
         random, conditions = self.random, self.conditions
         if (sender, to) in self.cut or (conditions.datagram_loss and random.random() < conditions.datagram_loss):
             return
@@ -272,7 +273,7 @@ class SimNetwork:
         for _ in range(copies):
             late = conditions.datagram_late and random.random() < conditions.datagram_late
             late_s = random.random() * conditions.late_s if late else 0.0
-            self.clock.post(self._way_s(sender, to) + late_s, self._datagram, self.clock.seconds(), to, data)
+            self.clock.post(self._transit_s(sender, to) + late_s, self._datagram, self.clock.seconds(), to, data)
 
     def _datagram(self, sent_s: float, to: int, data: bytes) -> None:
         host = self.hosts.get(to)
@@ -286,23 +287,23 @@ class SimNetwork:
         host.on_message(sender, message)
 
     def note(self, sender: int, to: int, by_link: bool, data: bytes) -> None:
-        """Something is sent: it becomes part of the name of the run."""
-        self._digest.update(_PLACE.pack(self.clock.seconds(), sender, to, by_link))
+        """Add sent data to the trace hash."""
+        self._digest.update(_DIGEST_HEADER.pack(self.clock.seconds(), sender, to, by_link))
         self._digest.update(data)
 
     # --- partitions ----------------------------------------------------------------------------
 
     def cut_off(self, pairs: Iterable[tuple[int, int]]) -> None:
-        """Nothing passes over these directed pairs any more."""
+        """Drop all traffic for these (sender, receiver) pairs until :meth:`heal`."""
         for pair in pairs:
             self.cut.add(pair)
 
     def isolate(self, node_id: int) -> None:
-        """Nothing passes to or from a node, and its connections break."""
+        """Drop all traffic to and from a node, and break its links."""
         self.part({node_id}, set(self.hosts) - {node_id})
 
     def part(self, ones: Iterable[int], others: Iterable[int]) -> None:
-        """Nothing passes between ``ones`` and ``others``, and their connections break."""
+        """Drop all traffic between ``ones`` and ``others``, and break their links."""
         others = sorted(others)
         for one in sorted(ones):
             for other in others:
@@ -310,12 +311,12 @@ class SimNetwork:
                 self.break_link(one, other, "cut off")
 
     def clog(self, one: int, other: int, until_s: float) -> None:
-        """What is sent from now on between a pair arrives only after ``until_s``."""
+        """Hold back new traffic between two nodes, in both directions, until ``until_s``."""
         for pair in ((one, other), (other, one)):
             self.clogged[pair] = max(until_s, self.clogged.get(pair, 0.0))
 
     def heal(self) -> None:
-        """Everything passes again, at its usual pace; what is clogged has to wait for its time."""
+        """Remove all partitions and delays. Messages that are already held back keep their delivery time."""
         self.cut.clear()
         self.refused.clear()
         self.slow_s.clear()

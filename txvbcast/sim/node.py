@@ -1,4 +1,4 @@
-"""One simulated process: the production driver with a clock, a store and a network of the world's."""
+"""One simulated process: the production driver with a simulated clock, log store and network."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.wire.messages import Entry, MemberLine, Message
 
-#: Pieces of the log that a restarting node reads at once, in bytes.
+#: Size of the chunks in which a restarting node reads its log, in bytes.
 RESTORE_BYTES = 1 << 20
-#: How long a node keeps its link with another one that is no member any more.
+#: How long a node keeps its link to a removed member.
 PARTING_S = 0.1
 
 
 class NodeWorld(Protocol):
-    """What a node needs of the world that it is in."""
+    """The interface through which a simulated node uses its cluster."""
 
     clock: SimClock
     network: SimNetwork
@@ -45,34 +45,34 @@ class NodeWorld(Protocol):
     further_managers: Callable[[], Sequence[IResourceManager]]
 
     def config_of(self, node_id: int) -> ProtocolConfig:
-        """A node's configuration."""
+        """Return a node's configuration."""
 
     def next_incarnation(self) -> int:
-        """Counts the lives of all nodes."""
+        """Return the next value of a counter of process starts that all nodes share."""
 
     def retire(self, node_id: int) -> None:
-        """A node has heard that it was removed."""
+        """Terminate a node that has learned of its removal."""
 
     def quarantine(self, node_id: int, reason: str) -> None:
         """End a node whose log has diverged."""
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
-        """Says how long the next transaction of a node's store takes."""
+        """Return a function that draws the duration of the next write to a node's log store."""
 
-    def tell(self, what: str, subject: object) -> None:
-        """Tell the watchers by one of their methods."""
+    def notify_watchers(self, what: str, subject: object) -> None:
+        """Call the method named ``what`` on the watchers, with ``subject`` as its argument."""
 
     def violated(self, violation: Violation) -> None:
-        """Something does not hold."""
+        """Fail the run with ``violation``."""
 
     def crash(self, node_id: int) -> None:
         """Kill a process."""
 
 
 class WatchedResourceManagers(ResourceManagers):
-    """Applications whose every step somebody sees first."""
+    """Resource managers that notify the watchers before each apply and restore."""
 
-    #: The attempts at one request have payloads of their own in a simulation, so that the log shows which one counted.
+    #: Simulated retries use different payloads, to show which attempt took effect, so all digests must compare equal.
     digest = staticmethod(lambda payload: 0)
 
     def __init__(
@@ -86,18 +86,16 @@ class WatchedResourceManagers(ResourceManagers):
         self._watch_restore = watch_restore
 
     def restore(self, loaded: Loaded) -> None:
-        """Be seen, then go on from there."""
         self._watch_restore(loaded.prefix.seq)
         super().restore(loaded)
 
     def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        """Be seen, then perform."""
         self._watch(entry, dead)
         return super().apply(entry, dead)
 
 
 class WatchedWitness(Witness):
-    """What a witness has in place of applications, seen in the same way."""
+    """A witness's stand-in for resource managers, which notifies the watchers of each apply and restore."""
 
     def __init__(self, watch: Callable[[Entry, bool], None], watch_restore: Callable[[int], None]) -> None:
         super().__init__()
@@ -105,22 +103,22 @@ class WatchedWitness(Witness):
         self._watch_restore = watch_restore
 
     def restore(self, loaded: Loaded) -> None:
-        """Be seen."""
         self._watch_restore(loaded.prefix.seq)
 
     def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        """Be seen."""
         self._watch(entry, dead)
         return super().apply(entry, dead)
 
 
 class SimNode:
-    """One life of a node.
+    """One incarnation of a simulated node.
 
-    :ivar life: its number among the lives of all nodes; incarnation: the one with which it began.
-    :ivar frozen: the process is stopped and will go on; running: it was not killed.
-    :ivar deaf: its timers run, and what comes in waits.
-    :ivar sends_left: the process dies before it has sent so many messages more; None for never.
+    :ivar start_number: the number of this process start, counted over all nodes.
+    :ivar incarnation: the incarnation with which the process started.
+    :ivar running: whether the process is alive, even if frozen.
+    :ivar frozen: whether the process is paused.
+    :ivar deaf: whether network input is held back while timers keep running.
+    :ivar sends_left: the number of messages that the process may send before it crashes, or None for no limit.
     """
 
     def __init__(self, world: NodeWorld, node_id: int, disk: Disk) -> None:
@@ -137,8 +135,8 @@ class SimNode:
         turn = EndOfTurnQueue(self.clock)
         self.store, stored = MemoryStore.open(disk, self.clock, delay, self._disk_failed, turn)
         self.incarnation = stored.incarnation
-        self.life = world.next_incarnation()
-        stored = msgspec.structs.replace(stored, start=self.life)
+        self.start_number = world.next_incarnation()
+        stored = msgspec.structs.replace(stored, start=self.start_number)
         self.recorder = Recorder()
         self.recorder.refuse = lambda tx: world.refuse(node_id, tx)
         self.recorder.wrong = self._wrong
@@ -159,7 +157,7 @@ class SimNode:
         )  # fmt: skip
 
     def start(self) -> None:
-        """Begin to act."""
+        """Load the snapshot, replay the log and start the driver."""
         try:
             loaded = self.driver.load(self.store.state())
         except StoreError as error:
@@ -169,7 +167,7 @@ class SimNode:
 
     @property
     def able(self) -> bool:
-        """Whether the process runs and is not stopped."""
+        """Whether the process is running and not frozen."""
         return self.running and not self.frozen
 
     def _watch_step(self, event: Input, wanted: Sequence[Effect]) -> None:
@@ -197,7 +195,7 @@ class SimNode:
         self.world.violated(error)
 
     def _wrong(self, what: str) -> None:
-        self.world.violated(Violation(f"invariant 18: the resource manager of node {self.node_id} is told to {what}"))
+        self.world.violated(Violation(f"invariant 18: the resource manager of node {self.node_id} was asked to {what}"))
 
     def _disk_failed(self, error: Exception) -> None:
         self.world.crash(self.node_id)
@@ -209,16 +207,16 @@ class SimNode:
     # --- as the driver's network ---------------------------------------------------
 
     def send(self, to: int, message: Message) -> None:
-        """Over the link."""
-        if self._goes_on():
+        """Send a message over the link to a peer."""
+        if self._survives_send():
             self.world.network.send(self.node_id, to, message)
 
     def send_datagram(self, to: int, message: Message) -> None:
-        """At once."""
-        if self._goes_on():
+        """Send a datagram to a peer."""
+        if self._survives_send():
             self.world.network.send_datagram(self.node_id, to, message)
 
-    def _goes_on(self) -> bool:
+    def _survives_send(self) -> bool:
         if self.sends_left is None:
             return True
         self.sends_left -= 1
@@ -228,30 +226,28 @@ class SimNode:
         return True
 
     def drop_datagrams(self) -> None:
-        """What came in during a pause is gone."""
+        """Discard the datagrams that arrived during a pause."""
         self._inbox = [waiting for waiting in self._inbox if not waiting[0]]
 
     def reset_links(self, reason: str) -> None:
-        """Close every link; the network opens them anew."""
+        """Close every link. The network reopens them."""
         for other in self.world.network.hosts:
             if other != self.node_id:
                 self.world.network.break_link(self.node_id, other, reason)
 
     def know(self, members: tuple[MemberLine, ...]) -> None:
-        """These are the members from here on; who is none hears the last that was said to it."""
+        """Update the member list. Links to removed members close after a delay, so that final messages arrive."""
         network = self.world.network
         for other in network.hosts.keys() - {member.id for member in members} - {self.node_id}:
             self.clock.callLater(PARTING_S, network.break_link, self.node_id, other, "it is no member")
-        self.world.tell("on_members", self)
+        self.world.notify_watchers("on_members", self)
 
     # --- as a host of the network -----------------------------------------------------
 
     def deliver(self, handle: Callable[..., None], *args: Any) -> None:
-        """Handle now, or when the process goes on."""
         self._take(False, handle, args)
 
     def deliver_datagram(self, handle: Callable[..., None], *args: Any) -> None:
-        """The same; the node may throw it away when it goes on."""
         self._take(True, handle, args)
 
     def _take(self, datagram: bool, handle: Callable[..., None], args: tuple[Any, ...]) -> None:
@@ -263,15 +259,12 @@ class SimNode:
             handle(*args)
 
     def on_message(self, peer: int, message: Message) -> None:
-        """A message of a peer."""
         self.driver.received(peer, message)
 
     def identity(self) -> Identity:
-        """What it says of itself on a new link."""
         return self.driver.identity()
 
     def refuses(self, peer: int, identity: Identity) -> bool:
-        """Whether there is to be no link with that process."""
         return bool(self.driver.removal_notice(peer) or self.driver.objection(peer, identity))
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
@@ -283,46 +276,41 @@ class SimNode:
         self.driver.peer_diverged(peer, identity, reason)
 
     def dismisses(self, peer: int) -> bool:
-        """Whether it says that the process of a peer is to end."""
         return self.driver.removal_notice(peer) is not None
 
     def on_dismissal(self) -> None:
-        """It was removed from the cluster."""
         self.world.retire(self.node_id)
 
     def on_link(self, peer: int, identity: Identity) -> None:
-        """A link was opened."""
         self.driver.peer_up(peer, identity)
 
     def on_link_lost(self, peer: int, reason: str) -> None:
-        """A link is gone."""
         self.driver.peer_down(peer, reason)
 
     def on_refused(self, peer: int) -> None:
-        """Nobody listens at the address of a peer."""
         self.driver.peer_refused(peer)
 
-    # --- what happens to the process ---------------------------------------------------
+    # --- process control ---------------------------------------------------------------
 
     def freeze(self) -> None:
-        """Stop the process as SIGSTOP does."""
+        """Pause the process, like SIGSTOP."""
         self.frozen = True
         self.clock.freeze()
-        self.world.tell("on_freeze", self)
+        self.world.notify_watchers("on_freeze", self)
 
     def thaw(self, clock_stood: bool = False) -> None:
-        """Let it go on: overdue timers first, then what came in."""
+        """Resume the process. Overdue timers run first, followed by queued network input."""
         self.frozen = False
-        self.world.tell("on_thaw", self)
+        self.world.notify_watchers("on_thaw", self)
         self.clock.thaw(clock_stood)
         self._read()
 
     def deafen(self) -> None:
-        """What comes in has to wait, as in a process whose timers leave it no time to read."""
+        """Hold back network input, as in a process that is too busy with timers to read its sockets."""
         self.deaf = True
 
     def listen(self) -> None:
-        """What has come in is read."""
+        """Resume reading network input, starting with the backlog."""
         self.deaf = False
         self._read()
 
@@ -335,7 +323,7 @@ class SimNode:
                 handle(*args)
 
     def crash(self, keep: float) -> None:
-        """Stop at once; of what the disk had under way a part is kept (:meth:`MemoryStore.crash`)."""
+        """Kill the process. A fraction ``keep`` of its pending writes survives (see :meth:`MemoryStore.crash`)."""
         self.running = False
         self.clock.kill()
         self.store.crash(keep)

@@ -1,10 +1,8 @@
-"""Noisy scheduling: every process is kept from running now and then, datagrams get lost, and nothing is broken.
+"""Test the failure detector under scheduling noise: random process stalls and lost datagrams, but no failures.
 
-A failure detector must not take a starved host for a dead one.  A host with more guests
-than processors stops a guest's event loop very often for a moment and now and then for a
-good part of a second: the lengths have a heavy tail.  Here every node of a healthy cluster
-lives like that, each by itself, for as long as wanted; whatever is told of a failed member
-or a new master is a false alarm.
+A failure detector must not mistake a starved host for a dead one. An overcommitted host often stalls a guest briefly,
+and occasionally for a large fraction of a second, so the stall lengths have a heavy tail. Here every node of a healthy
+cluster stalls independently in this way. Any report of a failed member or a new master is a false alarm.
 """
 
 from __future__ import annotations
@@ -26,25 +24,24 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
-#: Events that tell of trouble; where there is none, each of them is a false alarm.
+#: Kinds of event that are false alarms in a healthy cluster.
 ALARMS = ("node_failed", "master_changed", "quorum_lost")
-#: How long a cluster that has just been started may take until the noise begins, in seconds.
+#: Time limit for a new cluster to settle before the noise starts, in seconds.
 START_S = 10.0
-#: How long everything may take to be settled when the noise has ended, in seconds.
+#: Time limit for the cluster to settle after the noise ends, in seconds.
 SETTLE_S = 10.0
 
 
 @attrs.frozen
 class Noise:
-    """How badly every node is scheduled; times in seconds.
+    """The parameters of the scheduling noise. Times are in seconds.
 
-    The length of a stall is Pareto's: at least ``least_s``, longer than x with the chance
-    ``(least_s / x) ** tail``; those that would be longer than the worst are as long as the worst.
+    Stall lengths follow a Pareto distribution. They are at least ``least_s``, exceed x with probability ``(least_s / x)
+    ** tail``, and are capped at the worst length.
 
-    :ivar stall_every_s: from one stall of a process to its next one, on average: neither its timers nor what comes
-        in are heeded meanwhile.
-    :ivar deaf_every_s: the same between times in which its timers run and only what comes in has to wait.
-    :ivar datagram_loss: the chance that a datagram is lost.
+    :ivar stall_every_s: the mean time between stalls, during which a process handles neither timers nor input.
+    :ivar deaf_every_s: the mean time between periods in which a process runs its timers but reads no input.
+    :ivar datagram_loss: the probability that a datagram is lost.
     """
 
     stall_every_s: float = 0.1
@@ -56,19 +53,20 @@ class Noise:
     datagram_loss: float = 0.03
 
     def length_s(self, random: Random, worst_s: float) -> float:
-        """How long the next one lasts."""
+        """Draw the length of a stall, capped at ``worst_s``."""
         return min(self.least_s * random.paretovariate(self.tail), worst_s)
 
 
 @attrs.frozen
 class NoiseResult:
-    """What a cluster has made of the noise.
+    """The result of a noise run.
 
-    :ivar alarms: (virtual time in seconds, what was told), and each answer that a client should not have heard.
-    :ivar outcomes: transactions by what their clients heard.
-    :ivar stalls: how many lasted so many milliseconds or longer; stalled: their share of all time.
-    :ivar longest_silence_s: for which a node did not hear one that it would have accused, as a tick has seen it;
-        nearest: the same as a share of the timeout that it had at that tick.
+    :ivar alarms: the virtual time and description of each false alarm and each transaction that did not commit.
+    :ivar outcomes: the number of transactions with each outcome.
+    :ivar stalls: for each threshold in milliseconds, the number of stalls that lasted at least that long.
+    :ivar stalled: the fraction of time that nodes spent stalled.
+    :ivar longest_silence_s: the longest time, seen at a tick, for which a node had not heard from a monitored peer.
+    :ivar nearest: the largest ratio of such a silence to the timeout in effect at that tick.
     """
 
     virtual_s: float
@@ -82,23 +80,23 @@ class NoiseResult:
     trace_hash: str
 
 
-#: Stalls are counted by which of these lengths they reach, in milliseconds.
+#: Thresholds for counting stalls, in milliseconds.
 STEPS_MS = (10, 50, 100, 200, 300, 400, 500, 600, 700, 800)
 
 
 class Silences(Watcher):
-    """How near every node comes to accusing another one."""
+    """A watcher that measures how close any node comes to timing out a peer."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Forget what was."""
+        """Reset the measurements."""
         self.longest_s = 0.0
         self.nearest = 0.0
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Look at each tick: that is when accusations are made."""
+        """Measure the silences at each tick, which is when timeouts are detected."""
         if not isinstance(event, TimerFired) or event.key != TICK:
             return
         replica = node.driver.replica
@@ -111,10 +109,10 @@ class Silences(Watcher):
 
 
 class NoisyCluster:
-    """A healthy cluster of ``nodes`` nodes under noise and a light load, from one seed.
+    """A healthy cluster under scheduling noise and a light load, determined by one seed.
 
-    :param heartbeat: whose timeout is on trial.
-    :param rate: transactions a second in all, of every mode in turn.
+    :param heartbeat: the heartbeat settings to test.
+    :param rate: the total number of transactions per second. They cycle through the commit modes.
     """
 
     def __init__(
@@ -137,10 +135,10 @@ class NoisyCluster:
         self.world = World(seed, nodes, config=config, watchers=(self._silences,))
 
     def run(self, seconds: float) -> NoiseResult:
-        """So much noise, then a look at what came of it.
+        """Apply noise for ``seconds`` of virtual time, let the cluster settle, and return the result.
 
-        :raises Violation: an invariant does not hold.
-        :raises AssertionError: the cluster was not settled in the end.
+        :raises Violation: if an invariant is violated.
+        :raises AssertionError: if the cluster does not settle.
         """
         world, began_s = self.world, time.process_time()
         world.run_until(world.settled, START_S, "settled at the beginning", 0.05)
@@ -170,9 +168,9 @@ class NoisyCluster:
         self._stalled_s += length_s
         self._stalls.update(step_ms for step_ms in STEPS_MS if length_s * 1000 >= step_ms)
         node.freeze()
-        self.world.clock.post(length_s, self._go_on, node)
+        self.world.clock.post(length_s, self._resume, node)
 
-    def _go_on(self, node: SimNode) -> None:
+    def _resume(self, node: SimNode) -> None:
         node.thaw()
         self._later(self.noise.stall_every_s, self._stall, node)
 
@@ -194,17 +192,18 @@ class NoisyCluster:
         self._number += 1
         node = self._random.choice(list(self.world.nodes.values()))
         mode = tuple(Mode)[self._number % len(Mode)]
-        node.deliver(self._submit, node, b"%d" % self._number, mode)  # a client's words wait like all that comes in
+        # A client's request is delayed like any other input.
+        node.deliver(self._submit, node, b"%d" % self._number, mode)
         self._later(1 / self.rate, self._load)
 
     def _submit(self, node: SimNode, payload: bytes, mode: Mode) -> None:
         self.world.submit(node.node_id, payload, mode)
 
-    # --- what came of it --------------------------------------------------------------------
+    # --- results ----------------------------------------------------------------------------
 
     def _result(self, seconds: float, cpu_s: float) -> NoiseResult:
         world = self.world
-        told = [
+        alarms = [
             (at_s, f"node {node_id}: {event['kind']} {event['node_id']}: {event['reason']}")
             for at_s, node_id, event in world.events
             if event["kind"] in ALARMS
@@ -217,7 +216,7 @@ class NoisyCluster:
         return NoiseResult(
             seconds,
             cpu_s,
-            tuple(sorted(told + heard)),
+            tuple(sorted(alarms + heard)),
             Counter(outcome.kind for outcome in world.outcomes),
             dict(sorted(self._stalls.items())),
             self._stalled_s / (seconds * len(world.nodes)),

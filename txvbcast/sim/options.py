@@ -1,7 +1,7 @@
-"""What a random run is made of, drawn from its seed.
+"""The options of a random run, drawn from its seed.
 
-Each run has only some kinds of fault, some modes, some conditions: runs that have a bit of
-everything all reach the same middle.  The idea is swarm testing (Groce and others, 2012).
+Each run uses only a subset of the fault kinds, commit modes and network conditions, because runs that mix everything
+tend to reach the same states. This is swarm testing (Groce et al., 2012).
 """
 
 from __future__ import annotations
@@ -25,33 +25,36 @@ from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.wire.messages import Mode
 
-#: Kinds of fault that are drawn apart.
+#: Membership changes, which ``comings`` enables independently of the other faults.
 MEMBER_FAULTS = frozenset({"joined", "left"})
 #: The fault that loses committed entries, the faults of the runs that have it, and the share of those runs.
 LOSSY_FAULT = "rolled_back"
 LOSSY_RUN_FAULTS = ("crashed", "isolated", LOSSY_FAULT, "split")
 LOSSY_SHARE = 0.06
-#: Transactions a second that clusters of so many nodes and more are spared: each costs messages squared.
+#: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
 
 @attrs.frozen
 class Options:
-    """What a run is made of.
+    """The parameters of a random run.
 
-    :ivar seconds: how long faults happen, in virtual time.
-    :ivar faults: kinds of fault that happen; fault_every_s: how often, on average.
-    :ivar rate: transactions a second in all; keys: registers that they write to.
-    :ivar refusal: the chance that a node refuses a transaction; vote_s: how long a vote takes at most.
-    :ivar retries: the chance that a client gives its transaction a request id, and tries again elsewhere.
-    :ivar reads: linearizable reads for each transaction.
-    :ivar upgraded: the cluster was begun by programs of level 1.
-    :ivar programs: client programs with sessions of their own, over connections that can break, which hand in as much
-        again.
-    :ivar window: how many entries of the log nodes send each other at a time.
-    :ivar witness: the last node is one.
-    :ivar comings: members come and go, besides all faults.
-    :ivar state_bytes: so much is ordered between two states; queue_bytes: so much is kept for who is away.
+    :ivar seconds: the virtual time during which faults are injected.
+    :ivar faults: the kinds of fault to inject.
+    :ivar fault_every_s: the mean time between faults.
+    :ivar rate: the total number of transactions per second.
+    :ivar keys: the number of registers that transactions write to.
+    :ivar refusal: the probability that a node votes against a transaction.
+    :ivar vote_s: the maximum time that a vote takes.
+    :ivar retries: the probability that a client gives a transaction a request ID and retries it on another node.
+    :ivar reads: the number of linearizable reads per transaction.
+    :ivar programs: the number of clients that use real sessions over faulty connections. Together they double the load.
+    :ivar upgraded: whether the cluster was bootstrapped at feature level 1.
+    :ivar window: the number of log entries that nodes transfer at a time.
+    :ivar state_bytes: the amount of log between two snapshots.
+    :ivar queue_bytes: the amount of log that is retained for absent members.
+    :ivar comings: whether members are added and removed, in addition to the other faults.
+    :ivar witness: whether the last node is a witness.
     """
 
     nodes: int
@@ -85,7 +88,7 @@ class Options:
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
-        """The options of a seed; ``soak``: of a run of many minutes with rarer faults and a lower load."""
+        """Draw the options for a seed. A ``soak`` run is much longer, with rarer faults and a lower load."""
         random = Random(f"options {seed} {soak}")
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
@@ -113,7 +116,7 @@ class Options:
             last_man_standing=random.random() < 0.15,
             handback=random.random() < 0.85,
             inactive_s=random.choice([0.0, 0.0, 0.2]),
-            # Drawn apart: what the seeds drew before there were such programs is still what they draw.
+            # These options have their own generators, so that adding one does not change what existing seeds draw.
             programs=Random(f"programs {seed} {soak}").choice([0, 0, 1, 3]),
             upgraded=Random(f"upgraded {seed} {soak}").random() < 0.2,
             # A long run's log grows faster than it could be sent entry by entry.
@@ -133,13 +136,13 @@ class Options:
         return LOSSY_FAULT in self.faults
 
     def with_lossy_disks(self) -> Options:
-        """Return these options for a run with such disks, without what relies on ids that are never used twice."""
+        """Return a copy with lossy disks, and without the features that rely on IDs never being reused."""
         return attrs.evolve(
             self, faults=LOSSY_RUN_FAULTS, modes=(Mode.BROADCAST,), programs=0, comings=False, upgraded=False
         )
 
     def config(self) -> ProtocolConfig:
-        """The configuration of every node."""
+        """Return the protocol configuration that all nodes share."""
         return ProtocolConfig(
             node_id=1,
             members=(),

@@ -1,4 +1,4 @@
-"""What the clients of a simulated cluster have asked and heard."""
+"""Records of the requests and responses of simulated clients."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from txvbcast.wire.messages import Mode
 
 @attrs.define(eq=False)
 class Outcome:
-    """What a client heard of a submission; ``answer`` None while it waits.
+    """One attempt to submit a transaction, and its result.
 
-    :ivar payload: unique to this attempt; request_id: shared by the attempts at one request.
+    :ivar payload: the payload, which is unique to this attempt.
+    :ivar request_id: the ID that all attempts at one request share.
+    :ivar answer: the result or error, or None while the client is waiting.
     """
 
     payload: bytes
@@ -25,7 +27,7 @@ class Outcome:
 
     @property
     def kind(self) -> str:
-        """committed, or the name of the failure, or waiting."""
+        """The outcome as a word: ``committed``, ``waiting``, or the class name of the error."""
         if self.answer is None:
             return "waiting"
         return "committed" if isinstance(self.answer, Committed) else type(self.answer).__name__
@@ -35,8 +37,8 @@ class Outcome:
 class ClientRead:
     """A client's linearizable read of one register.
 
-    :ivar seq: what its node had applied when it was answered; None while it waits, or if it failed.
-    :ivar failed: why it failed, empty if it did not.
+    :ivar seq: the node's applied seq when it served the read. None if the read is pending or failed.
+    :ivar failed: the error message, or an empty string if the read has not failed.
     """
 
     key: bytes

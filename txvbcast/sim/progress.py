@@ -1,4 +1,4 @@
-"""How far many runs are: a bar on a terminal, else a line now and then."""
+"""Show a campaign's progress: a bar on a terminal, otherwise periodic lines."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from rich.table import Column
 
 from txvbcast.sim.campaign import Result
 
-#: Where there is no terminal, a line is written no more often than this, in seconds.
+#: Minimum interval between progress lines when stderr is not a terminal, in seconds.
 LINE_EVERY_S = 10.0
 
 
 def rate_of(virtual_s: float, processor_s: float) -> float:
-    """How many virtual hours pass in a minute of one processor."""
+    """Return the simulation speed in virtual hours per CPU minute."""
     return virtual_s / 60.0 / processor_s if processor_s else 0.0
 
 
 class CampaignProgress:
-    """Shows on stderr how far a campaign is, while it is entered."""
+    """A context manager that shows a campaign's progress on stderr."""
 
     def __init__(self, seeds: int, jobs: int) -> None:
         self._seeds = seeds
@@ -30,7 +30,7 @@ class CampaignProgress:
         self._done = 0
         self._violations = 0
         self._virtual_s = 0.0
-        self._began_s = self._told_s = time.monotonic()
+        self._began_s = self._printed_s = time.monotonic()
         self._console = Console(stderr=True)
         self._bar = Bar(
             BarColumn(bar_width=8), TextColumn("{task.description}", table_column=Column(no_wrap=True)),
@@ -48,14 +48,14 @@ class CampaignProgress:
         self._bar.stop()
 
     def on_result(self, result: Result) -> None:
-        """One seed more."""
+        """Count a finished seed and update the display."""
         self._done += 1
         self._violations += bool(result.violation)
         self._virtual_s += result.virtual_s
         self._bar.update(self._task, advance=1, description=self._text())
         now_s = time.monotonic()
-        if not self._console.is_terminal and now_s - self._told_s >= LINE_EVERY_S:
-            self._told_s = now_s
+        if not self._console.is_terminal and now_s - self._printed_s >= LINE_EVERY_S:
+            self._printed_s = now_s
             self._console.print(self._text(), highlight=False, soft_wrap=True)
 
     def _text(self) -> str:

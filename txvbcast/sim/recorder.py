@@ -1,4 +1,4 @@
-"""The resource manager of a simulated node: writes down what it is told, refuses and delays on demand."""
+"""The resource manager of a simulated node, which records its calls and can reject or delay votes."""
 
 from __future__ import annotations
 
@@ -10,24 +10,25 @@ from zope.interface import implementer
 
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 
-_PERFORMED = msgspec.msgpack.Decoder(list[tuple[int, bytes]])
+_SNAPSHOT_DECODER = msgspec.msgpack.Decoder(list[tuple[int, bytes]])
 
 
 @implementer(IResourceManager)
 class Recorder:
-    """A resource manager that writes down what it is told.
+    """A resource manager that records its calls and checks that they are legal.
 
-    A payload ``key=value`` also sets a register, so that reads have something to find.
+    A payload of the form ``key=value`` also sets a register, which clients can read.
 
-    :ivar performed: (seq, payload) in order.
-    :ivar registers: what the payloads so far have set.
-    :ivar prepared: what it has said Yes to and not heard of since; aborted: payloads released.
-    :ivar released: what was aborted in this life, and may not be performed any more.
-    :ivar voting: transactions that it has not voted on yet.
-    :ivar refuse: why prepare says No; empty for Yes.
-    :ivar later: calls its argument when a vote is due; None for a vote at once.
-    :ivar wrong: told what no resource manager may be told.
-    :ivar held: answers that are kept back, while ``holding``.
+    :ivar performed: the (seq, payload) pair of each applied transaction, in order.
+    :ivar registers: the current value of each register.
+    :ivar prepared: the transactions that were accepted and are not yet committed or aborted.
+    :ivar voting: the transactions whose vote is still pending.
+    :ivar aborted: the payloads of aborted transactions.
+    :ivar released: the transactions aborted in this incarnation, which must not be committed any more.
+    :ivar refuse: returns the reason to vote against a transaction, or an empty string to accept it.
+    :ivar wrong: called with a description of each illegal call.
+    :ivar later: schedules a delayed vote. None makes the recorder vote immediately.
+    :ivar held: the votes that are withheld while ``holding`` is true.
     """
 
     name = "recorder"
@@ -47,7 +48,7 @@ class Recorder:
         self.held: list[tuple[Deferred[bool | Refused], Tx]] = []
 
     def prepare(self, tx: Tx) -> bool | Refused | Deferred[bool | Refused]:
-        """Vote now, later, or when told."""
+        """Vote immediately, after a delay, or when :meth:`answer` is called."""
         self.voting.add((tx.flight, tx.index))
         if not self.holding and self.later is None:
             return self._vote(tx)
@@ -59,14 +60,14 @@ class Recorder:
         return deferred
 
     def answer(self) -> None:
-        """Give the answers that were kept back."""
+        """Cast the votes that were withheld."""
         held, self.held = self.held, []
         for deferred, tx in held:
             deferred.callback(self._vote(tx))
 
     def _vote(self, tx: Tx) -> bool | Refused:
         if (tx.flight, tx.index) not in self.voting:
-            return True  # performed meanwhile: nothing is left to prepare
+            return True  # already applied, so there is nothing to prepare
         self.voting.remove((tx.flight, tx.index))
         reason = self.refuse(tx)
         if reason:
@@ -77,9 +78,9 @@ class Recorder:
         return True
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform."""
+        """Record the transaction as applied, and update its register."""
         if (tx.flight, tx.index) in self.released:
-            self.wrong(f"commit {tx}, which it was told to abort")
+            self.wrong(f"commit {tx}, which it has already aborted")
         self.prepared.pop((tx.flight, tx.index), None)
         self.voting.discard((tx.flight, tx.index))
         self.performed.append((tx.seq, tx.payload))
@@ -87,19 +88,19 @@ class Recorder:
         return b"done " + tx.payload
 
     def abort(self, tx: Tx) -> None:
-        """Release."""
+        """Release a prepared transaction."""
         if self.prepared.pop((tx.flight, tx.index), None) is None:
-            self.wrong(f"abort {tx}, which it does not hold")
+            self.wrong(f"abort {tx}, which it has not prepared")
         self.released.add((tx.flight, tx.index))
         self.aborted.append(tx.payload)
 
     def snapshot(self) -> bytes:
-        """What it has performed."""
+        """Serialize the list of applied transactions."""
         return msgspec.msgpack.encode(self.performed)
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Go on from what another one has performed."""
-        self.performed = _PERFORMED.decode(state)
+        """Restore the applied transactions and the registers from a snapshot."""
+        self.performed = _SNAPSHOT_DECODER.decode(state)
         self.registers = {}
         for _, payload in self.performed:
             self._set(payload)
@@ -111,4 +112,4 @@ class Recorder:
 
 
 def _raise(what: str) -> None:
-    raise ValueError(f"a resource manager is told to {what}")
+    raise ValueError(f"a resource manager was asked to {what}")

@@ -1,7 +1,7 @@
-"""Client programs of a random run: the real session of :mod:`txvbcast.client`, over simulated connections.
+"""Simulated clients that run the real session of :mod:`txvbcast.client` over simulated connections.
 
-They hand in, move to another node when theirs leaves, dies or is silent, and sometimes ask again for what they
-were told nobody knows.  Whatever they hear is checked like all that clients hear.
+They submit transactions, fail over when their node leaves, crashes or stops responding, and sometimes retry
+transactions whose outcome is unknown. Their responses are checked like those of all other clients.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.client_messages import ClientMessage
 from txvbcast.wire.messages import Mode
 
-#: How many transactions a program hands in at once, and their mean.
+#: The batch sizes that a client draws from, and their mean.
 BATCHES = (1, 1, 1, 5, 20)
 BATCH_MEAN = sum(BATCHES) / len(BATCHES)
-#: How often a program asks again for one whose outcome is unknown.
-AGAIN_MAX = 3
-#: The chance that a program is stopped for a while after handing something in, and for how long at most, in seconds.
+#: Maximum number of retries of a transaction whose outcome is unknown.
+RETRIES_MAX = 3
+#: The probability that a client is paused after a submission, and the longest such pause in seconds.
 STOPPED, STOPPED_S = 0.02, 2.0
 
 
 class RemoteClient:
-    """One client program with its session.
+    """One simulated client with a real session.
 
-    :ivar outcomes: by ticket, in the order of what was handed in.
+    :ivar outcomes: the outcomes of each submitted batch, by ticket.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class RemoteClient:
         self._stopped_until_s = 0.0
 
     def start(self) -> None:
-        """Connect."""
+        """Start connecting to the cluster."""
         self._do(self.session.start(self._world.clock.seconds()))
 
     def submit(
@@ -61,7 +61,7 @@ class RemoteClient:
         timeout_s: float = 5.0,
         request_ids: Sequence[str] | None = None,
     ) -> list[Outcome]:
-        """Hand in transactions at once; what is heard of them."""
+        """Submit a batch of transactions. The returned outcomes are filled in as responses arrive."""
         world, now_s = self._world, self._world.clock.seconds()
         names: Sequence[str | None] = request_ids or [None] * len(payloads)
         outcomes = [
@@ -72,36 +72,33 @@ class RemoteClient:
         self.outcomes[ticket] = outcomes
         for outcome in outcomes:
             world.outcomes.append(outcome)
-            world.tell("on_submitted", outcome)
+            world.notify_watchers("on_submitted", outcome)
         self._do(self.session.submit(now_s, ticket, "recorder", payloads, mode, timeout_s, request_ids))
         return outcomes
 
     def demand(self) -> list[Outcome]:
-        """Something of every mode."""
+        """Submit one transaction in each commit mode."""
         asked = [self.submit([b"program%d %b" % (self.number, mode.value.encode())], mode) for mode in Mode]
         return [outcome for outcomes in asked for outcome in outcomes]
 
     def pause(self, seconds: float) -> None:
-        """The program is stopped; what comes in waits."""
+        """Pause the client for ``seconds``. Its input is held back meanwhile."""
         self._stopped_until_s = self._world.clock.seconds() + seconds
 
     @property
     def able(self) -> bool:
-        """Whether it is not stopped."""
+        """Whether the client is not paused."""
         return self._world.clock.seconds() >= self._stopped_until_s
 
-    # --- what its connections and its clock tell --------------------------------------------------
+    # --- connection and timer events --------------------------------------------------------------
 
     def opened(self, link: int) -> None:
-        """A connection stands."""
         self._happens(self.session.opened, link)
 
     def closed(self, link: int, reason: str) -> None:
-        """A connection is gone."""
         self._happens(self.session.closed, link, reason)
 
     def received(self, link: int, message: ClientMessage) -> None:
-        """A message of a node."""
         self._happens(self.session.received, link, message)
 
     def _happens(self, method: Any, *args: object) -> None:
@@ -117,7 +114,7 @@ class RemoteClient:
                 case Dial(link, address):
                     self._links.dial(self, link, address)
                 case Close(link):
-                    self._links.hang_up(self, link)
+                    self._links.close(self, link)
                 case Send(link, message):
                     self._links.send(self, link, message)
                 case SetTimer(at_s):
@@ -133,34 +130,38 @@ class RemoteClient:
         delay_s = max(0.0, at_s - self._world.clock.seconds())
         self._timer = self._world.clock.callLater(delay_s, self._happens, self.session.due)
 
-    # --- what the user hears --------------------------------------------------------------------------
+    # --- results --------------------------------------------------------------------------------------
 
-    def _on_committed(self, told: DeliverCommitted) -> None:
-        for offset, result in enumerate(told.results):
-            outcome = self.outcomes[told.ticket][told.place + offset]
-            self._answer(outcome, Committed(told.seq, told.index + offset, result))
+    def _on_committed(self, effect: DeliverCommitted) -> None:
+        for offset, result in enumerate(effect.results):
+            outcome = self.outcomes[effect.ticket][effect.place + offset]
+            self._answer(outcome, Committed(effect.seq, effect.index + offset, result))
 
-    def _on_failed(self, told: DeliverFailed) -> None:
-        names: Sequence[str | None] = told.request_ids or [None] * len(told.places)
-        for place, name in zip(told.places, names, strict=True):
-            outcome = self.outcomes[told.ticket][place]
+    def _on_failed(self, effect: DeliverFailed) -> None:
+        names: Sequence[str | None] = effect.request_ids or [None] * len(effect.places)
+        for place, name in zip(effect.places, names, strict=True):
+            outcome = self.outcomes[effect.ticket][place]
             outcome.request_id = outcome.request_id or name
-            self._answer(outcome, told.failure.error(name))
+            self._answer(outcome, effect.failure.error(name))
 
     def _answer(self, outcome: Outcome, answer: Committed | Exception) -> None:
         world = self._world
         if outcome.answer is not None:
-            world.violated(Violation(f"a client is told of {outcome.payload!r} twice: {outcome.answer}, {answer}"))
+            world.violated(
+                Violation(f"a client received two results for {outcome.payload!r}: {outcome.answer}, {answer}")
+            )
         outcome.answer = answer
         outcome.ended_s = world.clock.seconds()
-        world.clock.post(0.0, world.tell, "on_answer", outcome)  # a violation must come out of the clock
+        world.clock.post(0.0, world.notify_watchers, "on_answer", outcome)  # violations must be raised from the clock
 
 
 @attrs.frozen
 class RemoteLoad:
-    """What programs hand in.
+    """The workload of the remote clients.
 
-    :ivar rate: transactions a second, of all programs together; keys: registers that they write to.
+    :ivar programs: the number of clients.
+    :ivar rate: the number of transactions per second, for all clients together.
+    :ivar keys: the number of registers that they write to.
     """
 
     programs: int
@@ -170,7 +171,7 @@ class RemoteLoad:
 
 
 class RemoteClients(Watcher):
-    """Programs with a common load; :meth:`stop` ends it, and the faults of their connections."""
+    """A group of remote clients that share a workload. :meth:`stop` ends the workload and the connection faults."""
 
     def __init__(self, load: RemoteLoad, random: Random, conditions: ClientConditions) -> None:
         self.load = load
@@ -182,7 +183,7 @@ class RemoteClients(Watcher):
         self._stopped = False
 
     def begin(self) -> None:
-        """Start the programs, after the nodes."""
+        """Start the clients. Call this after the nodes have started."""
         for number in range(1, self.load.programs + 1):
             addresses = self.random.sample(self.links.addresses, self.random.randint(1, len(self.links.addresses)))
             program = RemoteClient(number, self.links, addresses, self.random.choice([0.3, None]))
@@ -191,9 +192,9 @@ class RemoteClients(Watcher):
             self._later(program)
 
     def stop(self) -> None:
-        """Hand in nothing new, and break nothing any more."""
+        """Stop submitting transactions and injecting connection faults."""
         self._stopped = True
-        self.links.make_peace()
+        self.links.stop_faults()
 
     def _later(self, program: RemoteClient) -> None:
         mean_s = BATCH_MEAN * self.load.programs / self.load.rate
@@ -217,31 +218,31 @@ class RemoteClients(Watcher):
         return self.random.choice([0.3, 1.0, 4.0])
 
     def on_answer(self, outcome: Outcome) -> None:
-        """Whoever was told that nobody knows may ask again under the same name, with words of its own."""
+        """Sometimes retry a transaction whose outcome is unknown, with the same request ID and a new payload."""
         if outcome.kind != "OutcomeUnknown" or outcome.request_id is None or self._stopped:
             return
         name, _, number = outcome.request_id.partition("#")
         asked = self._again.get(outcome.request_id, 0)
-        if not number or not name.startswith("program") or asked >= AGAIN_MAX or self.random.random() < 0.5:
+        if not number or not name.startswith("program") or asked >= RETRIES_MAX or self.random.random() < 0.5:
             return
         self._again[outcome.request_id] = asked + 1
         program = self.programs[int(name.removeprefix("program")) - 1]
-        self.world.clock.post(self.random.random(), self._ask_again, program, outcome)
+        self.world.clock.post(self.random.random(), self._retry, program, outcome)
 
-    def _ask_again(self, program: RemoteClient, outcome: Outcome) -> None:
+    def _retry(self, program: RemoteClient, outcome: Outcome) -> None:
         if program.able and not self._stopped and outcome.request_id is not None:
             program.submit([self._payload()], outcome.mode, self._timeout_s(), [outcome.request_id])
 
     def on_end(self) -> None:
-        """Every program has been told everything, and each result is that of the place that came with it.
+        """Check that every client has all its responses, and that each result matches the log at the reported seq.
 
-        :raises Violation: it has not, or it is not.
+        :raises Violation: if a response is missing or wrong.
         """
         done = {(seq, b"done " + payload) for seq, payload in min(self.world.serving.items())[1].recorder.performed}
         for program in self.programs:
             if program.session.unanswered:
-                raise Violation(f"program {program.number} still waits for {program.session.unanswered} answers")
+                raise Violation(f"client {program.number} is still waiting for {program.session.unanswered} responses")
             for outcome in chain.from_iterable(program.outcomes.values()):
                 answer = outcome.answer
                 if isinstance(answer, Committed) and (answer.seq, answer.result) not in done:
-                    raise Violation(f"invariant 3: {outcome.payload!r} was heard as committed with {answer}")
+                    raise Violation(f"invariant 3: {outcome.payload!r} was reported as committed with {answer}")

@@ -1,8 +1,7 @@
-"""Stories: a text of commands for a simulated cluster, with what they lead to.
+"""Scenarios: scripts of commands for a simulated cluster, interleaved with their expected output.
 
-A line is a command; the lines below it that begin with ``  `` are its output.  What a story
-prints has no times, so it changes only when the behaviour does.  The idea of executable
-stories whose expected output stands in the same file is etcd-io/raft's.
+Each line is a command, and the indented lines below it are its output. The output contains no times, so it changes only
+when behaviour does. The idea comes from the data-driven tests of etcd-io/raft.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
-#: Events that a story tells of.
-TOLD = ("node_inactive", "node_catching_up", "node_normal", "node_failed", "master_changed", "quorum_lost")
-#: Time that ``until`` allows.
+#: Kinds of event that the ``events`` command prints.
+PRINTED_EVENTS = ("node_inactive", "node_catching_up", "node_normal", "node_failed", "master_changed", "quorum_lost")
+#: Time limit for ``until`` and other commands that wait.
 TIMEOUT_S = 30.0
 
 
 def play(text: str) -> str:
-    """The story with the output that it has now."""
+    """Run a scenario and return its text with the actual output in place of the expected output."""
     player = Player()
     lines: list[str] = []
     for line in text.splitlines():
@@ -31,53 +30,53 @@ def play(text: str) -> str:
             continue
         lines.append(line)
         if line and not line.startswith("#"):
-            lines.extend(f"  {said}" for said in player.do(line))
+            lines.extend(f"  {output}" for output in player.do(line))
     return "\n".join(lines) + "\n"
 
 
 class Player:
-    """Carries out the commands of one story."""
+    """An interpreter for the commands of one scenario."""
 
     def __init__(self) -> None:
         self.world = World()
-        self._told = 0
+        self._events_printed = 0
         self._named: dict[str, Outcome] = {}
         self._changes: dict[int, ChangeReceipt] = {}
-        self._said: list[str] = []
+        self._output: list[str] = []
         self._number = 0
         self._loading: tuple[int, ...] = ()
 
     def do(self, line: str) -> list[str]:
-        """Carry out a command; what there is to say about it.
+        """Run a command and return its output lines.
 
-        :raises ValueError: it is not a command.
+        :raises ValueError: if the command is unknown.
         """
         name, *words = line.split()
         plain = [word for word in words if "=" not in word]
         named = dict(word.split("=", 1) for word in words if "=" in word)
         command: Callable[..., None] | None = getattr(self, f"do_{name}", None)
         if command is None:
-            raise ValueError(f"no command is called {name!r}")
-        self._said = []
+            raise ValueError(f"unknown command {name!r}")
+        self._output = []
         command(*plain, **named)
-        return self._said
+        return self._output
 
-    def say(self, text: str) -> None:
-        """A line of output."""
-        self._said.append(text)
+    def emit(self, text: str) -> None:
+        """Add a line to the current command's output."""
+        self._output.append(text)
 
     # --- the cluster ----------------------------------------------------------------------
 
     def do_cluster(self, nodes: str = "3", seed: str = "1") -> None:
-        """``cluster nodes=3``: begin."""
+        """``cluster nodes=3``: start a new cluster."""
         self.world = World(int(seed), int(nodes))
 
     def do_run(self, duration: str) -> None:
-        """``run 500ms``: let time pass."""
+        """``run 500ms``: advance virtual time."""
         self.world.run(parse_duration(duration))
 
     def do_until(self, what: str, *words: str) -> None:
-        """``until settled``, ``until master 2``, ``until answered NAME``."""
+        """``until settled``, ``until master 2``, ``until answered NAME``, ``until held 2``: wait for a condition."""
         conditions: dict[str, Callable[[], bool]] = {
             "settled": self.world.quiet,
             "master": lambda: self.world.master() == int(words[0]),
@@ -87,47 +86,47 @@ class Player:
         self.world.run_until(conditions[what], TIMEOUT_S, f"until {what} {' '.join(words)}")
 
     def do_events(self) -> None:
-        """``events``: what every node has told of since the last time, each thing once."""
+        """``events``: print each distinct event since the last ``events``, with the nodes that reported it."""
         seen: dict[str, set[int]] = {}
-        for _, node_id, event in self.world.events[self._told :]:
-            if event["kind"] in TOLD:
+        for _, node_id, event in self.world.events[self._events_printed :]:
+            if event["kind"] in PRINTED_EVENTS:
                 seen.setdefault(f"{event['kind']} {event['node_id']}", set()).add(node_id)
-        self._told = len(self.world.events)
+        self._events_printed = len(self.world.events)
         for text, nodes in seen.items():
-            self.say(f"{text}, on nodes {', '.join(map(str, sorted(nodes)))}")
+            self.emit(f"{text}, on nodes {', '.join(map(str, sorted(nodes)))}")
 
     def do_status(self) -> None:
-        """``status``: every node's master, state and voters."""
+        """``status``: print every node's state, master and voters."""
         for node in self.world.nodes.values():
             replica = node.driver.replica
             voters = ", ".join(map(str, replica.journal.table.voters))
             alive = "dead" if not node.running else "frozen" if node.frozen else replica.own.state
-            self.say(f"node {node.node_id}: {alive}, master {replica.master}, voters {voters}")
+            self.emit(f"node {node.node_id}: {alive}, master {replica.master}, voters {voters}")
 
     def do_check(self) -> None:
-        """``check``: equal logs, and everything as clients heard it."""
+        """``check``: check that the logs are equal and match the clients' results, and print the outcome counts."""
         self.world.check()
         kinds: dict[str, int] = {}
         for outcome in self.world.outcomes:
             kinds[outcome.kind] = kinds.get(outcome.kind, 0) + 1
-        self.say(", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "nothing submitted")
+        self.emit(", ".join(f"{kind} {count}" for kind, count in sorted(kinds.items())) or "nothing submitted")
 
     # --- clients ----------------------------------------------------------------------------
 
     def do_submit(self, node: str, name: str, mode: str = "broadcast", timeout: str = "5s") -> None:
-        """``submit 2 NAME mode=2pc``: a client of node 2 hands in a transaction."""
+        """``submit 2 NAME mode=2pc``: submit a transaction on node 2."""
         self._named[name] = self.world.submit(int(node), name.encode(), Mode(mode), parse_duration(timeout))
 
     def do_outcome(self, name: str) -> None:
-        """``outcome NAME``: what the client has heard."""
+        """``outcome NAME``: print the outcome of a transaction."""
         outcome = self._named[name]
         who = getattr(outcome.answer, "who", ())
         reason = getattr(outcome.answer, "reason", "")
         named = f" (nodes {', '.join(map(str, who))})" if who else ""
-        self.say(f"{outcome.kind}{': ' + reason if reason else ''}{named}")
+        self.emit(f"{outcome.kind}{': ' + reason if reason else ''}{named}")
 
     def do_load(self, *nodes: str, every: str = "10ms", mode: str = "broadcast") -> None:
-        """``load 2 3 every=10ms``: clients of these nodes hand in transactions all the time; ``load`` ends it."""
+        """``load 2 3 every=10ms``: submit transactions on these nodes continuously. A bare ``load`` stops."""
         self._loading = tuple(map(int, nodes))
         self._load(self._loading, parse_duration(every), Mode(mode))
 
@@ -140,93 +139,93 @@ class Player:
         self.world.clock.callLater(every_s, self._load, nodes, every_s, mode)
 
     def do_read(self, node: str) -> None:
-        """``read 2``: a linearizable read on node 2."""
-        heard: list[str] = []
+        """``read 2``: run a linearizable read on node 2."""
+        responses: list[str] = []
         read = self.world.nodes[int(node)].driver.read_barrier()
         read.addCallbacks(
-            lambda seq: heard.append("served"),
-            lambda failure: heard.append(f"{failure.trap(NoQuorum).__name__}: {failure.value.reason}"),
+            lambda seq: responses.append("served"),
+            lambda failure: responses.append(f"{failure.trap(NoQuorum).__name__}: {failure.value.reason}"),
         )
-        self.world.run_until(lambda: bool(heard), TIMEOUT_S, "the read")
-        self.say(heard[0])
+        self.world.run_until(lambda: bool(responses), TIMEOUT_S, "the read")
+        self.emit(responses[0])
 
     def do_refuse(self, node: str, reason: str = "") -> None:
-        """``refuse 2 reason=full``: node 2 refuses from now on; without a reason it accepts."""
+        """``refuse 2 reason=full``: make node 2 vote against transactions. Without a reason, it accepts them again."""
         self.world.nodes[int(node)].recorder.refuse = lambda tx: reason
 
     def do_hold(self, node: str) -> None:
-        """``hold 2``: node 2 does not answer votes until ``answer 2``."""
+        """``hold 2``: make node 2 withhold its votes until ``answer 2``."""
         self.world.nodes[int(node)].recorder.holding = True
 
     def do_answer(self, node: str) -> None:
-        """``answer 2``: node 2 gives the votes it has held back, and votes at once from now on."""
+        """``answer 2``: make node 2 cast its withheld votes, and vote immediately from now on."""
         self.world.nodes[int(node)].recorder.holding = False
         self.world.nodes[int(node)].recorder.answer()
 
     def do_prepared(self) -> None:
-        """``prepared``: what each node has prepared and what it has released."""
+        """``prepared``: print each node's prepared and aborted transactions."""
         for node in self.world.nodes.values():
             recorder = node.recorder
             names = ", ".join(tx.payload.decode() for tx in recorder.prepared.values()) or "nothing"
             released = ", ".join(payload.decode() for payload in recorder.aborted) or "nothing"
-            self.say(f"node {node.node_id}: prepared {names}, released {released}")
+            self.emit(f"node {node.node_id}: prepared {names}, released {released}")
 
-    # --- what happens to nodes ------------------------------------------------------------------
+    # --- absences and faults --------------------------------------------------------------------
 
     def do_announce(self, node: str, expected: str = "4s", kind: str = "migrate_out", hasty: str = "no") -> None:
-        """``announce 1 expected=4s``: node 1 announces and waits for the answer (not if ``hasty=yes``)."""
-        heard: list[ChangeReceipt] = []
+        """``announce 1 expected=4s``: announce node 1's absence and, unless ``hasty=yes``, wait for the response."""
+        responses: list[ChangeReceipt] = []
         begun = self.world.nodes[int(node)].driver.absences.begin(
             kind, parse_duration(expected), holdable=hasty == "no"
         )
-        begun.addCallback(heard.append)
-        begun.addCallback(lambda _: self._changes.__setitem__(int(node), heard[0]))
+        begun.addCallback(responses.append)
+        begun.addCallback(lambda _: self._changes.__setitem__(int(node), responses[0]))
         if hasty == "no":
-            self.world.run_until(lambda: bool(heard), TIMEOUT_S, "an answer to the announcement")
-            self.say("confirmed" if heard[0].confirmed else f"not confirmed: {heard[0].unsafe}")
+            self.world.run_until(lambda: bool(responses), TIMEOUT_S, "a response to the announcement")
+            self.emit("confirmed" if responses[0].confirmed else f"not confirmed: {responses[0].unsafe}")
 
     def do_tell(self, node: str, member: str, expected: str = "4s", kind: str = "migrate_out") -> None:
-        """``tell 2 3 expected=4s``: an operator of node 2 says that node 3 will be away."""
-        heard: list[ChangeReceipt] = []
+        """``tell 2 3 expected=4s``: announce node 3's absence by proxy through node 2."""
+        responses: list[ChangeReceipt] = []
         begun = self.world.nodes[int(node)].driver.absences.begin(kind, parse_duration(expected), member=int(member))
-        begun.addCallback(heard.append)
-        self.world.run_until(lambda: bool(heard), TIMEOUT_S, "an answer to the third party's word")
-        self.say("confirmed" if heard[0].confirmed else f"not confirmed: {heard[0].unsafe}")
+        begun.addCallback(responses.append)
+        self.world.run_until(lambda: bool(responses), TIMEOUT_S, "a response to the proxy announcement")
+        self.emit("confirmed" if responses[0].confirmed else f"not confirmed: {responses[0].unsafe}")
 
     def do_end(self, node: str, outcome: str = "done") -> None:
-        """``end 1``: the change on node 1 is over."""
+        """``end 1``: end all open VM changes on node 1."""
         driver = self.world.nodes[int(node)].driver
         for record in driver.absences.documents():
             if record["outcome"] is None:
                 driver.absences.end(int(str(record["change_id"])), outcome)
 
     def do_estimate(self, node: str, expected: str) -> None:
-        """``estimate 1 9s``: the change on node 1 will take that long from now."""
+        """``estimate 1 9s``: update the remaining duration of node 1's latest VM change."""
         driver = self.world.nodes[int(node)].driver
         latest = max(int(str(record["change_id"])) for record in driver.absences.documents())
         driver.absences.update(latest, parse_duration(expected))
 
     def do_may(self, node: str) -> None:
-        """``may 2``: may node 2 be absent now?"""
-        self.say(self.world.nodes[int(node)].driver.absences.refusal() or "yes")
+        """``may 2``: print ``yes`` if node 2 may be absent now, or the reason why not."""
+        self.emit(self.world.nodes[int(node)].driver.absences.refusal() or "yes")
 
     def do_freeze(self, *nodes: str) -> None:
-        """``freeze 1``: stop the process."""
+        """``freeze 1``: pause the node's process."""
         for node in nodes:
             self.world.freeze(int(node))
 
     def do_thaw(self, *nodes: str) -> None:
-        """``thaw 1``: let it go on."""
+        """``thaw 1``: resume the node's process."""
         for node in nodes:
             self.world.thaw(int(node))
 
     def do_crash(self, *nodes: str) -> None:
-        """``crash 1``: kill the process."""
+        """``crash 1``: kill the node's process."""
         for node in nodes:
             self.world.crash(int(node))
 
     def do_restart(self, *nodes: str) -> None:
-        """``restart 1``: start it again."""
+        """``restart 1``: restart a killed node."""
         for node in nodes:
             self.world.restart(int(node))
 
@@ -235,16 +234,16 @@ class Player:
         self.world.network.isolate(int(node))
 
     def do_heal(self) -> None:
-        """``heal``: the network works again."""
+        """``heal``: remove all network faults."""
         self.world.network.heal()
 
     def do_move(self, asked: str, to: str) -> None:
-        """``move 3 2``: an operator asks node 3 to make node 2 master."""
-        heard: list[str] = []
+        """``move 3 2``: ask node 3 to make node 2 the master."""
+        responses: list[str] = []
         moving = self.world.nodes[int(asked)].driver.move_master(int(to))
         moving.addCallbacks(
-            lambda _: heard.append("moved"),
-            lambda failure: heard.append(f"{failure.trap(Unsafe).__name__}: {failure.value}"),
+            lambda _: responses.append("moved"),
+            lambda failure: responses.append(f"{failure.trap(Unsafe).__name__}: {failure.value}"),
         )
-        self.world.run_until(lambda: bool(heard), TIMEOUT_S, "the move")
-        self.say(heard[0])
+        self.world.run_until(lambda: bool(responses), TIMEOUT_S, "the move")
+        self.emit(responses[0])

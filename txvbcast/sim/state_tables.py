@@ -1,9 +1,8 @@
-"""The state machines as tables: what each of them does with every input in every state.
+"""Transition tables of the core's state machines, covering every input in every state.
 
-Made from the machines themselves, for ``docs/design/state-machines.md`` and for the test that nothing was
-left undecided.  Automat has no public way to look into a machine; what there is of it is
-used here and nowhere else.  Nothing here depends on the order of a set, so the page is the
-same under any hash seed.
+The tables are derived from the machines, for ``docs/design/state-machines.md`` and for the test that no case is left
+undecided. Automat has no public introspection API, so this module uses its internals. Nothing here depends on set
+order, so the page is the same under any hash seed.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from txvbcast.core.flight_machines import CoordinatorInputs, CoordinatorMachine,
 from txvbcast.core.mastership import MastershipInputs, MastershipMachine
 from txvbcast.core.standing import OwnInputs, OwnMachine, PeerInputs, PeerMachine
 
-#: What Automat calls the behaviour of ``.returns(None)``.
+#: Automat's name for the behaviour of ``.returns(None)``.
 _NO_BEHAVIOUR = "returns(None)"
 
 
 class Decision(enum.Enum):
-    """What was decided about an input in a state."""
+    """How a state machine treats an input in a given state."""
 
     HANDLED = "handled"
     IGNORED = "ignored"
@@ -36,7 +35,7 @@ class Decision(enum.Enum):
 
 @attrs.frozen
 class Never:
-    """Inputs that cannot come in some states, and who sees to it; one that comes all the same is a defect."""
+    """A set of inputs that cannot occur in certain states, and the reason. Such an input indicates a bug."""
 
     states: tuple[str, ...]
     inputs: tuple[str, ...]
@@ -45,11 +44,11 @@ class Never:
 
 @attrs.frozen(order=True)
 class Cell:
-    """What a machine does with ``input`` in ``state``.
+    """One cell of a transition table: the effect of ``input`` in ``state``.
 
-    :ivar to: the state afterwards; empty where the input is forbidden.
-    :ivar behaviour: the function that is called, empty for none.
-    :ivar never: where the input is forbidden, which of the chart's reasons holds, from 1; else 0.
+    :ivar to: the next state, or an empty string if the input is forbidden.
+    :ivar behaviour: the name of the function that is called, or an empty string.
+    :ivar never: for a forbidden input, the number of the table's reason, starting at 1. Otherwise 0.
     """
 
     state: str
@@ -62,10 +61,10 @@ class Cell:
 
 @attrs.frozen
 class StateTable:
-    """A machine with everything that was decided about it.
+    """The complete transition table of one state machine.
 
-    :ivar introduction: for the page, what the machine is there for.
-    :ivar states: in the order in which the page shows them.
+    :ivar introduction: the description of the machine on the generated page.
+    :ivar states: the machine's states, in display order.
     """
 
     name: str
@@ -78,23 +77,23 @@ class StateTable:
 
     @property
     def inputs(self) -> Mapping[str, str]:
-        """What each input means, in the order in which they are declared."""
+        """The description of each input, in declaration order."""
         members = vars(self.protocol).items()
         return {name: _line(each) for name, each in members if inspect.isfunction(each) and not name.startswith("__")}
 
     @property
     def known_states(self) -> frozenset[str]:
-        """The states that the machine itself knows; ``states`` has them in the order to read them in."""
+        """The states that the Automat machine defines. ``states`` must list the same ones."""
         return frozenset(state.name for state in self.machine.__automat_automaton__.states())
 
     @property
     def first_state(self) -> str:
-        """Where the machine begins."""
+        """The machine's initial state."""
         return self.machine.__automat_automaton__.initialState.name
 
     @property
     def transitions(self) -> tuple[Cell, ...]:
-        """What the machine itself knows, sorted."""
+        """The transitions that the Automat machine defines, sorted."""
         return tuple(
             sorted(
                 _transition(state.name, name, to.name, [output.name for output in outputs])
@@ -104,7 +103,7 @@ class StateTable:
 
     @property
     def cells(self) -> tuple[Cell, ...]:
-        """Every decision, sorted: the transitions, and what cannot happen."""
+        """All cells of the table, sorted: the transitions and the forbidden inputs."""
         forbidden = [
             Cell(state, name, Decision.FORBIDDEN, never=number)
             for number, never in enumerate(self.never, 1)
@@ -114,13 +113,13 @@ class StateTable:
         return tuple(sorted([*self.transitions, *forbidden]))
 
     def at(self, state: str, core: object) -> Any:
-        """A machine that has come to ``state``, to see what it does there."""
+        """Return an instance of the machine that starts in ``state``."""
         states: dict[str, Any] = {known.name: known for known in self.machine.__automat_automaton__.states()}
         return self.machine(core, states[state])
 
 
 def _line(method: object) -> str:
-    """A docstring as one line of Markdown."""
+    """Return a method's docstring as one line of Markdown."""
     text = " ".join((inspect.getdoc(method) or "").split())
     return re.sub(r"``([^`]*)``", r"`\1`", text)
 
@@ -131,7 +130,7 @@ def _transition(state: str, name: str, to: str, outputs: Sequence[str]) -> Cell:
     return Cell(state, name, Decision.IGNORED if ignored else Decision.HANDLED, to, behaviour)
 
 
-# --- what cannot happen ------------------------------------------------------------------
+# --- forbidden inputs --------------------------------------------------------------------
 
 _COORDINATOR_LATER = (
     "voted", "excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "fenced", "passed_over",
@@ -143,85 +142,85 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(
             ("returning", "catching_up", "normal"),
             ("changes_over",),
-            "The first change that begins leads to leaving or inactive, and until the last one ends nothing leads "
-            "on from there but cleared, to inactive.",
+            "The first VM change moves the node to `leaving` or `inactive`. Until the last change ends, the only "
+            "transition from those states is `cleared`, which leads to `inactive`.",
         ),
         Never(
             ("returning", "catching_up", "normal", "inactive"),
             ("cleared",),
-            "Only a node that is leaving is looked at for what still keeps it.",
+            "Only a leaving node is checked for work that delays its absence.",
         ),
         Never(
             ("returning", "catching_up", "normal", "inactive"),
             ("_was_announced", "_was_silent"),
-            "The machine sends it to itself when changes_over comes in leaving, and takes it before anything else.",
+            "The machine sends this input to itself on `changes_over` in `leaving`, and handles it immediately.",
         ),
     ),
     "CoordinatorMachine": (
         Never(
             ("voting",),
             ("applied", "applied_here"),
-            "The master orders a flight of a voted mode only when it has DECIDE, which leaves with the step to "
-            "decided; a flight of mode broadcast is decided from the beginning.",
+            "The master orders a 2pc or 3pc flight only after DECIDE, which is sent on the transition to `decided`. A "
+            "broadcast flight starts in `decided`.",
         ),
         Never(
             ("applied",),
             ("applied", "applied_here", "fenced"),
-            "The log performs a flight once, and only flights that it does not hold yet are told that they are dead.",
+            "A flight is applied only once, and only flights that are not yet in the log can be fenced.",
         ),
         Never(
             ("decided", "applied"),
             ("_settled", "_refused"),
-            "The machine sends it to itself while it is voting, at most once, and takes it before anything else.",
+            "The machine sends this input to itself at most once, in `voting`, and handles it immediately.",
         ),
         Never(
             ("done",),
             (*_COORDINATOR_LATER, "_settled", "_refused"),
-            "A flight that is done is taken off the coordinator's list before the next input.",
+            "A finished flight is removed from the coordinator's list before the next input.",
         ),
         Never(
             ("voting", "applied"),
             ("passed_over",),
-            "Only of flights that are decided, and not performed here, it is looked up whether the state has them.",
+            "Only flights that are decided and not yet applied on this node are looked up in a snapshot.",
         ),
     ),
     "ParticipantMachine": (
         Never(
             ("held", "voted"),
             ("prepared",),
-            "The resource managers are asked on the way to preparing, and their answer counts only there.",
+            "The resource managers are called on the transition to `preparing`, and their vote counts only there.",
         ),
         Never(
             ("over",),
             ("asked", "applied", "released"),
-            "A flight that is over is taken off the participant's list before the next input.",
+            "A finished flight is removed from the participant's list before the next input.",
         ),
     ),
     "MastershipMachine": (
         Never(
             ("probing", "claiming", "starting", "master", "handing_over"),
             ("suspect",),
-            "Only a follower waits for the signs of life of a master.",
+            "Only a follower monitors the master's heartbeats.",
         ),
         Never(
             ("follower", "claiming", "starting", "master", "handing_over"),
             ("found",),
-            "Only a round of Probe under way can come to nothing.",
+            "Only a PROBE round that is in progress can be abandoned.",
         ),
         Never(
             ("starting", "master", "handing_over"),
             ("claim",),
-            "A node that is master stands down before it claims another.",
+            "A master steps down before it claims another epoch.",
         ),
         Never(
             ("follower", "probing", "starting", "master", "handing_over"),
             ("won",),
-            "The adopted log counts only for the claim under way.",
+            "The adopted log counts only for the claim in progress.",
         ),
         Never(
             ("follower", "probing", "claiming", "master", "handing_over"),
             ("opened",),
-            "Only a master that starts waits for a majority to adopt its log.",
+            "Only a starting master waits for a majority to adopt its log.",
         ),
         Never(
             ("follower", "probing", "claiming", "handing_over"),
@@ -231,7 +230,7 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(
             ("follower", "probing", "claiming", "starting", "master"),
             ("handed",),
-            "The promise to a successor counts only for a handover under way.",
+            "The promise to a successor counts only during a handover.",
         ),
     ),
 }
@@ -242,11 +241,11 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
 STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "PeerMachine",
-        "A member, as another node sees it",
-        "Every node keeps one of these machines for each member, itself included (`txvbcast/core/standing.py`). It "
-        "follows two voices: the member's own announcements, which are believed at once, and the log, which decides. "
-        "What the log says of an older absence does not overrule a newer announcement, and a late or repeated "
-        "announcement changes nothing; both are seen to before an input reaches the machine.",
+        "Member standing",
+        "Every node runs one of these machines for each member, including itself (`txvbcast/core/standing.py`). It has "
+        "two sources of input: the member's announcements, which take effect immediately, and the log, which is "
+        "authoritative. A log entry about an older absence does not override a newer announcement, and a late or "
+        "duplicate announcement has no effect. Both cases are filtered out before they reach the machine.",
         PeerMachine,
         PeerInputs,
         ("normal", "inactive", "catching_up", "failed"),
@@ -254,12 +253,12 @@ STATE_TABLES: tuple[StateTable, ...] = (
     ),
     StateTable(
         "OwnMachine",
-        "A node's own life",
-        "What a node does about its own absences (`txvbcast/core/standing.py`). It begins as returning: a node that "
-        "has just started takes itself for absent until the log, or the master, says otherwise. While it is leaving "
-        "it still votes and stores, finishes its own flights and gives mastership away; while it is inactive it is "
-        "deaf to what others say of it, until its last change is over. To the others, who know four standings, "
-        "leaving counts as normal and returning as catching_up.",
+        "Own state",
+        "This machine tracks a node's own absences (`txvbcast/core/standing.py`). It starts in `returning`, because a "
+        "newly started node considers itself absent until the log or the master says otherwise. In `leaving`, the node "
+        "still votes and stores entries while it finishes its own flights and hands over mastership. In `inactive`, it "
+        "ignores other nodes' reports about it until its last VM change ends. Other nodes know only four standings: "
+        "they see `leaving` as `normal` and `returning` as `catching_up`.",
         OwnMachine,
         OwnInputs,
         ("normal", "leaving", "inactive", "returning", "catching_up"),
@@ -267,11 +266,11 @@ STATE_TABLES: tuple[StateTable, ...] = (
     ),
     StateTable(
         "CoordinatorMachine",
-        "A flight, at its coordinator",
-        "One machine for each flight that this node proposed (`txvbcast/core/flight_machines.py`), from the moment at "
-        "which it is proposed to the last answer. One on which nobody votes begins as decided. The clients hear "
-        "committed on the way to done: in mode 3pc when every normal member holds the flight, else as soon as this "
-        "node has applied it. The transactions of a flight that died are proposed anew in another one.",
+        "Flight coordinator",
+        "A node runs one of these machines for each flight that it proposes, from the proposal to the last response "
+        "(`txvbcast/core/flight_machines.py`). A flight that needs no votes starts in `decided`. Clients learn of the "
+        "commit on the transition to `done`. In 3pc mode that happens when every normal member has stored the flight, "
+        "and otherwise when this node has applied it. A fenced flight's transactions are proposed again in a new one.",
         CoordinatorMachine,
         CoordinatorInputs,
         ("voting", "decided", "applied", "done"),
@@ -279,12 +278,11 @@ STATE_TABLES: tuple[StateTable, ...] = (
     ),
     StateTable(
         "ParticipantMachine",
-        "A flight, at a participant",
-        "One machine for each proposal that this node holds and that is not applied yet, its own included "
-        "(`txvbcast/core/flight_machines.py`). The payload of every mode is held; the resource managers "
-        "are asked only about "
-        "the voted modes, and only while this node is normal or leaving. What they prepared ends in exactly one "
-        "commit or abort.",
+        "Flight participant",
+        "A node runs one of these machines for each proposal that it holds and has not yet applied, including its own "
+        "(`txvbcast/core/flight_machines.py`). It holds the payload in every commit mode. It asks the resource "
+        "managers to vote only in 2pc and 3pc mode, and only while it is normal or leaving. Every prepared transaction "
+        "ends in exactly one commit or abort.",
         ParticipantMachine,
         ParticipantInputs,
         ("held", "preparing", "voted", "over"),
@@ -293,10 +291,10 @@ STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "MastershipMachine",
         "Mastership",
-        "A node's own part in who is master (`txvbcast/core/mastership.py`). When to suspect, to claim and to hand "
-        "over is worked out in `txvbcast/core/election.py`; nothing about the time of it matters for safety. From "
-        "starting on the node orders flights; that anything is committed, and that standings are ordered and "
-        "linearizable reads are answered, waits until it is master.",
+        "This machine tracks a node's role in elections (`txvbcast/core/mastership.py`). `txvbcast/core/election.py` "
+        "decides when to suspect the master, claim an epoch or hand over; safety does not depend on that timing. A "
+        "node orders flights as soon as it is `starting`. It commits entries, orders standing changes and serves "
+        "linearizable reads only once it is `master`.",
         MastershipMachine,
         MastershipInputs,
         ("follower", "probing", "claiming", "starting", "master", "handing_over"),
@@ -307,33 +305,32 @@ STATE_TABLES: tuple[StateTable, ...] = (
 # --- the page ----------------------------------------------------------------------------
 
 _HEAD = """\
-# The state machines
+# State machines
 
 <!-- Generated from txvbcast/sim/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
-What a node does is decided by five small state machines. Each has a table below that says, for every input in every
-state, one of four things:
+Five small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
+for every state. A cell contains one of the following:
 
-- **→ state** `on_something`: the machine goes to that state and calls that function.
-- `on_something`: the function is called and the state stays.
-- ignored: the input is expected there and changes nothing, by rule.
-- never (n): the input cannot come there, for the reason given under that number. One that comes all the same is a
-  defect: the node stops rather than guess.
+- **→ state** `on_something`: the machine moves to that state and calls that function.
+- `on_something`: the machine calls that function and stays in its state.
+- ignored: the input is expected in that state and deliberately has no effect.
+- never (n): the input cannot occur in that state, for reason n below the table. If it does occur, that is a bug and the
+  node stops.
 
-An input whose name begins with `_` is sent by the machine to itself. The diagrams show only what leads to another
-state.
+The machine sends inputs whose names begin with `_` to itself. The diagrams show only transitions that change the state.
 """
 _LINE_CHARS_MAX = 120
 
 
 def page() -> str:
-    """The whole of ``docs/design/state-machines.md``."""
+    """Return the text of ``docs/design/state-machines.md``."""
     return "\n".join([_HEAD, *(_section(table) for table in STATE_TABLES)])
 
 
 def _section(table: StateTable) -> str:
     cells = {(cell.state, cell.input): cell for cell in table.cells}
-    meanings = _table(("input", "what happened"), ((f"`{name}`", text) for name, text in table.inputs.items()))
+    meanings = _table(("input", "meaning"), ((f"`{name}`", text) for name, text in table.inputs.items()))
     heads = ("input", *(f"`{state}`" for state in table.states))
     rows = ((f"`{name}`", *(_text(cells[state, name]) for state in table.states)) for name in table.inputs)
     reasons = (_wrapped(f"{number}. {never.why}", "   ") for number, never in enumerate(table.never, 1))

@@ -1,4 +1,4 @@
-"""Random runs: a workload, faults drawn from a seed, then peace and a demand for progress."""
+"""Random runs: a workload under faults drawn from a seed, followed by a fault-free phase that checks liveness."""
 
 from __future__ import annotations
 
@@ -22,32 +22,31 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
-#: After the faults have ended everything must be settled within so many heartbeat timeouts.
+#: The cluster must settle within this many heartbeat timeouts after the faults end.
 SETTLE_TIMEOUTS = 75
 #: A run with disks that lose entries is watched for this many heartbeat timeouts after the faults have ended.
 LOSSY_END_TIMEOUTS = 15
-#: How much of all that happens to a cluster whose members come and go is that.
+#: The fraction of faults that are membership changes, in runs that enable them.
 MEMBERS_CHANGE = 0.4
-#: So often meanwhile an operator looks whether the cluster waits for a disk that is gone.
-OPERATOR_LOOKS = 5
-#: How client programs hear the nodes while there are faults.
+#: While the cluster settles, an operator checks one time fewer than this whether it is waiting for a lost disk.
+OPERATOR_CHECKS = 5
+#: The quality of remote clients' connections while faults are injected.
 CLIENT_CONDITIONS = ClientConditions(link_break=0.002, clog=0.002)
-#: How often it is looked whether everything is settled, in virtual seconds.
-LOOK_EVERY_S = 0.05
+#: Interval between checks whether the cluster has settled, in virtual seconds.
+POLL_INTERVAL_S = 0.05
 
 
 class _Windows(Watcher):
-    """Gives every process the window of the options."""
+    """A watcher that sets the log transfer window on every process that starts."""
 
     def __init__(self, entries: int) -> None:
         self._entries = entries
 
     def on_life(self, node: SimNode) -> None:
-        """It has sent nothing yet."""
         node.driver.replica.server.window = self._entries
 
-    def make_peace(self) -> None:
-        """What there is to send comes as fast as it does outside of tests, and is kept as long."""
+    def stop_faults(self) -> None:
+        """Restore the production defaults for the log transfer window and the queue size."""
         self._entries, queue = WINDOW_ENTRIES, QueueConfig()
         self.world.config = attrs.evolve(self.world.config, queue=queue)
         for node in self.world.nodes.values():
@@ -56,10 +55,11 @@ class _Windows(Watcher):
 
 
 class Swarm:
-    """One random run.
+    """One random simulation run.
 
-    :param options: instead of those that the seed draws.
-    :param watchers: whoever wants to see it, besides the checks.
+    :param seed: determines the workload, the faults and all delays.
+    :param options: the options to use instead of those drawn from the seed.
+    :param watchers: observers of the run, in addition to the invariant checks.
     """
 
     def __init__(self, seed: int, options: Options | None = None, watchers: Sequence[Watcher] = ()) -> None:
@@ -84,61 +84,61 @@ class Swarm:
             lossy=options.lossy,
         )
         self.world.refuse = self._refuse
-        self._disturber = FaultInjector(self.world, Random(f"faults {seed}"))
-        self._peace = False
+        self._injector = FaultInjector(self.world, Random(f"faults {seed}"))
+        self._faults_stopped = False
 
     def run(self) -> World:
-        """The whole run.
+        """Inject faults, let the cluster recover, run the final checks, and return the world.
 
-        :raises Violation: an invariant does not hold, or nothing goes on after the faults.
+        :raises Violation: if an invariant is violated, or the cluster makes no progress after the faults end.
         """
         world = self.world
         self._remote.begin()
-        world.clock.post(1.5, self._disturb)
+        world.clock.post(1.5, self._inject)
         world.run(self.options.seconds)
-        self._peace = True
+        self._faults_stopped = True
         self._clients.stop()
         self._remote.stop()
-        self._disturber.make_peace()
-        self._windows.make_peace()
+        self._injector.stop_faults()
+        self._windows.stop_faults()
         world.network.conditions = attrs.evolve(self.options.conditions, link_break=0.0)
-        if world.lossy:  # Only an operator can choose between histories of which none has a quorum.
+        if world.lossy:  # Only an operator can choose between diverged histories if none has a quorum.
             world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
             return world
-        self._settle("everything is settled and every client has an answer")
+        self._settle("a settled cluster and a response for every client")
         self._demand_progress()
         world.check()
         return world
 
-    def _disturb(self) -> None:
-        if not self._peace:
+    def _inject(self) -> None:
+        if not self._faults_stopped:
             kinds = self.options.faults
-            if self.options.comings and self._disturber.random.random() < MEMBERS_CHANGE:
+            if self.options.comings and self._injector.random.random() < MEMBERS_CHANGE:
                 kinds = tuple(sorted(MEMBER_FAULTS))
-            self._disturber.disturb(self._disturber.random.choice(kinds))
-            delay_s = self._disturber.random.expovariate(1 / self.options.fault_every_s)
-            self.world.clock.post(delay_s, self._disturb)
+            self._injector.inject(self._injector.random.choice(kinds))
+            delay_s = self._injector.random.expovariate(1 / self.options.fault_every_s)
+            self.world.clock.post(delay_s, self._inject)
 
     def _refuse(self, node_id: int, tx: Tx) -> str:
-        refused = not self._peace and self._random.random() < self.options.refusal
+        refused = not self._faults_stopped and self._random.random() < self.options.refusal
         return "by chance" if refused else ""
 
     def _vote_delay(self) -> float:
-        return 0.0 if self._peace else self._random.random() * self.options.vote_s
+        return 0.0 if self._faults_stopped else self._random.random() * self.options.vote_s
 
     def _settle(self, what: str) -> None:
         within_s = SETTLE_TIMEOUTS * self.world.config.heartbeat.timeout_s
-        for part in range(1, OPERATOR_LOOKS):
-            self.world.clock.post(within_s * part / OPERATOR_LOOKS / 4, self._disturber.operate)
+        for part in range(1, OPERATOR_CHECKS):
+            self.world.clock.post(within_s * part / OPERATOR_CHECKS / 4, self._injector.operate)
         try:
-            self.world.run_until(self.world.quiet, within_s, what, LOOK_EVERY_S)
+            self.world.run_until(self.world.quiet, within_s, what, POLL_INTERVAL_S)
         except Violation:
             raise
         except AssertionError as error:
             raise Violation(f"invariant 15: {error}") from error
 
     def _demand_progress(self) -> None:
-        """Every node can do its work again, in every mode."""
+        """Check that every node can serve a read and commit a transaction in every mode."""
         world = self.world
         asked = [
             world.submit(node_id, b"%d %b" % (node_id, mode.value.encode()), mode)
@@ -146,15 +146,18 @@ class Swarm:
             for mode in Mode
         ]
         reads = [world.read(node_id, b"k0") for node_id in world.serving]
-        self._settle("what is asked in peace is answered")
-        for program in self._remote.programs:  # one after the other: a node may be used by all of them
+        self._settle("responses to the requests made after the faults ended")
+        for program in self._remote.programs:  # one at a time, because they might all use the same node
             asked += program.demand()
-            self._settle("what a client program asks in peace is answered")
+            self._settle("responses to a remote client's requests after the faults ended")
         for outcome in asked:
             if not isinstance(outcome.answer, Committed):
                 raise Violation(
-                    f"invariant 15: in peace node {outcome.node_id} answered a {outcome.mode.value}: {outcome.answer!r}"
+                    f"invariant 15: after the faults ended, a {outcome.mode.value} transaction on node "
+                    f"{outcome.node_id} failed: {outcome.answer!r}"
                 )
         for read in reads:
             if read.failed:
-                raise Violation(f"invariant 15: in peace a read on node {read.node_id} failed: {read.failed}")
+                raise Violation(
+                    f"invariant 15: after the faults ended, a read on node {read.node_id} failed: {read.failed}"
+                )

@@ -1,4 +1,4 @@
-"""What a check says when something does not hold."""
+"""The exception that the simulator's invariant checks raise."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ _NUMBERED = re.compile(r"invariant (\d+): ")
 
 
 class Violation(AssertionError):
-    """An invariant of section 9 of the protocol does not hold.
+    """A violation of one of the invariants in docs/design/replication.md.
 
-    Its text begins with ``invariant N:`` where a check has found it; a node whose core stopped by
-    itself, for instance, has no number.
+    The message starts with ``invariant N:`` if a numbered check found it. Other failures, such as an exception in a
+    node's core, have no number.
     """
 
     @property
     def invariant(self) -> int:
-        """The number of the invariant; 0 if it has none."""
+        """The number of the violated invariant, or 0 if the message has none."""
         found = _NUMBERED.match(str(self))
         return int(found.group(1)) if found else 0

@@ -1,7 +1,4 @@
-"""Who watches a simulated world: checks, traces and counts are plug-ins that see all that happens.
-
-A watcher overrides the methods that it needs; the others cost nothing.
-"""
+"""The observer interface of the simulator, on which invariant checks, traces and counters are built."""
 
 from __future__ import annotations
 
@@ -16,58 +13,63 @@ from txvbcast.wire.messages import Entry, Message
 
 
 class Watcher:
-    """Sees a whole world from outside.
+    """Base class for observers of a simulated cluster.
 
-    :ivar world: the world, from :meth:`on_world` on.
+    Override the callbacks that you need; the others cost nothing. A callback may raise ``Violation`` to fail the run.
+
+    :ivar world: the observed cluster, set by :meth:`on_world`.
     """
 
     world: Cluster
 
     def on_world(self, world: Cluster) -> None:
-        """The watcher joins a world, before any node begins to act."""
+        """Attach the watcher to a cluster. Called before any node starts."""
         self.world = world
 
     def on_life(self, node: SimNode) -> None:
-        """A process of a node begins: the first one, or the next after a crash."""
+        """Called when a new incarnation of a node is about to start, initially or after a crash."""
 
     def on_members(self, node: SimNode) -> None:
-        """A node has learned who belongs to the cluster."""
+        """Called when a node has learned the current member list."""
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """A replica has taken a step; its effects are not carried out yet."""
+        """Called after a node's replica has processed ``event``, before its ``effects`` are carried out."""
 
     def on_restore(self, node: SimNode, seq: int) -> None:
-        """A node's resource managers go on from a state as of ``seq``."""
+        """Called when a node's resource managers are about to be restored from a snapshot taken at ``seq``."""
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        """A node is about to perform a committed entry."""
+        """Called before a node applies a committed entry.
+
+        ``dead`` is true if its flight is fenced and has no effect.
+        """
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-        """A message comes in at a running process; :meth:`on_step` follows."""
+        """Called when a message reaches a running node, before :meth:`on_step`. ``by_link`` is false for a datagram."""
 
     def on_submitted(self, outcome: Outcome) -> None:
-        """A client hands something in."""
+        """Called when a client submits a transaction."""
 
     def on_answer(self, outcome: Outcome) -> None:
-        """A client hears what became of it."""
+        """Called when a client receives the result of a transaction."""
 
     def on_read(self, read: ClientRead) -> None:
-        """A client's read is answered, or has failed."""
+        """Called when a client's read has succeeded or failed."""
 
     def on_freeze(self, node: SimNode) -> None:
-        """A process is stopped, and will go on."""
+        """Called when a node's process is paused."""
 
     def on_thaw(self, node: SimNode) -> None:
-        """A process goes on; what has piled up for it comes next."""
+        """Called when a node's process resumes, before it handles overdue timers and queued input."""
 
     def on_stop(self, node: SimNode) -> None:
-        """An operator stops a node; it hands over, and its process ends a little later."""
+        """Called when a node begins a clean shutdown, before it hands over and exits."""
 
     def on_death(self, node: SimNode) -> None:
-        """A process was killed, and its disk is as the crash left it."""
+        """Called after a node's process was killed. Its disk is as the crash left it."""
 
     def on_fault(self, what: str) -> None:
-        """Something was done to the world: a line for people."""
+        """Called with a one-line description of an injected fault, or with ``peace`` when all faults end."""
 
     def on_end(self) -> None:
-        """The run is over and everything is settled: the last look."""
+        """Called for final checks, after the run has ended and the cluster has settled."""

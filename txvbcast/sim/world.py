@@ -1,4 +1,4 @@
-"""The simulated cluster that tests and runs use: whatever happens in it is checked."""
+"""A simulated cluster with all invariant checks enabled, for tests and random runs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from txvbcast.sim.watch import Watcher
 
 
 class World(Cluster):
-    """A cluster that runs, with all checks on.
+    """A running simulated cluster with all invariant checks enabled.
 
-    :param watchers: whoever wants to see all that happens, besides the checks.
+    The attributes and the remaining parameters are those of :class:`~txvbcast.sim.cluster.Cluster`.
+
+    :param watchers: observers of the cluster, in addition to the invariant checks.
     :param lossy: whether disks may silently lose committed entries.
-
-    The other parameters and the attributes are those of :class:`~txvbcast.sim.cluster.Cluster`.
     """
 
     def __init__(
@@ -43,15 +43,15 @@ class World(Cluster):
         self.start()
 
     def check(self) -> None:
-        """What must hold once everything is settled.
+        """Run the checks that apply once the cluster has settled.
 
-        :raises Violation: it does not.
+        :raises Violation: if an invariant is violated.
         """
         logs = self.logs()
         reference = logs[min(logs)]
         for node_id, log in logs.items():
             if log != reference:
-                raise Violation(f"invariant 15: the log of node {node_id}, {len(log)} entries, is not the others'")
+                raise Violation(f"invariant 15: the log of node {node_id} ({len(log)} entries) differs from the others")
         for node in self.serving.values():
             if node.recorder.prepared:
                 raise Violation(f"invariant 18: node {node.node_id} still holds {list(node.recorder.prepared)[:3]}")

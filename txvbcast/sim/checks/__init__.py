@@ -1,7 +1,7 @@
-"""What must hold in every run, whatever happens: checked from outside the nodes.
+"""The simulator's invariant checks, which observe the nodes from outside.
 
-Each module looks at one subject.  The checks are watchers of a world (:mod:`txvbcast.sim.watch`),
-and always on; they raise :class:`Violation`, which names the invariant.
+Each module covers one subject. The checks are watchers (see :mod:`txvbcast.sim.watch`) and are always enabled. They
+raise :class:`Violation` with the number of the invariant.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ __all__ = ["Agreement", "Violation", "all_checks", "check_outcomes"]
 
 
 def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
-    """Every check that a world is watched by, for one world.
+    """Create a new set of all invariant checks for one simulated cluster.
 
-    :param lossy: whether its disks may silently lose committed entries; only invariant 23 holds then.
+    :param lossy: whether its disks may silently lose committed entries. Only invariant 23 is checked then.
     """
     if lossy:
         return (SingleHistory(),)

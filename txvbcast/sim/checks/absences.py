@@ -1,4 +1,4 @@
-"""Invariants 11 and 20: nobody is accused without cause, and an announced absence is not a cause."""
+"""Invariants 11 and 20: no member is marked failed or replaced as master because of an announced absence."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Install, Persist, Send
 from txvbcast.core.inputs import PeerUp, Received, SnapshotLoaded, TimerFired
 from txvbcast.sim.checks.facts import Observations
-from txvbcast.sim.checks.steps import Check, Look
+from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import (
@@ -27,31 +27,32 @@ from txvbcast.wire.messages import (
     StandingEntry,
 )
 
-#: The one kind of fault that a cluster has to take without accusing anybody.
+#: The only kind of fault that must never cause a failure report or an election.
 CALM_FAULT = "punctual"
-#: A network is calm up to this delay, and this chance that a datagram is lost.
+#: The highest delay and datagram loss rate at which the network counts as calm.
 CALM_DELAY_S = 0.005
 CALM_LOSS = 0.02
 
 
 @attrs.define
 class Announcement:
-    """What a node knows of a member's absence; ``over`` names the last one that the log has as ended.
+    """One node's knowledge of a member's announced absence.
 
-    :ivar third_party: somebody else has said so, and the member has not.
+    :ivar by_proxy: whether the absence was announced only by proxy.
+    :ivar over: the (incarnation, change ID) of the last absence that has ended according to the log.
     """
 
     key: tuple[int, int, int] = (0, 0, -1)
-    third_party: bool = False
+    by_proxy: bool = False
     deadline_s: float | None = None
     over: tuple[int, int] = (0, 0)
 
 
 @attrs.define
 class ObservedAnnouncements:
-    """What one life of a node has heard, all in its own time.
+    """The contacts and announcements that one incarnation of a node has received, timed by its local clock.
 
-    :ivar awake_s: since when it runs without a long pause.
+    :ivar awake_s: the time since which the node has run without a long pause.
     """
 
     awake_s: float
@@ -60,21 +61,20 @@ class ObservedAnnouncements:
     announcements: dict[int, Announcement] = attrs.field(factory=dict)
 
     def announcement(self, member: int) -> Announcement:
-        """Of that member."""
+        """Return the record for ``member``, creating it if necessary."""
         return self.announcements.setdefault(member, Announcement())
 
 
 class AbsenceCheck(Check):
-    """Keeps, for each node, who was heard when and who has announced what, and judges each accusation by it."""
+    """A check that each failure report is justified by the messages and announcements that the node has received."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._ears: dict[int, ObservedAnnouncements] = {}
+        self._observed: dict[int, ObservedAnnouncements] = {}
         self._calm: bool | None = None
         self._term_s: float | None = None
 
-    def looks_at_inputs(self) -> Mapping[type, Look]:
-        """Ticks, links and the three messages."""
+    def input_handlers(self) -> Mapping[type, StepHandler]:
         return {
             TimerFired: self._on_timer,
             PeerUp: self._on_peer_up,
@@ -82,90 +82,89 @@ class AbsenceCheck(Check):
             Resumed: self._on_back,
             Normal: self._on_back,
             AbsenceOver: self._on_over,
-            SnapshotLoaded: self._on_state,
+            SnapshotLoaded: self._on_snapshot,
         }
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """What the log says, accusations and claims."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Apply: self._on_apply,
-            Install: self._on_state,
+            Install: self._on_snapshot,
             Persist: self._on_persist,
             Claim: self._on_claim,
-            Inactive: self._on_said,
-            AbsenceOver: self._on_said_over,
+            Inactive: self._on_inactive_sent,
+            AbsenceOver: self._on_over_sent,
         }
 
     def on_life(self, node: SimNode) -> None:
-        """A new life has heard nothing."""
+        """Start an empty record for the new incarnation."""
         now_s = node.clock.seconds()
-        self._ears[node.node_id] = ObservedAnnouncements(now_s, now_s)
+        self._observed[node.node_id] = ObservedAnnouncements(now_s, now_s)
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-        """Whatever comes from a member is a sign of life."""
-        self._ears[to].heard_s[sender] = self.world.nodes[to].clock.seconds()
+        """Record any message as proof that its sender is alive."""
+        self._observed[to].heard_s[sender] = self.world.nodes[to].clock.seconds()
 
     def on_fault(self, what: str) -> None:
-        """A run is calm while it has seen calm faults only."""
+        """Track whether the run has had only the calm kind of fault."""
         kind = what.split(" ", 1)[0]
         if kind != "peace":
             self._calm = self._calm is not False and kind == CALM_FAULT
 
-    # --- what a node has heard -------------------------------------------------------------------
+    # --- received announcements ------------------------------------------------------------------
 
     def _on_timer(self, node: SimNode, event: TimerFired) -> None:
         if event.key != "tick":
             return
-        ear, heartbeat = self._ears[node.node_id], self.world.config.heartbeat
+        observed, heartbeat = self._observed[node.node_id], self.world.config.heartbeat
         now_s = node.clock.seconds()
-        if now_s - ear.tick_s > (heartbeat.interval_s + heartbeat.timeout_s) / 2:
-            ear.awake_s = now_s
-        ear.tick_s = now_s
+        if now_s - observed.tick_s > (heartbeat.interval_s + heartbeat.timeout_s) / 2:
+            observed.awake_s = now_s
+        observed.tick_s = now_s
 
     def _on_peer_up(self, node: SimNode, event: PeerUp) -> None:
-        self._ears[node.node_id].heard_s[event.peer] = node.clock.seconds()
+        self._observed[node.node_id].heard_s[event.peer] = node.clock.seconds()
 
     def _deadline_s(self, node: SimNode, expected_ms: int) -> float:
         config = self.world.config
-        believed_s = expected_ms / 1000 * config.inactivity.margin + config.heartbeat.timeout_s
-        return node.clock.seconds() + believed_s
+        allowed_s = expected_ms / 1000 * config.inactivity.margin + config.heartbeat.timeout_s
+        return node.clock.seconds() + allowed_s
 
     def _on_inactive(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Inactive)
-        self._hear(node, event.message, third_party=event.message.member != event.peer)
+        self._record_announcement(node, event.message, by_proxy=event.message.member != event.peer)
 
-    def _on_said(self, node: SimNode, effect: Send) -> None:
-        """A node hears itself when it speaks of others."""
+    def _on_inactive_sent(self, node: SimNode, effect: Send) -> None:
+        """Record a proxy announcement for the node that sends it."""
         assert isinstance(effect.message, Inactive)
         if effect.message.member != node.node_id:
-            self._hear(node, effect.message, third_party=True)
+            self._record_announcement(node, effect.message, by_proxy=True)
 
-    def _hear(self, node: SimNode, message: Inactive, third_party: bool) -> None:
-        known = self._ears[node.node_id].announcement(message.member)
+    def _record_announcement(self, node: SimNode, message: Inactive, by_proxy: bool) -> None:
+        known = self._observed[node.node_id].announcement(message.member)
         key = (message.incarnation, message.change_id, message.revision)
         if key > known.key and key[:2] > known.over:
             known.key, known.deadline_s = key, self._deadline_s(node, message.expected_ms)
-            known.third_party = third_party
+            known.by_proxy = by_proxy
 
     def _on_back(self, node: SimNode, event: Received) -> None:
         message = event.message
         assert isinstance(message, (Resumed, Normal))
-        known = self._ears[node.node_id].announcement(message.member)
+        known = self._observed[node.node_id].announcement(message.member)
         if (message.incarnation, message.change_id) >= known.key[:2]:
             known.deadline_s = None
 
     def _on_over(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, AbsenceOver)
-        self._hear_over(node, event.message)
+        self._record_over(node, event.message)
 
-    def _on_said_over(self, node: SimNode, effect: Send) -> None:
+    def _on_over_sent(self, node: SimNode, effect: Send) -> None:
         assert isinstance(effect.message, AbsenceOver)
-        self._hear_over(node, effect.message)
+        self._record_over(node, effect.message)
 
-    def _hear_over(self, node: SimNode, message: AbsenceOver) -> None:
-        """A third party's word ends what it has said itself, and no more."""
-        known = self._ears[node.node_id].announcement(message.member)
-        if known.third_party and known.key[:2] == (message.incarnation, message.change_id):
+    def _record_over(self, node: SimNode, message: AbsenceOver) -> None:
+        """End an absence on a proxy's request, but only if the member has not announced it itself."""
+        known = self._observed[node.node_id].announcement(message.member)
+        if known.by_proxy and known.key[:2] == (message.incarnation, message.change_id):
             known.deadline_s = None
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
@@ -175,15 +174,15 @@ class AbsenceCheck(Check):
         for row in entry.members.rows if entry.members else ():
             self._read(node, StandingEntry(row.node_id, row.standing, row.voter, row.incarnation, row.change_id))
 
-    def _on_state(self, node: SimNode, event: SnapshotLoaded | Install) -> None:
-        """The log goes on from a state, which has what the entries before it said."""
+    def _on_snapshot(self, node: SimNode, event: SnapshotLoaded | Install) -> None:
+        """Read the members' standings from a loaded or installed snapshot."""
         for member in node.driver.replica.journal.applied_table.members:
             if member.since:
                 self._read(node, member.entry)
 
     def _read(self, node: SimNode, entry: StandingEntry) -> None:
-        """What the log says of a member's absence."""
-        known = self._ears[node.node_id].announcement(entry.node_id)
+        """Update a member's record from a standing entry in the log."""
+        known = self._observed[node.node_id].announcement(entry.node_id)
         key = (entry.incarnation, entry.change_id)
         if entry.standing in (Standing.NORMAL, Standing.CATCHING_UP):
             known.over = max(known.over, key)
@@ -191,12 +190,12 @@ class AbsenceCheck(Check):
             return
         if entry.standing is not Standing.INACTIVE:
             known.deadline_s = None
-        elif key > known.key[:2]:  # the announcement itself did not come
+        elif key > known.key[:2]:  # the announcement itself never arrived
             known.key = (*key, -1)
-            known.third_party = entry.source != SELF
+            known.by_proxy = entry.source != SELF
             known.deadline_s = self._deadline_s(node, entry.expected_ms)
 
-    # --- accusations -----------------------------------------------------------------------------------
+    # --- failure reports -------------------------------------------------------------------------------
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:
         epoch = self.facts.views[node.node_id].log_epoch
@@ -209,25 +208,25 @@ class AbsenceCheck(Check):
         before = self.facts.views[node.node_id].members.standings[standing.node_id]
         if before is Standing.FAILED:
             return  # only the voter flag changes
-        ear, now_s = self._ears[node.node_id], node.clock.seconds()
-        deadline_s = ear.announcement(standing.node_id).deadline_s
+        observed, now_s = self._observed[node.node_id], node.clock.seconds()
+        deadline_s = observed.announcement(standing.node_id).deadline_s
         if deadline_s is not None and now_s < deadline_s:
             raise Violation(f"invariant 11: {entry} is ordered {deadline_s - now_s:.3f} s before that node is overdue")
-        since_s = max(ear.awake_s, ear.heard_s.get(standing.node_id, 0.0))
+        since_s = max(observed.awake_s, observed.heard_s.get(standing.node_id, 0.0))
         if now_s - since_s <= self.world.config.heartbeat.timeout_s:
             raise Violation(
-                f"invariant 11: {entry} is ordered after {now_s - since_s:.3f} s in which node {node.node_id} has run "
-                f"and not heard of that node"
+                f"invariant 11: {entry} is ordered although node {node.node_id} has been running without "
+                f"contact to that member for only {now_s - since_s:.3f} s"
             )
         if self._is_calm():
-            raise Violation(f"invariant 11: {entry} is ordered where absences are announced and short")
+            raise Violation(f"invariant 11: {entry} is ordered although all absences are announced and short")
 
     def _on_claim(self, node: SimNode, effect: Send) -> None:
         assert isinstance(effect.message, Claim)
         if effect.message.why is ClaimWhy.SILENCE and self._has_settled() and self._is_calm():
             raise Violation(
-                f"invariant 20: node {node.node_id} claims epoch {epochs.text(effect.message.epoch)} for silence where "
-                f"absences are announced and short"
+                f"invariant 20: node {node.node_id} claims epoch {epochs.text(effect.message.epoch)} because of "
+                "silence, although all absences are announced and short"
             )
 
     def _has_settled(self) -> bool:

@@ -1,4 +1,4 @@
-"""Invariants 1, 2 and 5: every node applies the same entries in the same order, and a flight once."""
+"""Invariants 1, 2 and 5: every node applies the same entries in the same order, and each flight only once."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from txvbcast.wire.messages import Entry, FlightId
 
 
 class Agreement(Watcher):
-    """What the nodes perform, one beside the other."""
+    """A check that compares the entries that the nodes apply."""
 
     def __init__(self) -> None:
         self.canonical: dict[int, tuple[Entry, bool]] = {}
@@ -17,32 +17,35 @@ class Agreement(Watcher):
         self.flights: dict[FlightId, int] = {}
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        """A node applies an entry.
+        """Check an entry that a node is about to apply.
 
-        :raises Violation: out of order, other than on another node, or a flight for the second time.
+        :raises Violation: if the entry is out of order, differs from another node's, or repeats a flight.
         """
-        self.note(node.node_id, node.life, entry, dead)
+        self.note(node.node_id, node.start_number, entry, dead)
 
     def on_restore(self, node: SimNode, seq: int) -> None:
-        """What a state stands for is not performed.
+        """Skip the entries that a restored snapshot covers.
 
-        :raises Violation: it is older than what the node has performed already.
+        :raises Violation: if the snapshot is older than the node's last applied entry.
         """
-        before = self.applied.get((node.node_id, node.life), 0)
+        before = self.applied.get((node.node_id, node.start_number), 0)
         if seq < before:
-            raise Violation(f"invariant 2: node {node.node_id} goes on from a state as of {seq} after {before}")
-        self.applied[node.node_id, node.life] = seq
+            raise Violation(
+                f"invariant 2: node {node.node_id} restores a snapshot at seq {seq} after applying {before}"
+            )
+        self.applied[node.node_id, node.start_number] = seq
 
-    def note(self, node_id: int, life: int, entry: Entry, dead: bool) -> None:
-        """The same, for who has no whole node."""
-        before = self.applied.get((node_id, life), 0)
+    def note(self, node_id: int, start: int, entry: Entry, dead: bool) -> None:
+        """Check an applied entry like :meth:`on_apply`, given only the node's ID and start number."""
+        before = self.applied.get((node_id, start), 0)
         if entry.seq != before + 1:
             raise Violation(f"invariant 2: node {node_id} applies {entry.seq} after {before}")
-        self.applied[node_id, life] = entry.seq
+        self.applied[node_id, start] = entry.seq
         known = self.canonical.setdefault(entry.seq, (entry, dead))
         if known != (entry, dead):
             raise Violation(
-                f"invariant 1: node {node_id} applies {entry} (dead: {dead}) at {entry.seq}, others {known}"
+                f"invariant 1: node {node_id} applies {entry} (fenced: {dead}) at {entry.seq}, "
+                f"but others applied {known}"
             )
         if entry.flight is not None:
             at = self.flights.setdefault(entry.flight.id, entry.seq)

@@ -1,4 +1,4 @@
-"""Invariants 19 and 21: every queue has its bound, and equal logs lead to equal states."""
+"""Invariants 19 and 21: every queue stays within its limit, and equal logs produce equal application state."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.effects import Send
 from txvbcast.core.follower import AHEAD_MAX
 from txvbcast.core.inputs import ReadRequested, Received, Submitted
-from txvbcast.sim.checks.steps import Check, Look
+from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
@@ -16,10 +16,9 @@ from txvbcast.wire.messages import Forward, Order, Propose
 
 
 class LimitCheck(Check):
-    """Measures each queue of a replica when something has come into it."""
+    """A check of the length of each replica queue whenever the queue can grow."""
 
-    def looks_at_inputs(self) -> Mapping[type, Look]:
-        """What makes queues longer."""
+    def input_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Submitted: self._on_submitted,
             ReadRequested: self._on_read,
@@ -27,8 +26,8 @@ class LimitCheck(Check):
             Order: self._on_order,
         }
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """Proposals of its own, also those that travel in its orders, and what others submit for it."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
+        """Handle the node's own proposals, including those inside an ORDER and those that it forwards."""
         return {Propose: self._on_proposed, Order: self._on_proposed, Forward: self._on_proposed}
 
     def _on_submitted(self, node: SimNode, event: Submitted) -> None:
@@ -42,7 +41,7 @@ class LimitCheck(Check):
         forwarded = submissions.forwarding.waiting_clients
         _check(node, "clients' transactions", gathered + flying + forwarded, node.driver.config.limits.pending)
         if (gathered, gathered_bytes) != (submissions.queued_count, submissions.queued_bytes):
-            raise Violation(f"node {node.node_id} has counted its waiting transactions wrongly")
+            raise Violation(f"node {node.node_id} has miscounted its queued transactions")
 
     def _on_read(self, node: SimNode, event: ReadRequested) -> None:
         reads = node.driver.replica.reads
@@ -58,12 +57,12 @@ class LimitCheck(Check):
         _check(node, "proposals", len(replica.proposals.held), FLIGHTS_MAX * len(replica.peers))
         ahead = replica.following.ahead
         _check(node, "orders ahead of the log", len(ahead), AHEAD_MAX)
-        _check(node, "payloads of such orders", sum(order.proposal is not None for order in ahead.values()), 0)
+        _check(node, "payloads in buffered orders", sum(order.proposal is not None for order in ahead.values()), 0)
 
     def _on_proposed(self, node: SimNode, effect: Send) -> None:
         submissions = node.driver.replica.submissions
         in_progress = len(submissions.in_progress) + len(submissions.forwarding.in_progress)
-        _check(node, "flights under way", in_progress, node.driver.config.limits.flights)
+        _check(node, "outstanding flights", in_progress, node.driver.config.limits.flights)
 
 
 def _check(node: SimNode, what: str, length: int, limit: int) -> None:
@@ -72,7 +71,7 @@ def _check(node: SimNode, what: str, length: int, limit: int) -> None:
 
 
 class EqualSnapshots(Watcher):
-    """At the end all resource managers have done the same, and know the same."""
+    """A final check that all nodes' resource managers applied the same transactions and have the same state."""
 
     def on_end(self) -> None:
         """Compare the nodes.
@@ -84,5 +83,5 @@ class EqualSnapshots(Watcher):
             mine, theirs = one.recorder, other.recorder
             if mine.performed != theirs.performed or mine.registers != theirs.registers:
                 raise Violation(
-                    f"invariant 21: with the same log nodes {one.node_id} and {other.node_id} did other things"
+                    f"invariant 21: nodes {one.node_id} and {other.node_id} have the same log but different state"
                 )

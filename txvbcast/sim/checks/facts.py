@@ -1,7 +1,7 @@
-"""What all checks go by: the logs of the nodes and of the cluster, put together from outside.
+"""The observations that the checks share: the log of each node and of the cluster, reconstructed from outside.
 
-Nothing here asks a replica what it believes.  A node's log follows from what it has written,
-the cluster's log from what was performed first, and what is durable is read from the disks.
+This does not rely on the replicas' own bookkeeping. A node's log is derived from its write requests, and the cluster's
+log from the first application of each entry. Durability is read from the simulated disks.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from txvbcast.wire.messages import NEW_DISK, Entry, Standing
 
 @attrs.frozen
 class MembersView:
-    """Standings, voters and disks as a log has them.
+    """The members' standings, voter flags and registered disks according to a log.
 
-    :ivar are_named: whether it says who the members are.
+    :ivar are_named: whether the log, rather than the configuration, lists the members.
     """
 
     standings: Mapping[int, Standing]
@@ -34,54 +34,56 @@ class MembersView:
 
     @classmethod
     def first(cls, node_ids: Collection[int]) -> MembersView:
-        """Before the first entry: everyone is a normal voter, with any disk of the first kind."""
+        """Return the view of an empty log, in which every member is a normal voter with no registered disk."""
         return cls(dict.fromkeys(node_ids, Standing.NORMAL), frozenset(node_ids), dict.fromkeys(node_ids, ""))
 
     def after(self, entry: Entry) -> MembersView:
-        """What they are once ``entry`` is in the log."""
+        """Return the view after ``entry`` is appended to the log."""
         rows = entry.members.rows if entry.members else (entry.standing,) if entry.standing is not None else ()
-        told = {row.node_id: row for row in rows}
+        rows_by_id = {row.node_id: row for row in rows}
         named = {row.node_id: row.disk_id for row in entry.members.rows} if entry.members else {}
-        standings = {**self.standings, **{node_id: row.standing for node_id, row in told.items()}}
-        says_who = entry.members and any(row.peer for row in entry.members.rows)
+        standings = {**self.standings, **{node_id: row.standing for node_id, row in rows_by_id.items()}}
+        lists_members = entry.members and any(row.peer for row in entry.members.rows)
         gone = set(entry.members.removed or ()) if entry.members else set()
-        if says_who and not self.are_named:
-            gone |= self.standings.keys() - told.keys()
-        voters = (self.voters - told.keys()) | {node_id for node_id, row in told.items() if row.voter}
+        if lists_members and not self.are_named:
+            gone |= self.standings.keys() - rows_by_id.keys()
+        voters = (self.voters - rows_by_id.keys()) | {node_id for node_id, row in rows_by_id.items() if row.voter}
         return MembersView(
             {node_id: standing for node_id, standing in standings.items() if node_id not in gone},
             voters - gone,
             {node_id: disk_id for node_id, disk_id in {**self.disks, **named}.items() if node_id not in gone},
-            self.are_named or bool(says_who),
+            self.are_named or bool(lists_members),
         )
 
     def normal(self, node_id: int) -> bool:
-        """Whether that is a member, and normal."""
+        """Return whether the node is a member with normal standing."""
         return self.standings.get(node_id) is Standing.NORMAL
 
-    def speaks(self, node_id: int, disk_id: str) -> bool:
-        """Whether the word of that disk counts as the member's."""
+    def is_registered(self, node_id: int, disk_id: str) -> bool:
+        """Return whether this disk counts as the member's registered disk."""
         named = self.disks.get(node_id, NO_DISK)
         return disk_id == named if named else not disk_id.startswith(NEW_DISK)
 
     def has_quorum(self, disks: Iterable[tuple[int, Disk]]) -> bool:
-        """Whether these, of certain nodes, are a majority of the voters' disks."""
+        """Return whether these (node ID, disk) pairs include the registered disks of a majority of the voters."""
         return 2 * self._votes(disks) > len(self.voters)
 
     def are_half(self, disks: Iterable[tuple[int, Disk]]) -> bool:
-        """Whether no majority of the voters' disks is left without these."""
+        """Return whether these disks include at least half of the voters' disks, so that the rest are no majority."""
         return 2 * self._votes(disks) >= len(self.voters)
 
     def _votes(self, disks: Iterable[tuple[int, Disk]]) -> int:
-        return len(self.voters & {node_id for node_id, disk in disks if self.speaks(node_id, disk.disk_id)})
+        return len(self.voters & {node_id for node_id, disk in disks if self.is_registered(node_id, disk.disk_id)})
 
 
 @attrs.frozen
 class MemberEntryView:
-    """An entry about members in a node's log: since which step it is there, and what they are with it.
+    """A membership or standing entry in a node's log, and the resulting view of the members.
 
-    :ivar about: whom it speaks of.
-    :ivar names_disks: whether it says who has which disk; founding: whether it founds the log.
+    :ivar step: the simulation step in which the node wrote the entry.
+    :ivar about: the members that the entry concerns.
+    :ivar names_disks: whether the entry registers disks.
+    :ivar founding: whether it is a bootstrap entry.
     """
 
     seq: int
@@ -94,9 +96,9 @@ class MemberEntryView:
 
 @attrs.define
 class LogView:
-    """The log of one node, as far as it has asked its disk to write it.
+    """One node's log, reconstructed from its write requests.
 
-    :ivar changes: the entries about members in the log; the first one stands for its beginning.
+    :ivar changes: the log's membership and standing entries. The first item represents the empty log.
     """
 
     tail: int
@@ -106,26 +108,26 @@ class LogView:
 
     @property
     def members(self) -> MembersView:
-        """With everything that is in the log, committed or not."""
+        """The members according to the whole log, including uncommitted entries."""
         return self.changes[-1].members
 
     @property
     def voters(self) -> frozenset[int]:
-        """Who elects by this log: nobody while it ends where it was founded."""
+        """The voters in an election according to this log. There are none while it ends with a bootstrap entry."""
         last = self.changes[-1]
         return frozenset() if last.founding and last.seq == self.tail else last.members.voters
 
     def members_in(self, step: int) -> Iterator[MembersView]:
-        """As they were when that step began, and as each change of that step has made them."""
+        """Yield every view of the members that was in effect during ``step``, latest first."""
         for change in reversed(self.changes):
             yield change.members
             if change.step < step:
                 return
 
     def write(self, persist: Persist, step: int, log: Sequence[Entry] = ()) -> None:
-        """The node asks its disk for this.
+        """Update the view with a write request.
 
-        :param log: what was committed, for the part of it that a state stands for.
+        :param log: the committed log, which supplies the entries that an installed snapshot covers.
         """
         if persist.truncate_from is not None:
             self.tail = min(self.tail, persist.truncate_from - 1)
@@ -143,7 +145,7 @@ class LogView:
             self.put(entry, step)
 
     def put(self, entry: Entry, step: int) -> None:
-        """Another entry."""
+        """Append an entry to the view."""
         self.tail = entry.seq
         if entry.flight is not None:
             return
@@ -154,7 +156,7 @@ class LogView:
 
 @attrs.frozen
 class ObservedTerm:
-    """A node was master in an epoch: of how many entries, and of which epochs, its log was when it began."""
+    """A master's term. ``epochs`` holds the epoch of each entry in its log at the start of the term."""
 
     node_id: int
     incarnation: int
@@ -162,13 +164,15 @@ class ObservedTerm:
 
 
 class Observations:
-    """What has happened in a world so far.
+    """The history of a simulated cluster so far, shared by the invariant checks.
 
-    :ivar world: set before the first life of a node.
-    :ivar step: counts the steps of all replicas.
-    :ivar log: what was performed, by whoever was first; members: as it has them.
-    :ivar committed_in: the log epoch of whoever performed each entry first.
-    :ivar views: the log of each node; terms: by epoch.
+    :ivar world: the cluster, which is set before any node starts.
+    :ivar members: the members according to ``log``.
+    :ivar step: the number of steps that all replicas have taken.
+    :ivar log: the committed log. Each entry comes from the first node that applied it.
+    :ivar committed_in: for each entry, the log epoch of the first node that applied it.
+    :ivar views: the log of each node.
+    :ivar terms: the term of each epoch that had a master.
     """
 
     world: Cluster
@@ -182,7 +186,7 @@ class Observations:
         self.terms: dict[int, ObservedTerm] = {}
 
     def begin_incarnation(self, node: SimNode) -> None:
-        """A process of a node begins with what its disk holds."""
+        """Rebuild a starting node's log view from its disk."""
         configured = MembersView.first([member.id for member in node.driver.config.members])
         if not self.views:
             self.members = configured
@@ -193,11 +197,11 @@ class Observations:
         self.views[node.node_id] = view
 
     def on_persist(self, node: SimNode, persist: Persist) -> None:
-        """A node writes."""
+        """Record a node's write request."""
         self.views[node.node_id].write(persist, self.step, self.log)
 
     def on_apply(self, node: SimNode, apply: Apply) -> None:
-        """A node performs an entry."""
+        """Extend the committed log if this node is the first to apply the entry."""
         entry = apply.entry
         if entry.seq == len(self.log) + 1:
             self.log.append(entry)
@@ -206,23 +210,23 @@ class Observations:
                 self.members = self.members.after(entry)
 
     def committed_before(self, epoch: int) -> list[Entry]:
-        """The log up to the last entry that was committed in an epoch below ``epoch``."""
+        """Return the log up to the last entry that was committed in an epoch below ``epoch``."""
         count = len(self.log)
         while count and self.committed_in[count - 1] >= epoch:
             count -= 1
         return self.log[:count]
 
     def holds(self, node_id: int, entry: Entry) -> bool:
-        """Whether a node's disk holds an entry."""
+        """Return whether a node's disk holds an entry."""
         return _holds(self.world.disks[node_id], entry)
 
     def holders(self, entry: Entry, log_epoch: int) -> list[tuple[int, Disk]]:
-        """The disks that hold an entry as part of the log of ``log_epoch`` or a later one, or held it until the end."""
+        """Return the current and former disks that hold an entry and have a log epoch of at least ``log_epoch``."""
         return [(node_id, disk) for node_id, disk in self.disks if disk.log_epoch >= log_epoch and _holds(disk, entry)]
 
     @property
     def disks(self) -> list[tuple[int, Disk]]:
-        """Every node's disk, and those that it has lost: what these had said stays true."""
+        """Every node's current and former disks. A former disk's acknowledgements still count."""
         return [*self.world.disks.items(), *self.world.lost_disks]
 
 

@@ -22,7 +22,7 @@ NOTICE_TIMEOUTS = 3
 
 
 class SingleHistory(Watcher):
-    """Compares the transactions that the nodes' resource managers have applied."""
+    """A check that compares the transactions that the nodes' resource managers have applied."""
 
     def __init__(self) -> None:
         self._histories_before: defaultdict[tuple[int, int, Flight], set[int]] = defaultdict(set)
@@ -45,14 +45,16 @@ class SingleHistory(Watcher):
         if node.driver.replica.term is not None:
             known.add(history)
         elif known and history not in known:
-            raise Violation(f"invariant 23: node {node.node_id} applies {entry} after another history than its master")
+            raise Violation(
+                f"invariant 23: node {node.node_id} applies {entry} on a history that differs from its master's"
+            )
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         """Check that nodes whose histories differed when they said Hello have not linked."""
         if type(event) is not PeerUp or not event.identity.log:
             return
         peer = self.world.nodes[event.peer]
-        if peer.life != event.identity.start or not {node.node_id, peer.node_id} <= self.world.serving.keys():
+        if peer.start_number != event.identity.start or not {node.node_id, peer.node_id} <= self.world.serving.keys():
             return
         self._committed_in_hello[peer, node] = event.identity.log.committed
         seq = min(event.identity.log.committed, self._committed_in_hello.get((node, peer), 0))
@@ -77,13 +79,12 @@ class SingleHistory(Watcher):
 
 
 class NoFalseAlarm(Watcher):
-    """As long as no committed entry is lost, no node may report that logs have diverged."""
+    """A check that no node reports diverged logs unless committed entries were lost."""
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Look for such a report."""
         for effect in effects:
             if type(effect) is Notify and effect.kind == "log_diverged" and not self.world.given_up:
-                raise Violation(f"invariant 23: node {node.node_id} reports without cause that {effect.reason}")
+                raise Violation(f"invariant 23: node {node.node_id} falsely reports that {effect.reason}")
 
 
 def _serves_clients(node: SimNode) -> bool:

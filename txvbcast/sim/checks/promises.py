@@ -1,4 +1,4 @@
-"""Invariants 1, 6, 7 and 17: what a node says is on its disk, never falls, and survives its death."""
+"""Invariants 1, 6, 7 and 17: promises and acknowledgements are durable, never regress, and survive crashes."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from txvbcast.core import epochs
 from txvbcast.core.effects import Persist, Send, SendDatagram
 from txvbcast.core.inputs import Persisted
 from txvbcast.sim.checks.facts import Observations
-from txvbcast.sim.checks.steps import Check, Look
+from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import Entry, Grant, Handoff, HeartbeatReply, Stored
 
 
 @attrs.define
-class Said:
-    """What a disk has told others so far, in all lives of its node, or what these have begun with.
+class DiskPromises:
+    """The highest incarnation, promise and acknowledgement seen from one disk, across all restarts.
 
-    :ivar stored: (log epoch, seq) of the longest log that was acknowledged.
+    :ivar stored: the (log epoch, seq) of the longest acknowledged log.
     """
 
     incarnation: int = 0
@@ -29,8 +29,8 @@ class Said:
 
 
 @attrs.define
-class Marks:
-    """The numbers of one life that may only rise."""
+class Watermarks:
+    """The values that must never decrease within an incarnation."""
 
     promised: int
     log_epoch: int
@@ -38,21 +38,19 @@ class Marks:
 
 
 class Promises(Check):
-    """Compares what leaves a node with its disk, and each life of a node with what the ones before have said."""
+    """A check of a node's messages against its disk, and of each incarnation against its predecessors' promises."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._said: dict[str, Said] = {}
-        self._marks: dict[int, Marks] = {}
+        self._promises: dict[str, DiskPromises] = {}
+        self._marks: dict[int, Watermarks] = {}
         self._ordered: dict[tuple[int, int], Entry] = {}
-        self._begun: dict[int, int] = {}  # the epoch whose log a node has written the latest piece of
+        self._begun: dict[int, int] = {}  # per node, the epoch of the last log chunk that it wrote
 
-    def looks_at_inputs(self) -> Mapping[type, Look]:
-        """The moments at which numbers have risen."""
+    def input_handlers(self) -> Mapping[type, StepHandler]:
         return {Persisted: self._on_persisted}
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """Writes, and what rests on them."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Persist: self._on_persist,
             Stored: self._on_stored,
@@ -62,35 +60,35 @@ class Promises(Check):
         }
 
     def on_life(self, node: SimNode) -> None:
-        """What was promised before this life still is."""
-        disk, said = node.disk, self._said_by(node)
-        who = f"life {node.incarnation} of node {node.node_id}"
-        if node.incarnation <= said.incarnation:
-            raise Violation(f"invariant 7: {who} comes after life {said.incarnation}")
-        if (disk.log_epoch, len(disk.entries)) < said.stored:
+        """Check that the disk still holds everything that earlier incarnations promised or acknowledged."""
+        disk, promises = node.disk, self._promises_of(node)
+        who = f"incarnation {node.incarnation} of node {node.node_id}"
+        if node.incarnation <= promises.incarnation:
+            raise Violation(f"invariant 7: {who} comes after incarnation {promises.incarnation}")
+        if (disk.log_epoch, len(disk.entries)) < promises.stored:
             raise Violation(
-                f"invariant 17: {who} goes on as the same, with a log of {len(disk.entries)} entries of epoch "
-                f"{epochs.text(disk.log_epoch)}, and has acknowledged {said.stored}"
+                f"invariant 17: {who} keeps its disk ID with a log of {len(disk.entries)} entries of epoch "
+                f"{epochs.text(disk.log_epoch)}, but had acknowledged {promises.stored}"
             )
-        if disk.promised_epoch < said.promised:
+        if disk.promised_epoch < promises.promised:
             raise Violation(
                 f"invariant 7: {who} has promised {epochs.text(disk.promised_epoch)}, "
-                f"an earlier one {epochs.text(said.promised)}"
+                f"but an earlier incarnation promised {epochs.text(promises.promised)}"
             )
-        said.incarnation = node.incarnation
-        self._marks[node.node_id] = Marks(disk.promised_epoch, disk.log_epoch, 0)
+        promises.incarnation = node.incarnation
+        self._marks[node.node_id] = Watermarks(disk.promised_epoch, disk.log_epoch, 0)
 
-    def _said_by(self, node: SimNode) -> Said:
-        """Another disk is another one: nobody may count on what the last one has said."""
-        return self._said.setdefault(node.disk.disk_id, Said())
+    def _promises_of(self, node: SimNode) -> DiskPromises:
+        """Return the record for the node's current disk. A new disk is not bound by the previous disk's promises."""
+        return self._promises.setdefault(node.disk.disk_id, DiskPromises())
 
-    # --- within a life ---------------------------------------------------------------------------
+    # --- within an incarnation -------------------------------------------------------------------
 
     def _on_persisted(self, node: SimNode, event: Persisted) -> None:
         journal, marks = node.driver.replica.journal, self._marks[node.node_id]
-        now = Marks(journal.promised, journal.log_epoch, journal.committed)
+        now = Watermarks(journal.promised, journal.log_epoch, journal.committed)
         if now.promised < marks.promised or now.log_epoch < marks.log_epoch or now.committed < marks.committed:
-            raise Violation(f"invariant 7: the numbers of node {node.node_id} fall from {marks} to {now}")
+            raise Violation(f"invariant 7: the watermarks of node {node.node_id} decrease from {marks} to {now}")
         self._marks[node.node_id] = now
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:
@@ -102,26 +100,26 @@ class Promises(Check):
             if persist.log_epoch < view.promised:
                 raise Violation(f"invariant 6: {who} adopts the log of epoch {epochs.text(persist.log_epoch)}")
         elif persist.entries and persist.promised_epoch is None and view.promised != view.log_epoch:
-            raise Violation(f"invariant 6: {who} takes orders of epoch {epochs.text(view.log_epoch)}")
+            raise Violation(f"invariant 6: {who} accepts orders of epoch {epochs.text(view.log_epoch)}")
         if (persist.entries or persist.state is not None) and persist.promised_epoch is not None:
             self._begun[node.node_id] = persist.promised_epoch
         self._check_dropped(node, persist)
         for entry in persist.entries:
             known = self._ordered.setdefault((entry.epoch, entry.seq), entry)
             if known is not entry and known != entry:
-                raise Violation(f"invariant 1: {who} writes {entry}, ordered was {known}")
+                raise Violation(f"invariant 1: {who} writes {entry}, but the master ordered {known}")
 
     def _check_dropped(self, node: SimNode, persist: Persist) -> None:
-        """Nothing that was performed anywhere ever leaves a disk that holds it."""
+        """Check that a write does not truncate an entry that any node has applied."""
         if persist.truncate_from is None or self.facts.world.given_up:
             return
-        performed = self.facts.log[persist.truncate_from - 1 :]
+        applied = self.facts.log[persist.truncate_from - 1 :]
         kept = {entry.seq: entry.epoch for entry in persist.entries}
-        for held, entry in zip(node.disk.entries[persist.truncate_from - 1 :], performed, strict=False):
+        for held, entry in zip(node.disk.entries[persist.truncate_from - 1 :], applied, strict=False):
             if held.epoch == entry.epoch != kept.get(entry.seq):
                 raise Violation(f"invariant 3: node {node.node_id} drops {entry}, which was committed")
 
-    # --- what leaves it ------------------------------------------------------------------------------
+    # --- outgoing messages ---------------------------------------------------------------------------
 
     def _on_stored(self, node: SimNode, effect: Send) -> None:
         assert isinstance(effect.message, Stored)
@@ -129,7 +127,7 @@ class Promises(Check):
 
     def _on_heartbeat_reply(self, node: SimNode, effect: Send | SendDatagram) -> None:
         assert isinstance(effect.message, HeartbeatReply)
-        if effect.message.log_epoch == effect.message.epoch:  # another one would not be counted
+        if effect.message.log_epoch == effect.message.epoch:  # the master ignores the watermark of any other epoch
             self._acknowledge(node, effect.message.epoch, effect.message.stored)
 
     def _acknowledge(self, node: SimNode, epoch: int, seq: int) -> None:
@@ -143,10 +141,10 @@ class Promises(Check):
         if disk.log_epoch != epoch or len(disk.entries) < seq:
             raise Violation(
                 f"invariant 6: node {node.node_id} acknowledges {seq} entries of epoch {epochs.text(epoch)}, "
-                f"its disk has {len(disk.entries)} of {epochs.text(disk.log_epoch)}"
+                f"but its disk has {len(disk.entries)} of {epochs.text(disk.log_epoch)}"
             )
-        said = self._said_by(node)
-        said.stored = max(said.stored, (epoch, seq))
+        promises = self._promises_of(node)
+        promises.stored = max(promises.stored, (epoch, seq))
 
     def _on_grant(self, node: SimNode, effect: Send) -> None:
         assert isinstance(effect.message, Grant)
@@ -159,15 +157,15 @@ class Promises(Check):
     def _check_grant(self, node: SimNode, to: int, grant: Grant) -> None:
         disk, who = node.disk, f"node {node.node_id} grants epoch {epochs.text(grant.epoch)} to node {to}"
         if epochs.master_of(grant.epoch) != to:
-            raise Violation(f"invariant 6: {who}, whose epoch that is not")
+            raise Violation(f"invariant 6: {who}, which does not own that epoch")
         if disk.promised_epoch < grant.epoch:
-            raise Violation(f"invariant 6: {who}, its disk has promised {epochs.text(disk.promised_epoch)}")
+            raise Violation(f"invariant 6: {who}, but its disk has promised {epochs.text(disk.promised_epoch)}")
         view = self.facts.views[node.node_id]
-        # Others' promises were enough: the log that came of it, or of a later claim, has taken the place of this one.
+        # The candidate may have won without this grant, and its log or a later one may already have replaced this log.
         stale = view.log_epoch > grant.log_epoch or self._begun.get(node.node_id, 0) >= grant.epoch
         if not stale and (disk.log_epoch, len(disk.entries)) < (grant.log_epoch, grant.stored):
             raise Violation(f"invariant 6: {who} for a log that is not on its disk: {grant}")
         if not stale and frozenset(grant.voters) != view.voters:
-            raise Violation(f"invariant 9: {who} with other voters than its log has: {grant.voters}")
-        said = self._said_by(node)
-        said.promised = max(said.promised, grant.epoch)
+            raise Violation(f"invariant 9: {who} with voters that differ from its log's: {grant.voters}")
+        promises = self._promises_of(node)
+        promises.promised = max(promises.promised, grant.epoch)

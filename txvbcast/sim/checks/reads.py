@@ -14,50 +14,50 @@ from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
-#: The search for an order stops here: the log has been found to be one by then.
+#: Step limit for the linearizability search, which only repeats a check that the log's order has already passed.
 STEPS_MAX = 50_000
 
 
 class ReadCheck(Watcher):
-    """Every read knows of all that anybody had heard before it began; at the end, all of it is put in an order."""
+    """A check that no read is stale and, at the end, that the whole operation history is linearizable."""
 
     def __init__(self) -> None:
-        self._heard_s: list[float] = []
-        self._heard: list[int] = []
+        self._seen_s: list[float] = []
+        self._seen: list[int] = []
 
     def on_answer(self, outcome: Outcome) -> None:
-        """Somebody hears of a place of the log."""
+        """Record the seq that a client learned from a commit."""
         if isinstance(outcome.answer, Committed):
-            self._hear(outcome.ended_s, outcome.answer.seq)
+            self._record_seen(outcome.ended_s, outcome.answer.seq)
 
     def on_read(self, read: ClientRead) -> None:
-        """Somebody has read.
+        """Check a completed read.
 
-        :raises Violation: less than others had heard of before.
+        :raises Violation: if the read saw less of the log than some client had seen before it began.
         """
         if read.seq is None:
             return
-        before = bisect_left(self._heard_s, read.began_s)
-        if before and read.seq < self._heard[before - 1]:
+        before = bisect_left(self._seen_s, read.began_s)
+        if before and read.seq < self._seen[before - 1]:
             raise Violation(
                 f"invariant 16: a read at node {read.node_id} begins at {read.began_s:.3f} s and sees {read.seq} "
-                f"entries, somebody has heard of {self._heard[before - 1]} before"
+                f"entries, but a client had already seen {self._seen[before - 1]}"
             )
-        self._hear(read.ended_s, read.seq)
+        self._record_seen(read.ended_s, read.seq)
 
-    def _hear(self, at_s: float, seq: int) -> None:
-        self._heard_s.append(at_s)
-        self._heard.append(max(seq, self._heard[-1]) if self._heard else seq)
+    def _record_seen(self, at_s: float, seq: int) -> None:
+        self._seen_s.append(at_s)
+        self._seen.append(max(seq, self._seen[-1]) if self._seen else seq)
 
     def on_end(self) -> None:
-        """The log explains every answer, and does not contradict the times; nor do the answers by themselves.
+        """Check that the operation history matches the log, and that it is linearizable even without the log.
 
-        :raises Violation: it does, or they do.
+        :raises Violation: if either check fails.
         """
         performed = min(self.world.serving.items())[1].recorder.performed
         self._check_values(performed)
-        for complaint in history_check.check(self._asked(performed), _logged(performed)):
-            raise Violation(f"invariant 16: {complaint}")
+        for problem in history_check.check(self._calls(performed), _logged(performed)):
+            raise Violation(f"invariant 16: {problem}")
         finding = linearizability.check(self._history(performed), STEPS_MAX)
         if finding.verdict is Linearizability.NOT_LINEARIZABLE:
             raise Violation(f"invariant 16: {finding}")
@@ -77,10 +77,10 @@ class ReadCheck(Watcher):
             if expected != read.value:
                 raise Violation(
                     f"invariant 16: a read of {read.key!r} at node {read.node_id} finds {read.value!r}, "
-                    f"after {read.seq} entries it is {expected!r}"
+                    f"but after {read.seq} entries the value is {expected!r}"
                 )
 
-    def _asked(self, performed: Sequence[tuple[int, bytes]]) -> list[ClientCall]:
+    def _calls(self, performed: Sequence[tuple[int, bytes]]) -> list[ClientCall]:
         there = {payload for _, payload in performed}
         asked = []
         for outcome in self.world.outcomes:
@@ -94,10 +94,10 @@ class ReadCheck(Watcher):
         return asked
 
     def _history(self, performed: Sequence[tuple[int, bytes]]) -> list[Operation]:
-        """The same without the log's part."""
+        """Return the operation history without log positions, for the linearizability search."""
         found = iter([read.value for read in self.world.reads if read.seq is not None])
         history = []
-        for asked in self._asked(performed):
+        for asked in self._calls(performed):
             action = (
                 RegisterWrite(asked.request.value)
                 if isinstance(asked.request, Set)

@@ -1,4 +1,4 @@
-"""Invariants 12, 13, 14, 17 and 22: what a master does with the table, and what the absent will find."""
+"""Invariants 12, 13, 14, 17 and 22: the master's changes to the membership table, and entries for absent members."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist
 from txvbcast.core.journal import members_of
 from txvbcast.core.membership_table import NO_DISK
-from txvbcast.sim.checks.steps import Check, Look
+from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk
@@ -18,10 +18,9 @@ _AWAY = (Standing.INACTIVE, Standing.CATCHING_UP)
 
 
 class StandingCheck(Check):
-    """Looks at each standing when it is ordered and when it is performed, and at each handback."""
+    """A check of each handback, and of each standing change when it is ordered and when it is applied."""
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """Orders, what is performed, and handovers."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {Persist: self._on_persist, Apply: self._on_apply, Notify: self._on_notify}
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:
@@ -29,29 +28,31 @@ class StandingCheck(Check):
         if persist.promised_epoch is None and epochs.master_of(epoch) == node.node_id:
             for entry in persist.entries:
                 self._check_alone(node, entry)
-                self._check_voice(node, entry)
+                self._check_new_disk_vote(node, entry)
                 if entry.standing is not None:
                     self._check_vote(node, entry, entry.standing)
                 if entry.flight is None:
                     self._check_ordered(node, entry)
 
     def _check_alone(self, node: SimNode, entry: Entry) -> None:
-        """Nothing follows an entry that names disks before that is committed."""
+        """Check that no entry follows a disk registration before that is committed."""
         last = self.facts.views[node.node_id].changes[-1]
         if last.names_disks and last.seq > node.driver.replica.journal.committed:
             raise Violation(f"invariant 22: {entry} follows {last}, which is not committed")
 
-    def _check_voice(self, node: SimNode, entry: Entry) -> None:
-        """A member whose disk is another one from here on has no vote, unless the log is founded with it."""
+    def _check_new_disk_vote(self, node: SimNode, entry: Entry) -> None:
+        """Check that registering a new disk does not give it a vote, except in a bootstrap."""
         members = self.facts.views[node.node_id].members
         if not entry.members or entry.members.founding:
             return
         for row in entry.members.rows:
-            if row.voter and row.disk_id != NO_DISK and not members.speaks(row.node_id, row.disk_id):
-                raise Violation(f"invariant 22: {entry} gives node {row.node_id} another disk and its vote in one")
+            if row.voter and row.disk_id != NO_DISK and not members.is_registered(row.node_id, row.disk_id):
+                raise Violation(f"invariant 22: {entry} gives node {row.node_id} both a new disk and a vote")
 
     def _check_ordered(self, node: SimNode, entry: Entry) -> None:
-        """One change of the table at a time, and none before a majority has the log that the epoch began with."""
+        """Check that the table changes for one member at a time, and only after a majority has the epoch's initial
+        log.
+        """
         view, about = self.facts.views[node.node_id], set(members_of(entry))
         for change in view.changes:
             if change.seq > node.driver.replica.journal.committed and change.about - about:
@@ -74,13 +75,13 @@ class StandingCheck(Check):
             )
 
     def _check_vote(self, node: SimNode, entry: Entry, standing: StandingEntry) -> None:
-        """Who gets its voter flag back is normal with it, and has all that the epoch began with on its disk."""
+        """Check that a member regains its vote only as a normal member whose disk has the epoch's initial log."""
         view, node_id = self.facts.views[node.node_id], standing.node_id
         if not standing.voter or node_id in view.members.voters:
             return
         began = len(self.facts.terms[view.log_epoch].epochs)
         named = [disk for owner, disk in self.facts.disks if owner == node_id]
-        named = [disk for disk in named if view.members.speaks(node_id, disk.disk_id)]
+        named = [disk for disk in named if view.members.is_registered(node_id, disk.disk_id)]
         caught_up = any(disk.log_epoch >= view.log_epoch and len(disk.entries) >= began for disk in named)
         if standing.standing is not Standing.NORMAL or not caught_up:
             held = [(len(disk.entries), epochs.text(disk.log_epoch)) for disk in named]
@@ -90,9 +91,9 @@ class StandingCheck(Check):
             )
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
-        """A member comes back: what it has missed is there, on a majority of the voters' disks.
+        """Check that a majority of the voters' disks can supply the entries that a returning member missed.
 
-        A disk that was lost or set back meanwhile had it: who has another one than the log names does not lack it.
+        A disk that was lost or rolled back since is no longer registered, so it does not count as lacking them.
         """
         entry = apply.entry
         if entry.seq != len(self.facts.log) + 1 or entry.standing is None:
@@ -103,7 +104,7 @@ class StandingCheck(Check):
         first = len(disks[entry.standing.node_id].entries)
         missed = self.facts.log[first:]
         lacking = [(node_id, disk) for node_id, disk in disks.items() if disk.entries[first : entry.seq - 1] != missed]
-        # A last man standing has taken the vote of the absent one further on in its log: that counts already.
+        # With last_man_standing, a later entry in this node's log may have removed the absent member's vote already.
         members = self.facts.views[node.node_id].members
         if missed and self.facts.members.are_half(lacking) and members.are_half(lacking):
             raise Violation(
@@ -118,7 +119,9 @@ class StandingCheck(Check):
         standings = self.facts.views[node.node_id].members.standings
         away = [node_id for node_id, standing in standings.items() if standing in _AWAY]
         if plan is not None and plan.why is HandoverWhy.HANDBACK and away:
-            raise Violation(f"invariant 12: node {node.node_id} hands mastership back to {plan.to}, {away} are away")
+            raise Violation(
+                f"invariant 12: node {node.node_id} hands mastership back to {plan.to} while {away} are away"
+            )
 
 
 def _nodes(disks: Iterable[tuple[int, Disk]]) -> list[int]:

@@ -1,4 +1,4 @@
-"""Invariants 1, 3, 6, 9, 13 and 14: who becomes master, and what may count as committed."""
+"""Invariants 1, 3, 6, 9, 13 and 14: masters are properly elected, and commits have a quorum."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from txvbcast.core.effects import Apply, Notify, Persist
 from txvbcast.core.inputs import Received
 from txvbcast.core.membership_table import NO_DISK
 from txvbcast.sim.checks.facts import Observations, ObservedTerm
-from txvbcast.sim.checks.steps import Check, Look
+from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import NEW_DISK, Entry, Grant, Handoff
@@ -20,9 +20,9 @@ from txvbcast.wire.messages import NEW_DISK, Entry, Grant, Handoff
 
 @attrs.frozen
 class Promise:
-    """What a promise to a candidate says of the promiser's log.
+    """The description of a grantor's log in its promise to a candidate.
 
-    :ivar last_epoch: of its last entry; 0 if it is the candidate's own log.
+    :ivar last_epoch: the epoch of the log's last entry, or 0 for the candidate's own promise.
     """
 
     log_epoch: int
@@ -34,30 +34,30 @@ class Promise:
 
     @classmethod
     def of(cls, grant: Grant) -> Promise:
-        """What came over the network."""
+        """Create a promise from a GRANT message."""
         last_epoch = grant.runs[-1].epoch if grant.runs else 0
         voters = frozenset(grant.voters if grant.stored else ())
         named = {row.node_id: row.disk_id for row in grant.disks or ()}
         return cls(grant.log_epoch, grant.stored, last_epoch, voters, named, grant.disk_id)
 
     def elects(self, promises: Mapping[int, Promise]) -> bool:
-        """Whether those who have promised are a majority of this log's voters, each with the disk that it names."""
-        able = {peer for peer, promise in promises.items() if self._speaks(peer, promise.disk_id)}
+        """Return whether the grantors include a majority of this log's voters, each with its registered disk."""
+        able = {peer for peer, promise in promises.items() if self._is_registered(peer, promise.disk_id)}
         return 2 * len(self.voters & able) > len(self.voters)
 
     @property
     def owners(self) -> set[int]:
-        """Members with a disk, by this log; nobody if it is empty."""
+        """The members that have a disk according to this log. An empty log has none."""
         return {node_id for node_id, disk_id in self.named.items() if disk_id != NO_DISK or node_id in self.voters}
 
-    def _speaks(self, peer: int, disk_id: str) -> bool:
+    def _is_registered(self, peer: int, disk_id: str) -> bool:
         named = self.named.get(peer, "")
         return disk_id == named if named else not disk_id.startswith(NEW_DISK)
 
 
 @attrs.define
 class ObservedClaim:
-    """The latest claim of a node: what it has promised itself, and what others have, in their order."""
+    """A node's latest claim, with its own promise and the other nodes' promises in order of arrival."""
 
     epoch: int
     own: Promise | None = None
@@ -65,20 +65,18 @@ class ObservedClaim:
 
 
 class Terms(Check):
-    """Takes down who was elected by whom, and counts anew, from the disks, what is committed."""
+    """A check that independently recounts every election and, from the disks, every commit."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
         self._candidacies: dict[int, ObservedClaim] = {}
         self._newest = 0
-        self._lost: set[int] = set()  # epochs of which only disks knew that are gone
+        self._lost: set[int] = set()  # epochs that were known only to disks that are now lost
 
-    def looks_at_inputs(self) -> Mapping[type, Look]:
-        """Promises."""
+    def input_handlers(self) -> Mapping[type, StepHandler]:
         return {Grant: self._on_grant, Handoff: self._on_handoff}
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """Own promises, terms, and what is performed."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {Persist: self._on_persist, Notify: self._on_notify, Apply: self._on_apply}
 
     # --- elections -----------------------------------------------------------------------------
@@ -117,22 +115,22 @@ class Terms(Check):
             self._on_term(node)
 
     def _on_term(self, node: SimNode) -> None:
-        """A node becomes master: nobody else is or was in that epoch, it was elected, and it lacks nothing."""
+        """Check that a new master is the only one of its epoch, was elected, and has every committed entry."""
         epoch, disk = node.driver.replica.journal.log_epoch, node.disk
         who = f"node {node.node_id}, master of epoch {epochs.text(epoch)},"
         if epochs.master_of(epoch) != node.node_id or epoch in self.facts.terms:
             raise Violation(f"invariant 6: {who} is not the only one: {self.facts.terms.get(epoch)}")
         if disk.log_epoch != epoch or disk.promised_epoch < epoch:
             raise Violation(
-                f"invariant 6: {who} begins before that is on its disk: it has the log of epoch "
+                f"invariant 6: {who} starts before its term is durable: its disk has the log of epoch "
                 f"{epochs.text(disk.log_epoch)} and has promised {epochs.text(disk.promised_epoch)}"
             )
         self._check_elected(node, epoch, who)
-        # A term may begin late, when its epoch is long over: what was committed in later ones is not its concern.
+        # A term may start long after it was superseded, so it need not contain entries committed in later epochs.
         committed = self.facts.committed_before(epoch)
         for entry, held in zip(committed, disk.entries, strict=False):
             if held.epoch != entry.epoch:
-                raise Violation(f"invariant 3: {who} holds an entry of epoch {held.epoch} in the place of {entry}")
+                raise Violation(f"invariant 3: {who} holds an entry of epoch {held.epoch} instead of {entry}")
         if len(disk.entries) < len(committed):
             lacking = committed[len(disk.entries)]
             raise Violation(f"invariant 3: {who} holds {len(disk.entries)} entries and lacks {lacking}")
@@ -159,7 +157,7 @@ class Terms(Check):
             raise Violation(f"invariant 3: {who} has not adopted the best log of those who elected it: {promises}")
 
     def _elected(self, promises: Mapping[int, Promise]) -> Promise | None:
-        """The best of the logs, if it elects those who have promised, or every member has."""
+        """Return the best log if the promises elect a master by its voters or come from every member, else None."""
         best = max(promises.values(), key=lambda promise: (promise.log_epoch, promise.stored))
         members = (best.owners or self.facts.views.keys()) - self.facts.world.given_up
         return best if best.elects(promises) or members <= promises.keys() else None
@@ -172,7 +170,7 @@ class Terms(Check):
             return
         epoch = node.driver.replica.journal.log_epoch
         if epochs.master_of(epoch) != node.node_id:
-            raise Violation(f"invariant 6: node {node.node_id} performs {entry}, which no master has committed")
+            raise Violation(f"invariant 6: node {node.node_id} applies {entry}, which no master has committed")
         holders = self.facts.holders(entry, epoch)
         view = self.facts.views[node.node_id]
         if not any(members.has_quorum(holders) for members in view.members_in(self.facts.step)):
@@ -182,13 +180,13 @@ class Terms(Check):
                 f"{sorted(view.members.voters)}"
             )
         if entry.members and entry.members.founding:
-            # Every member is there, and none knows of a later epoch: whatever disks did have been given up.
+            # In a bootstrap no member knows of a later epoch, so any disks that did have been given up.
             self._lost.update(later for later in self.facts.terms if later > epoch)
         elif epoch < self._newest:
             self._check_later(entry, epoch)
 
     def _check_later(self, entry: Entry, epoch: int) -> None:
-        """What is committed now, in an epoch that is over, is in the log with which every later one began."""
+        """Check that an entry committed in a superseded epoch is in the initial log of every later epoch."""
         for later in self.facts.terms.keys() - self._lost:
             term = self.facts.terms[later]
             lacks = len(term.epochs) < entry.seq or term.epochs[entry.seq - 1] != entry.epoch

@@ -1,4 +1,4 @@
-"""Invariants 8 and 10: what the log has of voted modes was accepted, and a client of 3pc hears last."""
+"""Invariants 8 and 10: 2pc and 3pc transactions in the log were accepted, and 3pc responses await all members."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist, ReplyCommitted, Send
 from txvbcast.core.inputs import Prepared, Received
 from txvbcast.sim.checks.facts import Observations
-from txvbcast.sim.checks.steps import Check, Look
+from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import Entry, Flight, FlightId, Mode, Propose, Refusal, Standing, Vote
@@ -20,11 +20,11 @@ _ABSENT = frozenset({"node_inactive", "node_catching_up", "node_failed", "member
 
 @attrs.define
 class ObservedBallot:
-    """A flight of a voted mode.
+    """The votes observed for a 2pc or 3pc flight.
 
-    :ivar needed: members that its coordinator has taken for normal ever since it has proposed the flight.
-    :ivar step: that in which it has proposed it.
-    :ivar refused: by member who has voted in time, the places that it refuses.
+    :ivar needed: the members that the coordinator has considered normal ever since it proposed the flight.
+    :ivar step: the simulation step in which the flight was proposed.
+    :ivar refused: for each member that voted in time, the offsets of the transactions that it rejected.
     """
 
     needed: set[int]
@@ -33,18 +33,17 @@ class ObservedBallot:
 
 
 class Votes(Check):
-    """Counts the votes that reach a coordinator once more."""
+    """A check that independently recounts the votes that reach each coordinator."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
         self._ballots: dict[FlightId, ObservedBallot] = {}
 
-    def looks_at_inputs(self) -> Mapping[type, Look]:
-        """Votes as they reach the coordinator; its own are not messages."""
+    def input_handlers(self) -> Mapping[type, StepHandler]:
+        """Handle incoming votes, including the coordinator's own, which arrives as ``Prepared``."""
         return {Vote: self._on_vote, Prepared: self._on_prepared}
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """Proposals, absences, and what a master puts in the log."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {
             Propose: self._on_propose,
             Notify: self._on_notify,
@@ -73,14 +72,14 @@ class Votes(Check):
         ballot = self._ballots.get(flight)
         if ballot is None:
             return
-        # Whoever is not waited for may come too late: what is still voted on after this vote shows that it did not.
+        # A vote that was not required may arrive too late to count. It was in time if the flight is still voting.
         known = node.driver.replica.submissions.in_progress.get(flight.number)
         voting = known is not None and known.core.flight.id == flight and known.core.phase == "voting"
         if voting or (peer in ballot.needed and peer not in ballot.refused):
             ballot.refused[peer] = frozenset(refusal.index for refusal in refused)
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
-        """A coordinator need not wait for the absent any longer, nor for who is back only after it has proposed."""
+        """Stop requiring the vote of a member that is absent, or that returned only after the proposal."""
         for flight, ballot in self._ballots.items():
             is_late = notify.kind == "node_normal" and ballot.step == self.facts.step
             if flight.origin == node.node_id and (notify.kind in _ABSENT or is_late):
@@ -102,21 +101,20 @@ class Votes(Check):
     def _check_accepted(self, entry: Entry, flight: Flight) -> None:
         ballot = self._ballots.get(flight.id)
         if ballot is None:
-            return  # performed already: this master does not know yet that it is one no longer
+            return  # already applied: this master does not yet know that it was replaced
         silent = ballot.needed - ballot.refused.keys()
         if silent:
             raise Violation(f"invariant 8: {flight.id} is in the log at {entry.seq} without a vote of {sorted(silent)}")
-        places = set(range(len(flight.items)) if flight.indices is None else flight.indices)
+        offsets = set(range(len(flight.items)) if flight.indices is None else flight.indices)
         for member in sorted(ballot.refused):
-            if places & ballot.refused[member]:
-                raise Violation(f"invariant 8: {flight.id} is in the log at {entry.seq}, node {member} has refused it")
+            if offsets & ballot.refused[member]:
+                raise Violation(f"invariant 8: {flight.id} is in the log at {entry.seq}, but node {member} rejected it")
 
 
 class Everywhere(Check):
-    """Whoever serves as normal holds what a client of 3pc hears of."""
+    """A check that every serving normal member has stored a 3pc transaction before its client gets the response."""
 
-    def looks_at_effects(self) -> Mapping[type, Look]:
-        """Answers to clients."""
+    def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {ReplyCommitted: self._on_reply}
 
     def _on_reply(self, node: SimNode, reply: ReplyCommitted) -> None:
@@ -127,6 +125,6 @@ class Everywhere(Check):
             serves = other.driver.replica.own.state in ("normal", "leaving")
             if serves and self.facts.members.normal(other.node_id) and not self.facts.holds(other.node_id, entry):
                 raise Violation(
-                    f"invariant 10: a client of node {node.node_id} hears of {entry}, "
+                    f"invariant 10: a client of node {node.node_id} is notified of {entry}, "
                     f"which node {other.node_id} does not hold"
                 )

@@ -1,4 +1,4 @@
-"""``python -m txvbcast.sim.explore``: search through everything that can happen to a small cluster."""
+"""``python -m txvbcast.sim.explore``: the command line of the model checker."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from txvbcast.sim.explore.scopes import SCOPES
 from txvbcast.sim.explore.search import Search, SearchResult
 from txvbcast.sim.explore.trace import TraceError, read, shown, written
 
-#: Progress is told this often.
-TELL_EVERY_S = 5.0
+#: Interval between progress lines, in seconds.
+PROGRESS_INTERVAL_S = 5.0
 
 
 class SearchProgress:
-    """A line on stderr now and then."""
+    """A progress callback that periodically prints a line to stderr."""
 
     def __init__(self, scope: str) -> None:
         self._scope = scope
-        self._began_s = self._told_s = time.monotonic()
+        self._began_s = self._printed_s = time.monotonic()
 
     def __call__(self, states: int, depth: int, waiting: int) -> None:
-        """Tell how far the search is."""
+        """Print the search's progress, unless it was printed recently."""
         now_s = time.monotonic()
-        if now_s - self._told_s < TELL_EVERY_S:
+        if now_s - self._printed_s < PROGRESS_INTERVAL_S:
             return
-        self._told_s = now_s
+        self._printed_s = now_s
         rate = states / (now_s - self._began_s)
         click.echo(
-            f"{self._scope}: {states:,} states, depth {depth}, {waiting:,} to expand, {rate:,.0f} a second", err=True
+            f"{self._scope}: {states:,} states, depth {depth}, {waiting:,} to expand, {rate:,.0f} per second", err=True
         )
 
 
 def summary(result: SearchResult) -> str:
-    """What a search has found, in a line or two."""
-    ended = "exhausted: every state of the scope was seen" if result.exhausted else f"bounded: {result.stopped}"
+    """Format the statistics of a search."""
+    ended = "exhausted: every state of the scope was visited" if result.exhausted else f"bounded: {result.stopped}"
     return (
         f"{result.scope.name}: {result.states:,} states, {result.transitions:,} transitions, depth {result.depth}, "
-        f"{result.states / max(result.seconds, 0.001):,.0f} states a second, {result.seconds:.1f} s; {ended}\n"
-        f"  {result.local_states:,} states of single nodes, {result.packets:,} messages, "
-        f"{result.runs:,} runs of a replica"
+        f"{result.states / max(result.seconds, 0.001):,.0f} states per second, {result.seconds:.1f} s; {ended}\n"
+        f"  {result.local_states:,} local states, {result.packets:,} messages, "
+        f"{result.runs:,} replica executions"
     )
 
 
@@ -54,7 +54,7 @@ def summary(result: SearchResult) -> str:
 )
 @click.option(
     "--scope", "names", multiple=True, type=click.Choice(tuple(SCOPES)),
-    help="Search this scope; may be given several times. Default: all.",
+    help="Scope to search. May be repeated. Default: all.",
 )  # fmt: skip
 @click.option(
     "--states-max", type=click.IntRange(1), metavar="N", default=1_000_000, show_default=True,
@@ -66,20 +66,20 @@ def summary(result: SearchResult) -> str:
 )  # fmt: skip
 @click.option(
     "--save", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="Write a counterexample to FILE; it replays with --replay.",
+    help="Write a counterexample to FILE, for use with --replay.",
 )  # fmt: skip
 @click.option(
     "--replay", "replayed", type=click.Path(exists=True, dir_okay=False, path_type=Path), metavar="FILE",
-    help="Do what FILE says with production drivers, and say what is wrong at its end.",
+    help="Replay the trace in FILE with production drivers, and report any violation.",
 )  # fmt: skip
 def main(names: tuple[str, ...], states_max: int, seconds_max: float, save: Path | None, replayed: Path | None) -> None:
-    """Search, breadth first, through everything that can happen to a small cluster.
+    """Search all reachable states of small clusters, breadth first.
 
-    Each node is the production core. The network delivers any message at any time, any number of times, or
-    never. The first violation of an invariant ends the search, and the shortest way to it is shown. The exit
-    status is 1 if there is one.
+    Each node runs the production core. The network may deliver any message at any time, any number of times, or never.
+    The search of a scope ends at the first invariant violation and prints the shortest trace that leads to it. The exit
+    status is 1 if a violation is found.
 
-    Scopes, and what may happen in them, are listed below.
+    The available scopes are listed below.
     """
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
     if replayed is not None:
@@ -94,7 +94,7 @@ def main(names: tuple[str, ...], states_max: int, seconds_max: float, save: Path
             click.echo(shown(result.counterexample))
             if save is not None:
                 save.write_text(written(result.counterexample), "utf-8")
-                click.echo(f"written to {save}; --replay {save} does it again")
+                click.echo(f"written to {save}; reproduce it with --replay {save}")
     sys.exit(1 if violations else 0)
 
 
@@ -107,7 +107,7 @@ def _replay(path: Path) -> None:
     click.echo(f"{len(trace.lines)} events replayed in scope {trace.scope.name}")
     click.echo(what or "every invariant holds at the end")
     if what != trace.what:
-        raise click.ClickException(f"{path}: the trace was written down for another outcome: {trace.what or 'none'}")
+        raise click.ClickException(f"{path}: the trace was recorded with a different outcome: {trace.what or 'none'}")
     sys.exit(1 if what else 0)
 
 

@@ -1,7 +1,6 @@
-"""What must hold after every step: the invariants of section 9 of the protocol, over global states.
+"""The model checker's checks of the invariants in docs/design/replication.md, run after every step.
 
-Some of them speak of the past ("what a client heard", "what was ever committed"), so a global
-state carries a :class:`Past`.
+Some invariants refer to earlier events, such as responses and commits, so each global state includes a :class:`Past`.
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from txvbcast.wire.messages import Entry, Mode, Standing
 
 @attrs.frozen
 class Past:
-    """What has happened for good.
+    """The history variables of a global state: irreversible events that later checks refer to.
 
-    :ivar log: every entry that any node has performed, and whether it was dead.
-    :ivar committed_in: for each of them, the epoch of the log of the first node that performed it.
-    :ivar aborted: payloads whose clients heard that they will not happen.
-    :ivar terms: epochs in which a node became master.
-    :ivar lost: disks that are no more, with their nodes: what they had said stays true.
+    :ivar log: every entry that any node has applied, and whether it was fenced.
+    :ivar committed_in: for each of those entries, the log epoch of the first node that applied it.
+    :ivar aborted: the payloads that were reported as aborted.
+    :ivar terms: the epochs in which a node became master.
+    :ivar lost: the replaced disks with their node IDs. Their acknowledgements still count.
     """
 
     log: tuple[tuple[Entry, bool], ...] = ()
@@ -45,9 +44,9 @@ class Past:
 
 
 class InvariantChecker:
-    """Looks at every step that changed something an invariant speaks of.
+    """A checker for the steps that change something that an invariant refers to.
 
-    Every method raises :class:`~txvbcast.sim.checks.Violation` when an invariant does not hold.
+    Every method raises :class:`~txvbcast.sim.checks.Violation` if an invariant is violated.
     """
 
     def __init__(self, scope: Scope) -> None:
@@ -56,16 +55,13 @@ class InvariantChecker:
         self._logs = InternTable()
 
     def alone(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...]) -> Past:
-        """What can be said of one node's step without looking at the other nodes.
-
-        :returns: the past after it.
-        """
+        """Run the checks of a step that need only the node that took it. Return the updated :class:`Past`."""
         assert now.facts is not None
         self._check_rising(was, now, now.facts)
         return self._advance(past, was, now, notes)
 
     def together(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
-        """The rest; ``nodes`` and ``past`` are those after the step."""
+        """Run the checks of a step that need all nodes. ``nodes`` and ``past`` are the values after the step."""
         assert now.facts is not None
         self._check_committed(was.facts, now.facts, nodes, past.lost)
         if was.facts is None or was.facts.log != now.facts.log:
@@ -77,17 +73,17 @@ class InvariantChecker:
     def _check_rising(self, was: Local, now: Local, facts: NodeSummary) -> None:
         for name in ("promised_epoch", "log_epoch"):
             if getattr(now.durable, name) < getattr(was.durable, name):
-                raise Violation(f"invariant 7: the durable {name} of node {now.node_id} falls")
+                raise Violation(f"invariant 7: the durable {name} of node {now.node_id} decreases")
         if was.facts is None:
             return
         for name in ("promised", "log_epoch", "committed", "applied"):
             if getattr(facts, name) < getattr(was.facts, name):
-                raise Violation(f"invariant 7: {name} of node {now.node_id} falls within a run")
+                raise Violation(f"invariant 7: {name} of node {now.node_id} decreases within an incarnation")
         if (facts.log_epoch, len(facts.log)) < (was.facts.log_epoch, len(was.facts.log)):
-            # By this logs are compared: its disk would look as if it had forgotten something.
+            # Logs are compared by this pair, so the disk would appear to have lost entries.
             raise Violation(f"invariant 7: the log of node {now.node_id} gets shorter without a higher log epoch")
         new = (entry for entry in facts.log[len(was.facts.log) :] if entry.epoch == facts.term)
-        # What founds a log takes every member's disk, whatever was open before.
+        # A bootstrap entry needs every member's disk, so it may follow uncommitted changes.
         ordered = [entry for entry in new if not (entry.flight or (entry.members and entry.members.founding))]
         about = set(facts.open_standings)
         if ordered and len(about) > 1:
@@ -108,7 +104,7 @@ class InvariantChecker:
                 self._check_installed(past, now, note.seq, applied)
                 applied = note.seq
             else:
-                past = self._on_heard(past, now.node_id, note)
+                past = self._on_client_result(past, now.node_id, note)
         assert now.facts is not None
         if now.facts.term and (was.facts is None or was.facts.term != now.facts.term):
             past = self._on_term(past, now.node_id, now.facts)
@@ -116,21 +112,23 @@ class InvariantChecker:
 
     def _check_installed(self, past: Past, now: Local, seq: int, applied: int) -> None:
         if seq < applied:
-            raise Violation(f"invariant 2: node {now.node_id} goes on from a state as of {seq} after {applied}")
+            raise Violation(
+                f"invariant 2: node {now.node_id} restores a snapshot at seq {seq} after applying {applied}"
+            )
         if now.durable.entries[:seq] != tuple(entry for entry, _ in past.log[:seq]):
-            raise Violation(f"invariant 1: node {now.node_id} goes on from a state of another log, as of {seq}")
+            raise Violation(f"invariant 1: node {now.node_id} restores a snapshot of a different log at seq {seq}")
 
     def _on_applied(self, past: Past, now: Local, note: Applied, expected: int) -> Past:
         node_id, entry = now.node_id, note.entry
         assert now.facts is not None
         if entry.seq != expected:
-            raise Violation(f"invariant 2: node {node_id} performs {entry.seq} after {expected - 1}")
+            raise Violation(f"invariant 2: node {node_id} applies {entry.seq} after {expected - 1}")
         if entry.seq <= len(past.log):
             if past.log[entry.seq - 1] != (entry, note.dead):
                 known = past.log[entry.seq - 1]
                 raise Violation(
-                    f"invariant 1: node {node_id} performs {entry} (dead: {note.dead}) where another has performed "
-                    f"{known[0]} (dead: {known[1]})"
+                    f"invariant 1: node {node_id} applies {entry} (fenced: {note.dead}) where another applied "
+                    f"{known[0]} (fenced: {known[1]})"
                 )
             return past
         if entry.flight is not None and not note.dead:
@@ -145,18 +143,18 @@ class InvariantChecker:
                 raise Violation(f"invariant 5: {payloads} takes effect at {earlier.seq} and at {entry.seq}")
         for payload in payloads:
             if payload in past.aborted:
-                raise Violation(f"invariant 4: node {node_id} performs {payload!r}, whose client heard Aborted")
+                raise Violation(f"invariant 4: node {node_id} applies {payload!r}, which was reported as aborted")
 
-    def _on_heard(self, past: Past, node_id: int, note: ClientResult) -> Past:
+    def _on_client_result(self, past: Past, node_id: int, note: ClientResult) -> Past:
         effective = {payload: entry.seq for entry, dead in past.log if not dead for payload in _payloads(entry)}
         for payload in note.payloads:
             if note.seq is not None and effective.get(payload) != note.seq:
                 raise Violation(
-                    f"invariant 3: a client of node {node_id} hears that {payload!r} is committed at {note.seq}; "
-                    f"it is at {effective.get(payload)}"
+                    f"invariant 3: a client of node {node_id} is told that {payload!r} committed at {note.seq}, "
+                    f"but it is at {effective.get(payload)}"
                 )
             if note.seq is None and payload in effective:
-                raise Violation(f"invariant 4: a client of node {node_id} hears Aborted of {payload!r}, which happened")
+                raise Violation(f"invariant 4: node {node_id} reports {payload!r} as aborted, but it was applied")
         if note.seq is not None:
             return past
         return attrs.evolve(past, aborted=tuple(sorted({*past.aborted, *note.payloads})))
@@ -176,7 +174,7 @@ class InvariantChecker:
     # --- several nodes -----------------------------------------------------------------------
 
     def _check_committed(self, was: NodeSummary | None, now: NodeSummary, nodes: Sequence[Local], lost: Lost) -> None:
-        """What a master counts as committed is durable, in its epoch or a later one, on a majority of the voters."""
+        """Check that a majority of the voters has durably stored a new commit, in the master's epoch or later."""
         if not now.term or was is None or was.committed == now.committed:
             return
         master = next(each for each in nodes if each.node_id == epochs.master_of(now.term))
@@ -193,7 +191,7 @@ class InvariantChecker:
             )
 
     def _tables_meanwhile(self, was: NodeSummary, now: NodeSummary) -> Iterator[MembershipTable]:
-        """The members before a step, and after each entry that it has ordered."""
+        """Yield the membership table before a step, and after each entry that the step ordered."""
         table = initial(self.scope.first_ids)
         for entry in now.log:
             if entry.seq > len(was.log):
@@ -202,7 +200,7 @@ class InvariantChecker:
         yield table
 
     def _check_matching(self, now: Local, nodes: Sequence[Local]) -> None:
-        """Entries of the same seq and epoch are the same entry, on all nodes."""
+        """Check that entries with the same seq and epoch are identical on all nodes."""
         assert now.facts is not None
         mine = self._logs.number(now.facts.log)
         for other in nodes:
@@ -217,7 +215,7 @@ class InvariantChecker:
             self._matched.add(pair)
 
     def _check_everywhere(self, past: Past, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
-        """Invariant 10: when a client hears of a 3pc transaction, every normal member holds it."""
+        """Check invariant 10: every normal member has a 3pc transaction before it is reported as committed."""
         for note in notes:
             if not isinstance(note, ClientResult) or note.seq is None:
                 continue
@@ -227,7 +225,7 @@ class InvariantChecker:
             normal = _table(self.scope, past).ids_of(Standing.NORMAL)
             without = [local.node_id for local in nodes if local.node_id in normal and not _holds(local, entry)]
             if without:
-                raise Violation(f"invariant 10: {note.payloads} is heard of while normal nodes {without} lack it")
+                raise Violation(f"invariant 10: {note.payloads} is reported while normal nodes {without} lack it")
 
 
 def _payloads(entry: Entry) -> tuple[bytes, ...]:
@@ -244,7 +242,7 @@ def _holds(local: Local, entry: Entry) -> bool:
 
 
 def _table(scope: Scope, past: Past) -> MembershipTable:
-    """The table after everything that was performed."""
+    """Return the membership table after all applied entries."""
     table = initial(scope.first_ids)
     for entry, _ in past.log:
         table = _with(table, entry)
@@ -258,6 +256,6 @@ def _with(table: MembershipTable, entry: Entry) -> MembershipTable:
 
 
 def _has_quorum(table: MembershipTable, holders: Sequence[tuple[int, Durable]]) -> bool:
-    """Whether these disks are those of a majority of the voters."""
+    """Return whether ``holders`` includes the registered disks of a majority of the voters."""
     named = [node_id for node_id, disk in holders if is_same_disk(table[node_id].disk_id, disk.disk_id)]
     return is_quorum(table.voters, named)

@@ -1,8 +1,7 @@
-"""What one node can do: local states, what happens to a node, and what comes of it.
+"""The model of a single node: its local states, its events, and the transitions between them.
 
-A node's behaviour depends on nothing but its own state and what happens to it.  So the
-production :class:`~txvbcast.core.replica.Replica` runs once for each (state, event) that
-the search meets, and the outcome is remembered.
+A node's behaviour depends only on its own state and the event. The production :class:`~txvbcast.core.replica.Replica`
+therefore runs once for each (state, event) pair that the search encounters, and the outcome is memoized.
 """
 
 from __future__ import annotations
@@ -40,9 +39,9 @@ from txvbcast.wire.messages import (
     Standing,
 )
 
-#: A frozen node wakes this much later than its next tick was due: all links are opened anew.
+#: How late a frozen node's next tick is. The pause is long enough that the node resets all its links.
 FROZEN_S = 4 * TIMEOUT_S
-#: A sign of life that says nothing else: a copy of an answer to a master of long ago.
+#: A message that only proves that its sender is alive: a duplicate reply to a long-replaced master.
 STALE_REPLY = HeartbeatReply(
     epoch=1, beat=0, log_epoch=0, stored=0, applied=0, standing=Standing.NORMAL, incarnation=1, disk_id="stale"
 )
@@ -50,19 +49,19 @@ STALE_REPLY = HeartbeatReply(
 
 @attrs.frozen
 class RetainedSnapshot:
-    """A state on disk, and the entries that it stands for."""
+    """A snapshot on disk, and the entries that it covers."""
 
     prefix: CompactedPrefix
     entries: tuple[Entry, ...]
 
 
-#: All states by name; the name follows from what is in one.
-STATES: dict[str, RetainedSnapshot] = {}
+#: All snapshots by name. A name is derived from the snapshot's contents.
+SNAPSHOTS: dict[str, RetainedSnapshot] = {}
 
 
 @attrs.frozen
 class Durable:
-    """What a node's disk holds; of ``entries`` those up to ``begin`` are on record, and the node does not get them."""
+    """The contents of a node's disk. Entries up to ``begin`` are compacted, and kept only for the checks."""
 
     disk_id: str
     was: str = ""
@@ -75,20 +74,20 @@ class Durable:
     state: str = ""
 
     def after(self, write: Persist) -> Durable:
-        """The disk with ``write`` on it."""
+        """Return the disk's contents after ``write``."""
         kept = self.entries if write.truncate_from is None else self.entries[: write.truncate_from - 1]
         if write.begin and write.state:
-            kept = STATES[write.state].entries
+            kept = SNAPSHOTS[write.state].entries
         numbers = {name: value for name in KEPT if (value := getattr(write, name)) is not None}
         return attrs.evolve(self, entries=kept + write.entries, **numbers)
 
     def is_self_registered(self, node_id: int) -> bool:
-        """Whether its own log says that it is the disk of that node: else it was touched, and is not taken in yet."""
+        """Return whether this disk's own log registers it for the node. A replaced disk fails until re-admitted."""
         rows = [row for entry in self.entries if entry.members for row in entry.members.rows if row.node_id == node_id]
         return bool(rows) and rows[-1].disk_id == self.disk_id
 
     def stored(self) -> StoredState:
-        """What a store that is opened now finds."""
+        """Return the metadata that a log store would read when opening this disk."""
         return StoredState(
             incarnation=self.incarnation,
             disk_id=self.disk_id,
@@ -103,7 +102,7 @@ class Durable:
         )
 
     def copy(self, disk_id: str) -> Durable:
-        """Another disk with the same content, which knows that it is a copy."""
+        """Return a copy of this disk with a new ID and a record of the original's ID."""
         return attrs.evolve(self, disk_id=disk_id, was=renamed(self.was, self.disk_id))
 
 
@@ -112,12 +111,12 @@ Lost = tuple[tuple[int, Durable], ...]
 
 @attrs.frozen
 class NodeSummary:
-    """What the invariants want to know of a running node, without looking into its state.
+    """The properties of a running node that the invariant checks need, without decoding its state.
 
-    :ivar term: the epoch in which it is master, 0 while it is not.
-    :ivar opened: a majority holds the log of that term.
-    :ivar open_standings: whom each entry about members speaks of that is not committed.
-    :ivar log: all entries that it has, durable or not.
+    :ivar term: the epoch in which the node is master, or 0 if it is not.
+    :ivar opened: whether a majority has that term's initial log.
+    :ivar open_standings: the members that each uncommitted membership or standing entry concerns.
+    :ivar log: all of the node's entries, durable or not.
     """
 
     state: str
@@ -137,9 +136,9 @@ class NodeSummary:
 
 @attrs.frozen
 class Local:
-    """A node at one moment; ``state`` and ``facts`` are None while it is down.
+    """The local state of one node. ``state`` and ``facts`` are None while the node is down.
 
-    :ivar pending: what its disk was asked for and has not answered.
+    :ivar pending: the disk operations that have not completed.
     """
 
     node_id: int
@@ -151,7 +150,7 @@ class Local:
 
 @attrs.frozen
 class Packet:
-    """A message on its way."""
+    """A message in transit, with its sender and receiver."""
 
     sender: int
     to: int
@@ -160,7 +159,7 @@ class Packet:
 
 @attrs.frozen
 class Applied:
-    """The node has performed an entry."""
+    """A note that the node applied an entry."""
 
     entry: Entry
     dead: bool
@@ -168,14 +167,14 @@ class Applied:
 
 @attrs.frozen
 class InstalledSnapshot:
-    """The node goes on from a state as of ``seq``."""
+    """A note that the node restored a snapshot taken at ``seq``."""
 
     seq: int
 
 
 @attrs.frozen
 class ClientResult:
-    """Clients have heard committed, or aborted (``seq`` None), of these payloads."""
+    """A note that these payloads were reported as committed at ``seq``, or as aborted if ``seq`` is None."""
 
     payloads: tuple[bytes, ...]
     seq: int | None
@@ -183,19 +182,21 @@ class ClientResult:
 
 Note = Union[Applied, InstalledSnapshot, ClientResult]
 
-#: What can happen to a node, besides a packet: (what, its details).
+#: An event on a node other than a packet delivery: its name, followed by its arguments.
 Event = tuple[Any, ...]
 
 
 @attrs.frozen(eq=False)
 class StepOutcome:
-    """What comes of an event at a node.
+    """The result of one event on one node.
 
-    :ivar to: the number of the state afterwards.
-    :ivar sends: numbers of packets; prompt: of those that arrive at once.
-    :ivar notes: what the invariants have to hear of; notable: whether they have to look at all.
-    :ivar resets: the node wants its links opened anew.
-    :ivar error: what was raised, empty for nothing.
+    :ivar to: the number of the resulting local state.
+    :ivar sends: the numbers of the packets that are now in transit.
+    :ivar notes: the observations for the invariant checks.
+    :ivar notable: whether the invariants need to be checked.
+    :ivar prompt: the numbers of the packets that are delivered immediately.
+    :ivar resets: whether the node resets its links.
+    :ivar error: a description of the exception that the core raised, or an empty string.
     """
 
     to: int
@@ -208,15 +209,12 @@ class StepOutcome:
 
     @property
     def complex(self) -> bool:
-        """Whether more comes of it than a new state and packets under way."""
+        """Whether the event has any effect besides a new local state and packets in transit."""
         return self.notable or self.resets or bool(self.prompt)
 
 
 def quiet_time(tick: Callable[[], None], role: Callable[[], str], nodes: int) -> int:
-    """Ticks without input until the node does something about it, or every timeout has passed.
-
-    :returns: how many.
-    """
+    """Tick until the node's role changes or every timeout has expired. Return the number of ticks."""
     before = role()
     ticks_max = int(TIMEOUT_S / TICK_S) + 2 * nodes + 2
     for ticks in range(1, ticks_max + 1):
@@ -236,7 +234,7 @@ def fail_on_divergence(effect: effects.Effect) -> None:
 
 
 class NodeStep:
-    """One event at one node, carried out as the driver does: effects in order, then what gathered in the turn."""
+    """The execution of one event on one node. Like the driver, it runs effects in order, then end-of-turn work."""
 
     def __init__(self, scope: Scope, replica: Replica, durable: Durable, pending: tuple[Persist | ReadLog, ...]):
         self.scope = scope
@@ -255,22 +253,22 @@ class NodeStep:
             effects.ReadLog: self._persist,
             effects.Send: lambda effect: self.sends.append((effect.to, effect.message)),
             effects.SendDatagram: lambda effect: self.sends.append((effect.to, effect.message)),
-            effects.TakeSnapshot: self._cut,
-            effects.ReadSnapshot: self._read_state,
-            effects.ReceiveSnapshotChunk: self._take_state,
+            effects.TakeSnapshot: self._take_snapshot,
+            effects.ReadSnapshot: self._read_snapshot,
+            effects.ReceiveSnapshotChunk: self._receive_chunk,
             effects.Install: lambda effect: self.notes.append(InstalledSnapshot(effect.seq)),
             effects.SetTimer: self._set_timer,
             effects.Prepare: self._prepare,
             effects.Apply: lambda effect: self.notes.append(Applied(effect.entry, effect.dead)),
-            effects.ReplyCommitted: lambda effect: self._hear(effect.shares, effect.seq),
-            effects.ReplyAborted: lambda effect: self._hear(effect.shares, None),
-            effects.ReplyOverloaded: lambda effect: self._hear(effect.shares, None),
+            effects.ReplyCommitted: lambda effect: self._record_result(effect.shares, effect.seq),
+            effects.ReplyAborted: lambda effect: self._record_result(effect.shares, None),
+            effects.ReplyOverloaded: lambda effect: self._record_result(effect.shares, None),
             effects.ResetLinks: self._reset_links,
             effects.Notify: fail_on_divergence,
         }
 
     def do(self, event: Input) -> None:
-        """One input, and whatever it leads to."""
+        """Process an input and all inputs that result from it."""
         self._inputs.append(event)
         self._run()
 
@@ -287,20 +285,20 @@ class NodeStep:
                 self._answer_all()
 
     def tick(self, late_s: float = 0.0) -> None:
-        """The next tick comes, and before it what is due sooner."""
-        while self._holds_news() and not late_s:
+        """Advance to the next tick, firing any commit notification timer that is due before it."""
+        while self._has_pending_notification() and not late_s:
             self.do(inputs.TimerFired(COMMIT_NOTIFY))
         self.now_s += TICK_S + late_s
-        if self._holds_news():
+        if self._has_pending_notification():
             self._inputs.append(inputs.TimerFired(COMMIT_NOTIFY))
         self.do(inputs.TimerFired(TICK))
 
-    def _holds_news(self) -> bool:
+    def _has_pending_notification(self) -> bool:
         term = self.replica.term
         return term is not None and term.notify_timer_seq is not None
 
     def sync(self) -> None:
-        """The disk answers everything that it was asked for so far."""
+        """Complete all pending disk operations."""
         self._answer_all()
         self._run()
 
@@ -318,24 +316,24 @@ class NodeStep:
     def _persist(self, effect: Persist | ReadLog) -> None:
         self.pending.append(effect)
 
-    def _cut(self, effect: effects.TakeSnapshot) -> None:
+    def _take_snapshot(self, effect: effects.TakeSnapshot) -> None:
         prefix = msgspec.structs.replace(effect.prefix, marks=())
         durable = self.durable
         for operation in self.pending:
             durable = durable.after(operation) if isinstance(operation, Persist) else durable
         entries = durable.entries[: prefix.seq]
         name = f"{prefix.seq}-{crc32(repr(entries).encode())}"
-        STATES[name] = RetainedSnapshot(prefix, entries)
+        SNAPSHOTS[name] = RetainedSnapshot(prefix, entries)
         self.pending.append(Persist(0, state=name))
 
-    def _read_state(self, effect: effects.ReadSnapshot) -> None:
+    def _read_snapshot(self, effect: effects.ReadSnapshot) -> None:
         name = self.durable.state
-        prefix = STATES[name].prefix
+        prefix = SNAPSHOTS[name].prefix
         self._inputs.append(inputs.SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, 1, 0, b"s"))
 
-    def _take_state(self, effect: effects.ReceiveSnapshotChunk) -> None:
+    def _receive_chunk(self, effect: effects.ReceiveSnapshotChunk) -> None:
         name = effect.piece.name
-        self._inputs.append(inputs.SnapshotChunkStored(name, 1, SnapshotInfo(STATES[name].prefix, name)))
+        self._inputs.append(inputs.SnapshotChunkStored(name, 1, SnapshotInfo(SNAPSHOTS[name].prefix, name)))
 
     def _set_timer(self, effect: effects.SetTimer) -> None:
         self._turn = self._turn or effect.key == TURN
@@ -346,10 +344,10 @@ class NodeStep:
     def _refusals(self, flight: Flight) -> tuple[Refusal, ...]:
         me = self.replica.context.me
         refused = {each.payload for each in self.scope.submissions if me in each.refused_by}
-        return tuple(Refusal(place, "no") for place, item in enumerate(flight.items) if item in refused)
+        return tuple(Refusal(offset, "no") for offset, item in enumerate(flight.items) if item in refused)
 
-    def _hear(self, shares: tuple[SubmissionSlice, ...], seq: int | None) -> None:
-        payloads = tuple(self._payloads[share.ticket] for share in shares)
+    def _record_result(self, shares: tuple[SubmissionSlice, ...], seq: int | None) -> None:
+        payloads = tuple(self._payloads[tx_slice.ticket] for tx_slice in shares)
         if payloads:
             self.notes.append(ClientResult(payloads, seq))
 
@@ -359,12 +357,14 @@ class NodeStep:
 
 def _answer(write: Persist) -> Input:
     return (
-        inputs.Persisted(write.token) if write.token else inputs.SnapshotRetained(STATES[write.state or ""].prefix.seq)
+        inputs.Persisted(write.token)
+        if write.token
+        else inputs.SnapshotRetained(SNAPSHOTS[write.state or ""].prefix.seq)
     )
 
 
 class Locals:
-    """All local states and packets met so far, by number, and what leads from one to another."""
+    """The numbered local states and packets encountered so far, and the memoized transitions between them."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -376,11 +376,11 @@ class Locals:
         self._numbers: dict[Local, int] = {}
         self._packet_numbers: dict[Packet, int] = {}
         self._outcomes: dict[tuple[int, Event | int], StepOutcome] = {}
-        self._shelves = {node_id: InternTable() for node_id in scope.node_ids}
-        self._moulds = {node_id: self._mould(node_id) for node_id in scope.node_ids}
+        self._intern_tables = {node_id: InternTable() for node_id in scope.node_ids}
+        self._restorables = {node_id: self._restorable(node_id) for node_id in scope.node_ids}
 
-    def _mould(self, node_id: int) -> RestorableReplica:
-        return RestorableReplica(self._replica(node_id, first_disk(node_id)), self._shelves[node_id])
+    def _restorable(self, node_id: int) -> RestorableReplica:
+        return RestorableReplica(self._replica(node_id, first_disk(node_id)), self._intern_tables[node_id])
 
     def _replica(self, node_id: int, durable: Durable) -> Replica:
         replica = Replica(self.scope.config(node_id), durable.stored())
@@ -388,7 +388,7 @@ class Locals:
         return replica
 
     def down(self, node_id: int) -> int:
-        """The number of a node that was never started."""
+        """Return the number of the local state of a node that has never started."""
         return self._number(Local(node_id, None, first_disk(node_id)))
 
     def _number(self, local: Local) -> int:
@@ -399,7 +399,7 @@ class Locals:
         return number
 
     def packet(self, packet: Packet) -> int:
-        """The number of a packet."""
+        """Return the number of a packet, assigning one if it is new."""
         number = self._packet_numbers.get(packet)
         if number is None:
             number = self._packet_numbers[packet] = len(self.packets)
@@ -407,14 +407,14 @@ class Locals:
         return number
 
     def begin(self, settled: bool) -> None:
-        """Once the cluster is ``settled`` messages are lost, or prompt, as the scope says; before, none is."""
+        """Switch between settling and searching. The scope's lost and prompt messages apply only once ``settled``."""
         self.settled = settled
         self._outcomes.clear()
 
-    # --- what happens ----------------------------------------------------------------------
+    # --- transitions -----------------------------------------------------------------------
 
     def outcome(self, number: int, event: Event | int) -> StepOutcome:
-        """What comes of an event (or of a packet, by its number) in the local state ``number``."""
+        """Return the outcome of an event, or of a packet given by its number, in the local state ``number``."""
         key = (number, event)
         outcome = self._outcomes.get(key)
         if outcome is None:
@@ -429,11 +429,11 @@ class Locals:
             return self._crash(local, keeps=bool(event[1]))
         if isinstance(event, tuple) and event[0] == "disk":
             return StepOutcome(self._number(Local(local.node_id, None, event[-1])), (), (), notable=False)
-        mould = self._moulds[local.node_id]
+        restorable = self._restorables[local.node_id]
         assert local.state is not None
-        mould.set(local.state)
-        step = NodeStep(self.scope, mould.replica, local.durable, local.pending)
-        return self._carry_out(local, step, mould, lambda: self._do(step, event))
+        restorable.set(local.state)
+        step = NodeStep(self.scope, restorable.replica, local.durable, local.pending)
+        return self._carry_out(local, step, restorable, lambda: self._do(step, event))
 
     def _crash(self, local: Local, keeps: bool) -> StepOutcome:
         durable = local.durable
@@ -450,33 +450,33 @@ class Locals:
         def start() -> None:
             seq = 0
             if durable.state:
-                prefix = STATES[durable.state].prefix
+                prefix = SNAPSHOTS[durable.state].prefix
                 seq = prefix.seq
                 step.do(inputs.SnapshotLoaded(prefix))
                 step.notes.append(InstalledSnapshot(seq))
             step.do(inputs.Restored(durable.entries[seq:], last=False))
             step.do(inputs.Restored((), last=True))
 
-        return self._carry_out(local, step, RestorableReplica(replica, self._shelves[local.node_id]), start)
+        return self._carry_out(local, step, RestorableReplica(replica, self._intern_tables[local.node_id]), start)
 
     def _carry_out(
-        self, before: Local, step: NodeStep, mould: RestorableReplica, what: Callable[[], None]
+        self, before: Local, step: NodeStep, restorable: RestorableReplica, what: Callable[[], None]
     ) -> StepOutcome:
         try:
             what()
         except Exception as error:  # noqa: BLE001
-            # As in the driver: whatever the core raises stops the node, and here the search.
+            # As in the driver, any exception from the core stops the node. Here it also ends the search.
             return StepOutcome(0, (), (), notable=True, error=f"{type(error).__name__}: {error}")
         pending = renumber(step.replica, tuple(step.pending))
         local = Local(
-            before.node_id, mould.read(), step.durable, pending, facts_of(step.replica, step.durable, pending)
+            before.node_id, restorable.read(), step.durable, pending, facts_of(step.replica, step.durable, pending)
         )
         sends, prompt = self._sort(before.node_id, step.sends)
         notable = bool(step.notes) or _differ(before.facts, local.facts)
         return StepOutcome(self._number(local), sends, tuple(step.notes), notable, prompt, step.resets)
 
     def _sort(self, sender: int, sends: list[tuple[int, Message]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """What will be under way, and what arrives at once; each packet once, the rest is lost."""
+        """Return the packets that stay in transit and those delivered immediately, without duplicates or lost ones."""
         kept: dict[int, None] = {}
         prompt: dict[int, None] = {}
         for to, message in sends:
@@ -495,7 +495,7 @@ class Locals:
 
 
 def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLog, ...]) -> NodeSummary:
-    """What the invariants want to know of a running node."""
+    """Summarize a running node for the invariant checks."""
     journal, term = replica.journal, replica.term
     for operation in pending:
         if isinstance(operation, Persist):
@@ -518,16 +518,17 @@ def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLo
 
 
 def first_disk(node_id: int) -> Durable:
-    """With which a node is started first."""
+    """Return a node's initial, empty disk."""
     return Durable(f"{NEW_DISK}{node_id}")
 
 
 def another_disk(node_id: int, how: str, number: int, settled: Durable, lost: Lost) -> Durable | None:
-    """What becomes of a node's disk, see :class:`~txvbcast.sim.explore.scopes.Scope`; None: that cannot be.
+    """Return a replacement for a node's disk, or None if there is no such disk.
 
-    :param number: tells this one from others of the node.
-    :param settled: its disk when the cluster had settled.
-    :param lost: all disks that are no more, with their nodes.
+    :param how: ``wiped``, ``reverted`` or ``original`` (see :class:`~txvbcast.sim.explore.scopes.Scope`).
+    :param number: distinguishes the new disk from the node's other disks.
+    :param settled: the node's disk at the time the cluster settled.
+    :param lost: all replaced disks, with their node IDs.
     """
     disk_id = f"{NEW_DISK}{node_id}-{number}"
     if how == "original":
@@ -536,7 +537,7 @@ def another_disk(node_id: int, how: str, number: int, settled: Durable, lost: Lo
 
 
 def _differ(before: NodeSummary | None, after: NodeSummary | None) -> bool:
-    """Whether anything changed that an invariant speaks of."""
+    """Return whether anything changed that an invariant refers to."""
     if before is None or after is None:
         return True
     return (
@@ -607,7 +608,7 @@ def _change(step: NodeStep, what: str, member: int) -> None:
 
 
 def change_of(what: str, member: int) -> ChangeMember:
-    """What an operator wants."""
+    """Return the request for the membership change ``what`` of ``member``."""
     return ChangeMember(MemberChange(what), member, f"node{member}", f"127.0.0.1:{8400 + member}")
 
 

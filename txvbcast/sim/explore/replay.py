@@ -1,8 +1,7 @@
-"""A trace, carried out again by production drivers.
+"""Replay a counterexample with production drivers.
 
-Nothing of the search's shortcuts is used here: each node is a :class:`~txvbcast.node.driver.Driver`
-that lives on, with a clock, a disk, a network and a resource manager that do what the trace
-says and nothing else.
+The replay uses none of the search's shortcuts. Each node is a long-lived :class:`~txvbcast.node.driver.Driver` whose
+clock, disk, network and resource manager do only what the trace specifies.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ from txvbcast.wire.messages import Entry, MemberLine, Message
 
 @implementer(IResourceManager)
 class Manager:
-    """A resource manager that refuses what the scope says, and else does everything."""
+    """A resource manager that rejects the payloads that the scope specifies, and accepts all others."""
 
     name = "recorder"
     applied_seq = 0
@@ -59,57 +58,54 @@ class Manager:
         self._refused = refused
 
     def prepare(self, tx: Tx) -> bool | Refused:
-        """Vote."""
         return Refused("no") if tx.payload in self._refused else True
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform."""
         return b"done"
 
-    def abort(self, tx: Tx) -> None:
-        """Release."""
+    def abort(self, tx: Tx) -> None: ...
 
     def snapshot(self) -> bytes:
-        """Not used: the log is whole."""
+        """Return an empty snapshot. Replays never compact the log."""
         return b""
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Not used: the log is whole."""
+        """Do nothing. Replays never compact the log."""
 
 
 class Watched(ResourceManagers):
-    """Applications that tell what they are asked to perform."""
+    """Resource managers that report each entry before applying it."""
 
     def __init__(self, manager: IResourceManager, watch: Callable[[Note], None]) -> None:
         super().__init__([manager])
         self._watch = watch
 
     def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        """Tell, then perform."""
         self._watch(Applied(entry, dead))
         return super().apply(entry, dead)
 
 
 class HeldDisk:
-    """The store of a node in a replay: it answers when the trace says so, or at once.
+    """A log store for replays, whose operations complete either immediately or on the trace's ``sync`` event.
 
-    :ivar durable: what is on the disk; pending: what was asked for and is not answered.
+    :ivar durable: the contents of the disk.
+    :ivar pending: the operations that have not completed.
     """
 
     def __init__(self, durable: Durable, lazy: bool, clock: Clock) -> None:
         self.durable = durable
-        self.states = MemoryFiles({}, clock, lambda: 0.0)  # no state is made in a log as short as these
+        self.states = MemoryFiles({}, clock, lambda: 0.0)  # these logs are too short for a snapshot
         self.pending: list[tuple[Persist | ReadLog, Callable[[], None]]] = []
         self._lazy = lazy
 
     def persist(self, write: Persist, done: Callable[[int], None]) -> None:
-        """Write, later or now."""
+        """Queue a write, or complete it immediately if the disk is not lazy."""
 
-        def perform() -> None:
+        def complete() -> None:
             self.durable = self.durable.after(write)
             done(write.token)
 
-        self._ask(write, perform)
+        self._ask(write, complete)
 
     def read(
         self,
@@ -119,25 +115,25 @@ class HeldDisk:
         done: Callable[[tuple[Entry, ...]], None],
         on_corrupt: object = None,
     ) -> None:
-        """Read, later or now."""
+        """Queue a read, or complete it immediately if the disk is not lazy."""
         self._ask(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
 
     def remember(self, record: PastAbsence) -> None:
-        """Records of absences take no part in the protocol."""
+        """Discard the absence record, which does not affect the protocol."""
 
-    def _ask(self, operation: Persist | ReadLog, perform: Callable[[], None]) -> None:
-        self.pending.append((operation, perform))
+    def _ask(self, operation: Persist | ReadLog, complete: Callable[[], None]) -> None:
+        self.pending.append((operation, complete))
         if not self._lazy:
             self.sync()
 
     def sync(self) -> None:
-        """Answer everything that was asked for so far."""
+        """Complete all pending operations."""
         pending, self.pending = self.pending, []
-        for _, perform in pending:
-            perform()
+        for _, complete in pending:
+            complete()
 
     def crash(self, keeps: bool) -> Durable:
-        """What is on the disk afterwards."""
+        """Return the disk's contents after a crash, including the pending writes if ``keeps`` is true."""
         for operation, _ in self.pending if keeps else ():
             if isinstance(operation, Persist):
                 self.durable = self.durable.after(operation)
@@ -145,7 +141,7 @@ class HeldDisk:
 
 
 class ReplayNode:
-    """One life of a node: a driver and its surroundings."""
+    """One incarnation of a node in a replay: a driver with its clock, disk and network."""
 
     def __init__(self, world: Replay, node_id: int, durable: Durable) -> None:
         scope = world.scope
@@ -183,52 +179,52 @@ class ReplayNode:
     # --- as the driver's network ---------------------------------------------------------
 
     def send(self, to: int, message: Message) -> None:
-        """Under way from now on, for good."""
+        """Record a message, which the trace may deliver at any later time."""
         self._packets[Packet(self.node_id, to, message)] = None
 
     def send_datagram(self, to: int, message: Message) -> None:
-        """The same."""
+        """Record a datagram like any other message."""
         self.send(to, message)
 
     def drop_datagrams(self) -> None:
-        """What is under way may always still be late."""
+        """Do nothing, because any datagram may still arrive late."""
 
     def reset_links(self, reason: str) -> None:
-        """The trace says what becomes of the links."""
+        """Do nothing, because the trace controls the links."""
 
     def know(self, members: tuple[MemberLine, ...]) -> None:
-        """The trace says who is linked."""
+        """Do nothing, because the trace controls the links."""
 
-    # --- what happens ------------------------------------------------------------------------
+    # --- trace events ------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to act."""
+        """Start the driver from the log on disk."""
         self.driver.start([self.disk.durable.entries])
 
     def finish_turn(self) -> None:
-        """What was to be done at the end of the turn of the event loop."""
+        """Run the calls that were scheduled for the end of the reactor turn."""
         self._time.run(self._time.seconds())
 
     def tick(self) -> None:
-        """Time goes on to the next tick."""
+        """Advance the node's time to its next tick."""
         self._time.run(self._time.seconds() + TICK_S)
 
     def on_sync(self) -> None:
-        """The disk answers."""
+        """Complete the pending disk operations."""
         self.disk.sync()
 
     def on_up(self, peer: int) -> None:
-        """A link was opened."""
+        """Open the link to a peer, if the peer is running."""
         other = self._world.nodes[peer]
         if other is not None:
             self.driver.peer_up(peer, other.driver.identity())
 
     def on_down(self, peer: int) -> None:
-        """A link is gone."""
+        """Close the link to a peer."""
         self.driver.peer_down(peer, "the connection ended")
 
     def on_silence(self, *silent: int) -> None:
-        """Time passes in which some peers are not heard."""
+        """Advance time without any message from the ``silent`` peers, until the node reacts or all timeouts expire."""
         replica = self.driver.replica
         others = [peer for peer in replica.context.others if peer not in silent]
 
@@ -241,22 +237,22 @@ class ReplayNode:
         quiet_time(tick, lambda: replica.mastership.core.role, self._scope.nodes)
 
     def on_beat(self) -> None:
-        """Time passes until the next heartbeat."""
+        """Advance time to the next heartbeat."""
         self.tick()
         if self.driver.replica._ticks % 2:
             self.tick()
 
     def on_wake(self) -> None:
-        """The node was stopped and goes on."""
+        """Freeze the node for a long time, then resume it."""
         self.clock.freeze()
         self._time.run(self._time.seconds() + TICK_S + FROZEN_S)
         self.clock.thaw()
 
     def on_submit(self, number: int) -> None:
-        """A client hands in a transaction."""
+        """Submit the scope's transaction with this number."""
         submission = self._scope.submissions[number - 1]
-        heard = self.driver.submit("recorder", submission.payload, submission.mode, submission.timeout_s)
-        heard.addBoth(self._on_answer, submission)
+        response = self.driver.submit("recorder", submission.payload, submission.mode, submission.timeout_s)
+        response.addBoth(self._on_answer, submission)
 
     def _on_answer(self, answer: Committed | Failure, submission: ScopeSubmission) -> None:
         if isinstance(answer, Committed):
@@ -265,61 +261,61 @@ class ReplayNode:
             self.notes.append(ClientResult((submission.payload,), None))
 
     def on_leave(self, holdable: int) -> None:
-        """A change begins on this node."""
+        """Begin a VM change on this node."""
         self.driver.absences.begin("freeze", FAR_S, holdable=bool(holdable))
 
     def on_end(self, change_id: int) -> None:
-        """The change is over."""
+        """End a VM change on this node."""
         self.driver.absences.end(change_id)
 
     def on_move(self, to: int) -> None:
-        """An operator wants another master."""
+        """Request a handover to node ``to``."""
         moved: Deferred[None] = self.driver.move_master(to)
         moved.addErrback(lambda failure: failure.trap(Unsafe, NoQuorum))
 
     def on_change(self, what: str, member: int) -> None:
-        """An operator wants another list of members."""
+        """Request a membership change."""
         changed: Deferred[None] = self.driver.change_member(change_of(what, member))
         changed.addErrback(lambda failure: failure.trap(Unsafe, NoQuorum))
 
     def local(self) -> Local:
-        """The node as the invariants see it."""
+        """Return the node's local state for the invariant checks."""
         pending = tuple(operation for operation, _ in self.disk.pending)
         facts = facts_of(self.driver.replica, self.disk.durable, pending)
         return Local(self.node_id, (), self.disk.durable, pending, facts)
 
 
 class Replay:
-    """A cluster of drivers to which a trace happens.
+    """A cluster of production drivers that executes a trace.
 
-    :ivar packets: everything that was ever sent.
+    :ivar packets: every packet sent so far.
     """
 
     def __init__(self, scope: Scope) -> None:
-        if scope.has_states:
+        if scope.has_snapshots:
             raise TraceError(
-                f"what is found in scope {scope.name} cannot be replayed: drivers take time to make states"
+                f"traces of scope {scope.name} cannot be replayed, because drivers take snapshots asynchronously"
             )
         self.scope = scope
         self.packets: dict[Packet, None] = {}
         self.nodes: dict[int, ReplayNode | None] = dict.fromkeys(scope.node_ids)
         self.durable = {node_id: first_disk(node_id) for node_id in scope.node_ids}
         self.settled_disks: dict[int, Durable] = {}
-        self._judge = InvariantChecker(scope)
+        self._checker = InvariantChecker(scope)
         self._past = Past()
 
     def locals(self) -> list[Local]:
-        """Every node, as the invariants see it."""
+        """Return every node's local state for the invariant checks."""
         return [
             Local(node_id, None, self.durable[node_id]) if node is None else node.local()
             for node_id, node in self.nodes.items()
         ]
 
     def do(self, line: TraceLine) -> None:
-        """One line of a trace.
+        """Execute one line of a trace.
 
-        :raises TraceError: it does not fit.
-        :raises Violation: an invariant does not hold after it.
+        :raises TraceError: if the event is impossible in the current state.
+        :raises Violation: if an invariant is violated afterwards.
         """
         if line.event == (SETTLED,):
             self.settled_disks = {local.node_id: local.durable for local in self.locals()}
@@ -339,7 +335,7 @@ class Replay:
 
     def _restart(self, line: TraceLine) -> None:
         if self.nodes[line.node_id] is not None:
-            raise TraceError(f"line {line.number}: node {line.node_id} runs already")
+            raise TraceError(f"line {line.number}: node {line.node_id} is already running")
         node = ReplayNode(self, line.node_id, self.durable[line.node_id])
         self.nodes[line.node_id] = node
         node.start()
@@ -374,7 +370,7 @@ class Replay:
         else:
             happen: Callable[..., None] | None = getattr(node, f"on_{line.event[0]}", None)
             if happen is None:
-                raise TraceError(f"line {line.number}: nothing is called {line.event[0]!r}")
+                raise TraceError(f"line {line.number}: unknown event {line.event[0]!r}")
             happen(*line.event[1:])
         node.finish_turn()
 
@@ -395,14 +391,14 @@ class Replay:
             raise Violation(f"a node stops: {node.error}")
         notes, now = tuple(node.notes), node.local()
         node.notes.clear()
-        self._past = self._judge.alone(self._past, was, now, notes)
-        self._judge.together(self._past, was, now, notes, self.locals())
+        self._past = self._checker.alone(self._past, was, now, notes)
+        self._checker.together(self._past, was, now, notes, self.locals())
 
 
 def replay(trace: SavedTrace) -> str:
-    """Carry out a trace; what is wrong at its end, empty for nothing.
+    """Replay a trace. Return the violation that it causes, or an empty string if there is none.
 
-    :raises TraceError: the trace does not fit what the nodes do.
+    :raises TraceError: if the trace does not match the nodes' behaviour.
     """
     world = Replay(trace.scope)
     try:

@@ -1,4 +1,4 @@
-"""What is searched: small clusters, and how often each thing may happen to them."""
+"""The model checker's scopes: small clusters, with limits on how often each event may occur."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Mode
 
-#: What may happen only so often; everything else follows from it.
+#: Kinds of event whose number a scope limits. All other events result from these.
 BUDGETS = (
     "submits",
     "claims",
@@ -41,9 +41,9 @@ BUDGETS = (
 )
 
 
-#: Who asks whether the master is lost, and the payload of a flight: what they decide may come at any time anyway.
+#: Messages that are delivered immediately: pre-votes and proposals, whose consequences can still occur at any time.
 PROMPT: frozenset[type[messages.Message]] = frozenset({messages.Probe, messages.ProbeReply, messages.Propose})
-#: The same, and a part of the log comes as soon as it is asked for.
+#: PROMPT, plus log and snapshot transfers.
 PROMPT_LOG: frozenset[type[messages.Message]] = PROMPT | {
     messages.Fetch,
     messages.Entries,
@@ -52,11 +52,11 @@ PROMPT_LOG: frozenset[type[messages.Message]] = PROMPT | {
     messages.FetchSnapshot,
     messages.SnapshotChunk,
 }
-#: The same as PROMPT, and claims reach everyone at once, and so do the answers; the log comes piece by piece.
+#: PROMPT, plus claims and grants. Log transfers can still be delayed chunk by chunk.
 PROMPT_GRANTS: frozenset[type[messages.Message]] = PROMPT | {messages.Claim, messages.Grant}
-#: The same as PROMPT_LOG, and claims reach everyone at once, and so do the answers.
+#: PROMPT_LOG, plus claims and grants.
 PROMPT_CLAIMS: frozenset[type[messages.Message]] = PROMPT_LOG | {messages.Claim, messages.Grant}
-#: Signs of life and hints, which other messages repeat.
+#: Messages that are dropped: heartbeats and hints, whose contents other messages repeat.
 LOST: frozenset[type[messages.Message]] = frozenset(
     {messages.Heartbeat, messages.HeartbeatReply, messages.Suspect, messages.Refuse}
 )
@@ -64,9 +64,10 @@ LOST: frozenset[type[messages.Message]] = frozenset(
 
 @attrs.frozen
 class ScopeSubmission:
-    """A client's transaction; the client waits so long that it never gives up, unless it is ``hasty``.
+    """A transaction that a client submits within a scope.
 
-    :ivar refused_by: the nodes whose resource manager says No to it.
+    :ivar hasty: whether the client has a short timeout. Otherwise it never times out.
+    :ivar refused_by: the nodes whose resource manager votes against the transaction.
     """
 
     node_id: int
@@ -77,32 +78,35 @@ class ScopeSubmission:
 
     @property
     def timeout_s(self) -> float:
-        """How long its client waits."""
+        """The client's timeout, in seconds."""
         return TIMEOUT_S if self.hasty else FAR_S
 
 
 @attrs.frozen
 class Scope:
-    """A cluster and the bounds of what happens to it.
+    """A cluster and the limits on the events that the search may apply to it.
 
-    The cluster is settled first: every node normal, node 1 master, all messages delivered.
+    The search starts from a settled cluster: every node is normal, node 1 is master, and all messages are delivered.
 
-    :ivar submissions: made in this order, at any time.
-    :ivar budgets: how often the things of :data:`BUDGETS` may happen in one run; nothing else is bounded.
-    :ivar lazy_disk: writes wait for a "sync", and a crash may lose them; otherwise they are durable at once.
-    :ivar claiming: nodes that may claim at any time, as soon as enough others have lost the master too.
-    :ivar silent: nodes that may give the master up by themselves.
-    :ivar crashing, leaving, frozen: who may crash, announce an absence, be stopped.
-    :ivar moves_to: whom an operator may want for master.
-    :ivar joining: nodes that are no members at first, and are started at any time.
-    :ivar added, removed: who may become a member, and who may be removed.
-    :ivar disks: what may become of the disk of a node that has crashed: ``wiped``, or ``reverted`` to when the cluster
-        had settled, or after that the ``original`` again; never while it alone holds something that was performed.
-    :ivar prompt: messages of these types arrive at once, as part of the step that sends them.
-    :ivar lost: messages of these types never arrive.
-    :ivar cut: (from, to) between which no message arrives.
-    :ivar window: how many entries of the log travel at a time.
-    :ivar has_states: every entry leads to a state on disk, and none is kept for who is away longer than it must.
+    :ivar submissions: the transactions, which are submitted in this order at any time.
+    :ivar budgets: how often each event in :data:`BUDGETS` may occur in one trace. Nothing else is limited.
+    :ivar lazy_disk: whether writes wait for a ``sync`` event, so that a crash may lose them.
+    :ivar claiming: the nodes that may start an election at any time, together with enough nodes that lose the master.
+    :ivar silent: the nodes that may time out their peers on their own.
+    :ivar crashing: the nodes that may crash.
+    :ivar leaving: the nodes that may announce an absence.
+    :ivar frozen: the nodes that may be paused.
+    :ivar moves_to: the nodes to which an operator may move mastership.
+    :ivar joining: the nodes that are initially not members, and may start at any time.
+    :ivar added: the nodes that may be added as members.
+    :ivar removed: the members that may be removed.
+    :ivar disks: the possible replacements for a crashed node's disk: ``wiped``, ``reverted`` to when the cluster
+        settled, or the ``original`` again. A disk with the only copy of an applied entry is never replaced.
+    :ivar prompt: the message types that are delivered within the step that sends them.
+    :ivar lost: the message types that are never delivered.
+    :ivar cut: the (sender, receiver) pairs whose messages are never delivered.
+    :ivar window: the number of log entries that nodes transfer at a time.
+    :ivar has_snapshots: whether every entry triggers a snapshot, and no extra log is retained for absent members.
     """
 
     name: str
@@ -127,20 +131,20 @@ class Scope:
     lost: frozenset[type[messages.Message]] = LOST
     cut: frozenset[tuple[int, int]] = frozenset()
     window: int = WINDOW_ENTRIES
-    has_states: bool = False
+    has_snapshots: bool = False
 
     @property
     def node_ids(self) -> tuple[int, ...]:
-        """All nodes."""
+        """The IDs of all nodes."""
         return tuple(range(1, self.nodes + 1))
 
     @property
     def first_ids(self) -> tuple[int, ...]:
-        """The nodes with which the cluster begins."""
+        """The IDs of the initial members."""
         return tuple(node_id for node_id in self.node_ids if node_id not in self.joining)
 
     def config(self, node_id: int) -> ProtocolConfig:
-        """What a node is told; all its times are multiples of a tick of one second."""
+        """Return a node's configuration, in which all times are multiples of a one-second tick."""
         ids = sorted({*self.first_ids, node_id})
         members = tuple(MemberConfig(k, f"node{k}", Address("127.0.0.1", 8400 + k)) for k in ids)
         config = ProtocolConfig(
@@ -152,12 +156,12 @@ class Scope:
             quorum=QuorumConfig(last_man_standing=self.last_man_standing),
             master=MasterConfig(handback=self.handback, handback_delay_s=0.0),
         )
-        return attrs.evolve(config, state_bytes=1, queue=QueueConfig(max_bytes=0)) if self.has_states else config
+        return attrs.evolve(config, state_bytes=1, queue=QueueConfig(max_bytes=0)) if self.has_snapshots else config
 
     def prepare(self, replica: Replica) -> None:
-        """Give a replica what no configuration says.
+        """Adjust the replica settings that the configuration does not cover.
 
-        One that is away keeps the transactions that it is handed: to submit for others is the drivers' work, and a
+        This disables forwarding, so an absent node keeps its clients' transactions. Forwarding needs drivers, and the
         search has none.
         """
         replica.server.window = self.window
@@ -183,7 +187,7 @@ _ABSENCE = LOST - {messages.Heartbeat, messages.HeartbeatReply}
 SCOPES: Mapping[str, Scope] = _named(
     Scope(
         "two",
-        "two nodes, a flight from each, two changes of master, a crash that may lose what was not synced",
+        "two nodes, a flight from each, two changes of master, a crash that may lose unsynced writes",
         nodes=2,
         submissions=(_A, _B),
         budgets={"submits": 2, "claims": 2, "crashes": 1},
@@ -202,7 +206,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "crash",
-        "three nodes, a flight, a change of master, a crash that may lose what was not synced",
+        "three nodes, a flight, a change of master, a crash that may lose unsynced writes",
         nodes=3,
         submissions=(_A,),
         budgets={"submits": 1, "claims": 1, "crashes": 1},
@@ -212,7 +216,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "windows",
-        "three nodes, two flights, two changes of master, a crash, the log comes entry by entry",
+        "three nodes, two flights, two changes of master, a crash, logs are transferred one entry at a time",
         nodes=3,
         submissions=(_A, _C),
         budgets={"submits": 2, "claims": 2, "crashes": 1},
@@ -223,18 +227,18 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "states",
-        "three nodes, two flights, a crash, two changes of master; entries go as soon as a state stands for them",
+        "three nodes, two flights, a crash, two changes of master; every entry is compacted into a snapshot",
         nodes=3,
         submissions=(_A, _C),
         budgets={"submits": 2, "claims": 2, "crashes": 1, "beats": 2},
         claiming=(2, 3),
         crashing=(3,),
         prompt=PROMPT_CLAIMS,
-        has_states=True,
+        has_snapshots=True,
     ),
     Scope(
         "disks",
-        "three nodes, a flight, two crashes after which a disk may be empty or as it was before, a change of master",
+        "three nodes, a flight, two crashes after which a disk may be wiped or rolled back, a change of master",
         nodes=3,
         submissions=(_A,),
         budgets={"submits": 1, "claims": 1, "crashes": 2, "disks": 1},
@@ -245,7 +249,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "clones",
-        "three nodes, a flight, a copy takes the place of a node and is removed again, a change of master",
+        "three nodes, a flight, a clone temporarily replaces a node, two changes of master",
         nodes=3,
         submissions=(_A,),
         budgets={"submits": 1, "claims": 2, "crashes": 2, "disks": 2},
@@ -256,7 +260,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "pair-disks",
-        "two nodes, a flight from each, two crashes after which a disk may be empty or as it was before",
+        "two nodes, a flight from each, two crashes after which a disk may be wiped or rolled back",
         nodes=2,
         submissions=(_A, _B),
         budgets={"submits": 2, "claims": 2, "crashes": 2, "disks": 2},
@@ -319,7 +323,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "handover-claim",
-        "the same, and another node claims mastership",
+        "like handover, and another node claims mastership",
         nodes=3,
         submissions=(_A, _B),
         budgets={"submits": 2, "moves": 1, "claims": 1},
@@ -329,7 +333,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "pair",
-        "two nodes, the master announces an absence and comes back, a flight, a change of master",
+        "two nodes, the master announces an absence and returns, two flights, a change of master",
         nodes=2,
         submissions=(_A, _B),
         budgets={"submits": 2, "leaves": 1, "ends": 1, "claims": 1, "silences": 1},
@@ -362,7 +366,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "parted",
-        "four nodes, 4 hears all but 1 hears neither 2 nor 3, silent members lose their votes, two changes of master",
+        "four nodes, node 1 is cut off from 2 and 3, silent members lose their votes, two changes of master",
         nodes=4,
         submissions=(ScopeSubmission(2, b"a"),),
         budgets={"submits": 1, "silences": 2, "claims": 2},
@@ -374,7 +378,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "voted",
-        "three nodes, a 2pc transaction of an impatient client, a 3pc one, a refused one",
+        "three nodes, a 2pc transaction with a short timeout, a 3pc transaction, a rejected transaction",
         nodes=3,
         submissions=_VOTED,
         budgets={"submits": 3, "silences": 1},
@@ -383,7 +387,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "voted-claim",
-        "the same, and a change of master",
+        "like voted, with a change of master",
         nodes=3,
         submissions=_VOTED,
         budgets={"submits": 3, "silences": 1, "claims": 1},
@@ -393,7 +397,7 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "frozen",
-        "three nodes, a flight, the master is stopped for long and wakes, a change of master meanwhile",
+        "three nodes, a flight, a long pause of the master, a change of master during the pause",
         nodes=3,
         submissions=(_A,),
         budgets={"submits": 1, "freezes": 1, "claims": 1},

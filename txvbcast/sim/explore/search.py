@@ -1,13 +1,12 @@
-"""Breadth-first search through everything that can happen to a small cluster.
+"""Breadth-first search of all reachable states of a small cluster.
 
-A global state is a row of small numbers: the local state of each node, the packets that were
-ever sent, the past, and what may still happen.  A step looks up what the event does to one
-node; the replica itself runs once per pair of local state and event.
+A global state is a tuple of small integers: each node's local state, the set of packets sent, the history variables and
+the remaining budgets. A step looks up the event's effect on one node, so the replica runs only once per pair of local
+state and event.
 
-The network is the strongest that the protocol claims to stand: a packet may arrive at any
-time after it was sent, any number of times, in any order, or never.  So the packets that
-were ever sent are a set that grows; no packet has to be lost, because it can always still
-be late.
+The network is as hostile as the protocol allows. A packet may arrive at any time after it was sent, any number of
+times, in any order, or never. Packets therefore form a growing set, and loss needs no separate event, since any packet
+can be delayed forever.
 """
 
 from __future__ import annotations
@@ -26,26 +25,30 @@ from txvbcast.sim.explore.nodes import Event, Local, Locals, Packet, StepOutcome
 from txvbcast.sim.explore.scopes import BUDGETS, Scope
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
 
-#: What happens in one step: ("deliver", number of a packet) or (event, node id, details).
+#: One step of the search: ("deliver", packet number) or (event name, node ID, arguments).
 Action = tuple[str | int, ...]
 
-#: Global states: local states by node, packets, past, budgets.
+#: A global state: the number of each node's local state, of the packet set and of the history, then the budgets.
 State = tuple[int, ...]
 
 _BITS = 4
-_SHIFTS = {name: place * _BITS for place, name in enumerate(BUDGETS)}
+_SHIFTS = {name: position * _BITS for position, name in enumerate(BUDGETS)}
 _MASK = (1 << _BITS) - 1
-#: States are expanded in rows of this many; between them the bounds are looked at.
-_LOOK_EVERY = 256
-#: A claim takes at most so many timeouts of the candidate: it stands down, gives up a probe, probes.
+#: Number of states to expand between checks of the search limits.
+_CHECK_LIMITS_EVERY = 256
+#: Maximum number of timeouts before a candidate claims: to step down, to abandon a PROBE round, and to start one.
 _PATIENCE_MAX = 3
-#: Settling takes a few dozen actions; more means that it does not settle.
+#: Limit on the actions for settling, which normally takes a few dozen.
 _SETTLE_MAX = 2000
 
 
 @attrs.frozen
 class Option:
-    """What may happen at a node in a local state, if its budget allows: ``left`` 0 means any that is not used up."""
+    """An action that is possible in a local state, if its budget allows.
+
+    :ivar shift: the bit offset of the action's budget, or None if the action is unlimited.
+    :ivar left: the exact remaining budget that the action requires, or 0 if any remaining budget will do.
+    """
 
     action: Action
     event: Event
@@ -55,7 +58,7 @@ class Option:
 
 @attrs.frozen
 class SearchEvent:
-    """One event at one node; ``packet`` when it is one that arrives there."""
+    """One event on one node. ``packet`` is set if the event is a delivery."""
 
     node_id: int
     event: Event
@@ -64,9 +67,11 @@ class SearchEvent:
 
 @attrs.frozen
 class Counterexample:
-    """The shortest way to a violation, from a cluster that was never started.
+    """The shortest trace from an unstarted cluster to a violation.
 
-    :ivar settling: how the cluster settled; steps: what happened in each step of the search after that.
+    :ivar what: the message of the violation.
+    :ivar settling: the events that settled the cluster.
+    :ivar steps: the events of each subsequent search step.
     """
 
     scope: Scope
@@ -77,11 +82,11 @@ class Counterexample:
 
 @attrs.frozen
 class SearchResult:
-    """What a search has found.
+    """The result of a search.
 
-    :ivar states: distinct global states; steps: transitions; replicas: runs of a replica.
-    :ivar exhausted: nothing more is reachable within the scope.
-    :ivar stopped: why the search ended before, empty if it did not.
+    :ivar states: the number of distinct global states.
+    :ivar runs: the number of times that a replica was executed.
+    :ivar stopped: the reason why the search ended early, or an empty string.
     """
 
     scope: Scope
@@ -97,7 +102,7 @@ class SearchResult:
 
     @property
     def exhausted(self) -> bool:
-        """Whether every state of the scope was seen."""
+        """Whether every state of the scope was visited."""
         return not self.stopped and self.counterexample is None
 
 
@@ -106,7 +111,7 @@ NO_PACKETS = 0
 
 
 class MessageSets:
-    """Sets of packets, by number; ``inboxes`` of each are by node."""
+    """Interned sets of packets, identified by number. ``inboxes`` splits each set by receiver."""
 
     def __init__(self, locals_: Locals, node_ids: tuple[int, ...]) -> None:
         self.inboxes: list[tuple[int, ...]] = []
@@ -121,7 +126,7 @@ class MessageSets:
         self.number(())
 
     def number(self, packets: tuple[int, ...]) -> int:
-        """The number of a set of packets, given sorted."""
+        """Return the number of a set of packets, given as a sorted tuple."""
         number = self._numbers.get(packets)
         if number is None:
             number = self._numbers[packets] = len(self.contents)
@@ -137,12 +142,12 @@ class MessageSets:
             self.inbox_packets.append(mine)
         return number
 
-    def plus(self, soup: int, sends: tuple[int, ...]) -> int:
-        """With more packets; of heartbeats, and of their answers, each pair has only the latest under way."""
-        key = (soup, sends)
+    def plus(self, message_set: int, sends: tuple[int, ...]) -> int:
+        """Return the set with ``sends`` added. Only the latest heartbeat and reply are kept for each pair of nodes."""
+        key = (message_set, sends)
         number = self._sums.get(key)
         if number is None:
-            packets = set(self.contents[soup])
+            packets = set(self.contents[message_set])
             for sent in sends:
                 packets -= self._overtaken(packets, self._locals.packets[sent])
                 packets.add(sent)
@@ -161,34 +166,34 @@ class MessageSets:
             and type(known[number].message) is kind
         }
 
-    def without(self, soup: int, node_id: int) -> int:
-        """Without what was on its way to a node."""
-        key = (soup, node_id)
+    def without(self, message_set: int, node_id: int) -> int:
+        """Return the set without the packets addressed to a node."""
+        key = (message_set, node_id)
         number = self._without.get(key)
         if number is None:
-            kept = tuple(each for each in self.contents[soup] if self._locals.packets[each].to != node_id)
+            kept = tuple(each for each in self.contents[message_set] if self._locals.packets[each].to != node_id)
             number = self._without[key] = self.number(kept)
         return number
 
 
 class Search:
-    """One breadth-first search.
+    """One breadth-first search of a scope.
 
-    :param progress: called now and then with (states, depth, states still to expand).
+    :param progress: called periodically with the number of states, the depth, and the number of states to expand.
     """
 
     def __init__(self, scope: Scope, progress: Callable[[int, int, int], None] = lambda *_: None) -> None:
         self.scope = scope
         self.locals = Locals(scope)
-        self.judge = InvariantChecker(scope)
+        self.checker = InvariantChecker(scope)
         self.pasts: list[Past] = []
-        self._telling: list[SearchEvent] | None = None
-        self.soups = MessageSets(self.locals, scope.node_ids)
+        self._recording: list[SearchEvent] | None = None
+        self.message_sets = MessageSets(self.locals, scope.node_ids)
         self.actions: list[Action] = []
         self.transitions = 0
         self._past_numbers: dict[Past, int] = {}
         self._pasts_after: dict[tuple[int, int, StepOutcome], int] = {}
-        self._performed: dict[tuple[int, ...], State] = {}
+        self._applied: dict[tuple[int, ...], State] = {}
         self._progress = progress
         self._count = scope.nodes
         self._parents, self._causes = array("L", [0]), array("L", [0])
@@ -197,19 +202,19 @@ class Search:
         self._deliveries: dict[tuple[int, int], tuple[tuple[int, StepOutcome], ...]] = {}
         self._past(Past())
 
-    # --- the beginning -------------------------------------------------------------------------
+    # --- initial state -------------------------------------------------------------------------
 
     def settle(self) -> State:
-        """Start every node and let everything happen in order until the cluster is settled.
+        """Start every node, run the cluster in order until it settles, and return that state.
 
-        :raises Violation: something is wrong already, or it does not settle.
+        :raises Violation: if an invariant is violated or the cluster does not settle.
         """
         self.locals.begin(settled=False)
         budgets = sum(self.scope.budgets.get(name, 0) << shift for name, shift in _SHIFTS.items())
         nodes = [self.locals.down(node_id) for node_id in self.scope.node_ids]
         state: State = (*nodes, NO_PACKETS, 0, budgets)
         for node_id in self.scope.first_ids:
-            state = self.perform(state, ("restart", node_id))
+            state = self.apply(state, ("restart", node_id))
         delivered: set[int] = set()
         for _ in range(_SETTLE_MAX):
             action = self._settling_action(state, delivered)
@@ -217,7 +222,7 @@ class Search:
                 self.locals.begin(settled=True)
                 self.locals.settled_disks = {local.node_id: local.durable for local in self.nodes(state)}
                 return (*state[: self._count], NO_PACKETS, state[-2], state[-1])
-            state = self.perform(state, action)
+            state = self.apply(state, action)
         raise Violation("the cluster does not settle")
 
     def _settling_action(self, state: State, delivered: set[int]) -> Action | None:
@@ -225,7 +230,7 @@ class Search:
             local = self.locals.states[number]
             if local.pending:
                 return ("sync", local.node_id)
-        for packet in self.soups.contents[state[self._count]]:
+        for packet in self.message_sets.contents[state[self._count]]:
             if packet not in delivered:
                 delivered.add(packet)
                 return ("deliver", packet)
@@ -236,12 +241,12 @@ class Search:
         masters = [each for each, found in zip(self.scope.first_ids, facts, strict=True) if found and found.term]
         return ("beat", masters[0]) if masters else ("silence", 1, *self.scope.first_ids[1:])
 
-    # --- what can happen -----------------------------------------------------------------------
+    # --- actions -------------------------------------------------------------------------------
 
-    def perform(self, state: State, action: Action) -> State:
-        """The state after an action that does not count against a budget.
+    def apply(self, state: State, action: Action) -> State:
+        """Return the state after an action, without charging any budget.
 
-        :raises Violation: an invariant does not hold after it.
+        :raises Violation: if an invariant is violated afterwards.
         """
         if action[0] == "deliver":
             packet = int(action[1])
@@ -253,41 +258,41 @@ class Search:
         return self._act(state, int(action[1]), (action[0], *action[2:]))
 
     def _claim(self, state: State, node_id: int) -> State:
-        """A node and those that it needs for that give the master up, and it claims."""
-        before, told = state, len(self._telling or ())
+        """Time out the master on a candidate and on as many other nodes as it needs to claim an epoch."""
+        before, recorded = state, len(self._recording or ())
         claimed = self._claimed(state, node_id)
         others = tuple(peer for peer in self.scope.node_ids if peer != node_id)
-        for witness in (*others, *[node_id] * _PATIENCE_MAX):
-            facts = self.locals.states[state[witness - 1]].facts
-            if facts is not None and not (witness != node_id and (facts.term or facts.role == "probing")):
-                silent = (peer for peer in self.scope.node_ids if peer != witness)
-                state = self._act(state, witness, ("silence", *silent))
+        for timed_out in (*others, *[node_id] * _PATIENCE_MAX):
+            facts = self.locals.states[state[timed_out - 1]].facts
+            if facts is not None and not (timed_out != node_id and (facts.term or facts.role == "probing")):
+                silent = (peer for peer in self.scope.node_ids if peer != timed_out)
+                state = self._act(state, timed_out, ("silence", *silent))
             if self._claimed(state, node_id) != claimed:
                 return state
-        if self._telling is not None:
-            del self._telling[told:]
+        if self._recording is not None:
+            del self._recording[recorded:]
         return before
 
     def _claimed(self, state: State, node_id: int) -> int:
-        """The highest epoch that a node has claimed and still holds to."""
+        """Return the epoch that a node has promised if that epoch is its own, otherwise 0."""
         facts = self.locals.states[state[node_id - 1]].facts
         if facts is None or epochs.master_of(facts.promised) != node_id:
             return 0
         return facts.promised
 
-    def _told(self, node_id: int, event: Event | int) -> SearchEvent:
+    def _search_event(self, node_id: int, event: Event | int) -> SearchEvent:
         if isinstance(event, int):
             return SearchEvent(node_id, ("receives",), self.locals.packets[event])
         return SearchEvent(node_id, event)
 
     def _act(self, state: State, node_id: int, event: Event) -> State:
-        """An event at one node with what it means for the links to the others."""
+        """Apply an event to a node, and close or open its links if it crashes or restarts."""
         state = self._happen(state, node_id, event)
         if event[0] not in ("crash", "restart"):
             return state
         running = [local.node_id for local in self.nodes(state) if local.state is not None and local.node_id != node_id]
         if event[0] == "crash":
-            state = (*state[: self._count], self.soups.without(state[self._count], node_id), *state[-2:])
+            state = (*state[: self._count], self.message_sets.without(state[self._count], node_id), *state[-2:])
             for peer in running:
                 state = self._happen(state, peer, ("down", node_id))
         else:
@@ -303,7 +308,7 @@ class Search:
         return state
 
     def _change_disk(self, state: State, node_id: int, how: str) -> State:
-        """A node that is down gets another disk, if an untouched one elsewhere has all that was ever performed."""
+        """Replace the disk of a node that is down, provided that another registered disk has every applied entry."""
         log = tuple(entry for entry, _ in self.pasts[state[-2]].log)
         others = [
             local
@@ -313,7 +318,7 @@ class Search:
         if not any(local.durable.entries[: len(log)] == log for local in others):
             return state
         past, disk = self.pasts[state[-2]], self.locals.states[state[node_id - 1]].durable
-        number = (state[-1] >> _SHIFTS["disks"]) & _MASK  # how many may follow: no two disks have one name
+        number = (state[-1] >> _SHIFTS["disks"]) & _MASK  # the remaining budget makes the disk ID unique
         another = another_disk(node_id, how, number, self.locals.settled_disks[node_id], past.lost)
         if another is None:
             return state
@@ -321,17 +326,17 @@ class Search:
         return self._happen(state, node_id, ("disk", how, number, another))
 
     def _happen(self, state: State, node_id: int, event: Event | int) -> State:
-        """One event at one node and nowhere else."""
+        """Apply an event to a node, followed by the prompt deliveries and link resets that it causes."""
         before = state[node_id - 1]
-        if self._telling is not None:
-            self._telling.append(self._told(node_id, event))
+        if self._recording is not None:
+            self._recording.append(self._search_event(node_id, event))
         outcome = self.locals.outcome(before, event)
         nodes = (*state[: node_id - 1], outcome.to, *state[node_id : self._count])
         past = state[-2]
         if outcome.notable:
-            past = self._judge(past, nodes, before, outcome)
-        soup = self.soups.plus(state[self._count], outcome.sends) if outcome.sends else state[self._count]
-        state = (*nodes, soup, past, state[-1])
+            past = self._check_invariants(past, nodes, before, outcome)
+        message_set = self.message_sets.plus(state[self._count], outcome.sends) if outcome.sends else state[self._count]
+        state = (*nodes, message_set, past, state[-1])
         for packet in outcome.prompt:
             to = self.locals.packets[packet].to
             if self.locals.states[state[to - 1]].state is not None:
@@ -344,8 +349,8 @@ class Search:
                     state = self._connect(state, node_id, local.node_id)
         return state
 
-    def _judge(self, past: int, nodes: Sequence[int], before: int, outcome: StepOutcome) -> int:
-        """Whether every invariant holds after an outcome; the number of the past after it."""
+    def _check_invariants(self, past: int, nodes: Sequence[int], before: int, outcome: StepOutcome) -> int:
+        """Check the invariants after a step, and return the number of the updated :class:`Past`."""
         if outcome.error:
             raise Violation(f"a node stops: {outcome.error}")
         states = self.locals.states
@@ -353,8 +358,8 @@ class Search:
         key = (past, before, outcome)
         after = self._pasts_after.get(key)
         if after is None:
-            after = self._pasts_after[key] = self._past(self.judge.alone(self.pasts[past], was, now, outcome.notes))
-        self.judge.together(self.pasts[after], was, now, outcome.notes, [states[number] for number in nodes])
+            after = self._pasts_after[key] = self._past(self.checker.alone(self.pasts[past], was, now, outcome.notes))
+        self.checker.together(self.pasts[after], was, now, outcome.notes, [states[number] for number in nodes])
         return after
 
     def _past(self, past: Past) -> int:
@@ -365,12 +370,12 @@ class Search:
         return number
 
     def nodes(self, state: State) -> list[Local]:
-        """Every node, by rising id."""
+        """Return every node's local state, in order of node ID."""
         return [self.locals.states[number] for number in state[: self._count]]
 
     def in_progress(self, state: State) -> set[Packet]:
-        """The packets that may still arrive."""
-        return {self.locals.packets[number] for number in self.soups.contents[state[self._count]]}
+        """Return the packets that may still arrive."""
+        return {self.locals.packets[number] for number in self.message_sets.contents[state[self._count]]}
 
     def _options_of(self, number: int) -> tuple[Option, ...]:
         options = self._options.get(number)
@@ -421,13 +426,15 @@ class Search:
             yield Option(("end", me, change_id), ("end", change_id), _SHIFTS["ends"])
 
     def _deliveries_of(self, number: int, inbox: int) -> tuple[tuple[int, StepOutcome], ...]:
-        """What the packets under way to a node may lead to, where that is anything."""
+        """Return the action number and outcome of each packet in a node's inbox whose delivery has an effect."""
         key = (number, inbox)
         found = self._deliveries.get(key)
         if found is None and self.locals.states[number].state is None:
             found = self._deliveries[key] = ()
         if found is None:
-            outcomes = ((packet, self.locals.outcome(number, packet)) for packet in self.soups.inbox_packets[inbox])
+            outcomes = (
+                (packet, self.locals.outcome(number, packet)) for packet in self.message_sets.inbox_packets[inbox]
+            )
             found = self._deliveries[key] = tuple(
                 (self._action_number(("deliver", packet)), outcome)
                 for packet, outcome in outcomes
@@ -445,7 +452,7 @@ class Search:
     # --- the search ----------------------------------------------------------------------------
 
     def run(self, states_max: int, seconds_max: float) -> SearchResult:
-        """Search until everything was seen, or a bound is reached, or an invariant does not hold."""
+        """Search until all states are visited, a limit is reached, or an invariant is violated."""
         began_s = time.monotonic()
         seen: set[State] = set()
         depth, stopped = 0, ""
@@ -459,7 +466,7 @@ class Search:
         except Violation as violation:
             counterexample = self._counterexample((), str(violation))
         except _Found as found:
-            actions = (*self._way(found.index), found.action)
+            actions = (*self._path(found.index), found.action)
             counterexample = self._counterexample(actions, str(found.violation))
         return SearchResult(
             scope=self.scope,
@@ -470,18 +477,18 @@ class Search:
             packets=len(self.locals.packets),
             runs=self.locals.steps,
             seconds=time.monotonic() - began_s,
-            stopped="an invariant does not hold" if counterexample else stopped,
+            stopped="an invariant was violated" if counterexample else stopped,
             counterexample=counterexample,
         )
 
     def _expand(
         self, frontier: Sequence[tuple[int, State]], seen: set[State], depth: int, states_max: int, until_s: float
     ) -> tuple[list[tuple[int, State]], str]:
-        """Every state that is one step away from ``frontier`` and new; and why the search stops here, if it does."""
+        """Return the new successors of ``frontier``, and the reason to stop the search or an empty string."""
         following: list[tuple[int, State]] = []
         parents, causes = self._parents, self._causes
         for done, (index, state) in enumerate(frontier):
-            if not done % _LOOK_EVERY:
+            if not done % _CHECK_LIMITS_EVERY:
                 self._progress(len(seen), depth, len(frontier) - done + len(following))
                 stopped = _why_stop(len(seen), states_max, until_s)
                 if stopped:
@@ -495,53 +502,53 @@ class Search:
                     causes.append(cause)
         return following, ""
 
-    def _way(self, index: int) -> tuple[Action, ...]:
-        """The actions that led to a state, by its place in the order of discovery."""
-        way: list[Action] = []
+    def _path(self, index: int) -> tuple[Action, ...]:
+        """Return the actions that lead to the state with this discovery index."""
+        path: list[Action] = []
         while index:
-            way.append(self.actions[self._causes[index]])
+            path.append(self.actions[self._causes[index]])
             index = self._parents[index]
-        return tuple(reversed(way))
+        return tuple(reversed(path))
 
     def _counterexample(self, actions: Sequence[Action], what: str) -> Counterexample:
-        """Go the way once more, and write down what happens at which node."""
-        state, settling = self.tell(self.settle)
+        """Repeat the actions that led to a violation, recording the events on each node."""
+        state, settling = self.record(self.settle)
         steps: list[tuple[SearchEvent, ...]] = []
         for action in actions:
-            assert state is not None, "the way back leads elsewhere"
-            state, step = self.tell(partial(self.perform, state, action))
+            assert state is not None, "the recorded path failed before its last action"
+            state, step = self.record(partial(self.apply, state, action))
             steps.append(step)
         return Counterexample(self.scope, what, settling, tuple(steps))
 
-    def tell(self, go: Callable[[], State]) -> tuple[State | None, tuple[SearchEvent, ...]]:
-        """Go on to a state, and write down what happens; there is no state if an invariant stops to hold."""
-        told: list[SearchEvent] = []
-        self._telling = told
+    def record(self, go: Callable[[], State]) -> tuple[State | None, tuple[SearchEvent, ...]]:
+        """Call ``go`` and return the resulting state and the events. The state is None after a violation."""
+        recorded: list[SearchEvent] = []
+        self._recording = recorded
         try:
-            return go(), tuple(told)
+            return go(), tuple(recorded)
         except Violation:
-            return None, tuple(told)
+            return None, tuple(recorded)
         finally:
-            self._telling = None
+            self._recording = None
 
     def successors(self, state: State) -> Iterator[tuple[Action, State]]:
-        """All that can happen in a state, and what it leads to."""
+        """Yield every possible action in a state, with the resulting state."""
         for cause, after in self._successors(0, state):
             yield self.actions[cause], after
 
     def _successors(self, index: int, state: State) -> Iterator[tuple[int, State]]:
-        """(number of an action, state after it) for all that can happen; ``index`` is where the state stands."""
+        """Yield (action number, next state) for every possible action. ``index`` is the state's discovery index."""
         count = self._count
-        soup, past, budgets = state[count:]
-        inboxes = self.soups.inboxes[soup]
-        for place in range(count):
-            number = state[place]
-            for cause, outcome in self._deliveries_of(number, inboxes[place]):
+        message_set, past, budgets = state[count:]
+        inboxes = self.message_sets.inboxes[message_set]
+        for position in range(count):
+            number = state[position]
+            for cause, outcome in self._deliveries_of(number, inboxes[position]):
                 if outcome.complex:
                     yield cause, self._tried(cause, index, state)
                     continue
-                sent = self.soups.plus(soup, outcome.sends) if outcome.sends else soup
-                yield cause, (*state[:place], outcome.to, *state[place + 1 : count], sent, past, budgets)
+                sent = self.message_sets.plus(message_set, outcome.sends) if outcome.sends else message_set
+                yield cause, (*state[:position], outcome.to, *state[position + 1 : count], sent, past, budgets)
             for option in self._options_of(number):
                 shift = option.shift
                 if shift is None:
@@ -553,31 +560,31 @@ class Search:
                 cause = self._action_number(option.action)
                 after = self._tried(cause, index, state)
                 if after == state:
-                    continue  # a claim that comes to nothing
+                    continue  # a claim that had no effect
                 if shift is not None:
                     after = (*after[:-1], after[-1] - (1 << shift))
                 yield cause, after
 
     def _tried(self, cause: int, index: int, state: State) -> State:
-        """The state after an action; what it leads to does not depend on the packets that are under way already."""
+        """Return the state after an action. The result is memoized, as it is independent of the packets in transit."""
         count, action = self._count, self.actions[cause]
         key = (cause, *state[:count], *state[-2:])
-        alone = self._performed.get(key)
+        alone = self._applied.get(key)
         if alone is None:
             try:
-                alone = self._performed[key] = self.perform((*state[:count], NO_PACKETS, *state[-2:]), action)
+                alone = self._applied[key] = self.apply((*state[:count], NO_PACKETS, *state[-2:]), action)
             except Violation as violation:
                 raise _Found(index, action, violation) from violation
-        soup = state[count]
+        message_set = state[count]
         if action[0] == "crash":
-            soup = self.soups.without(soup, int(action[1]))
+            message_set = self.message_sets.without(message_set, int(action[1]))
         if alone[count] != NO_PACKETS:
-            soup = self.soups.plus(soup, self.soups.contents[alone[count]])
-        return (*alone[:count], soup, *alone[-2:])
+            message_set = self.message_sets.plus(message_set, self.message_sets.contents[alone[count]])
+        return (*alone[:count], message_set, *alone[-2:])
 
 
 class _Found(Exception):
-    """An action led to a violation."""
+    """Raised inside the search when an action causes a violation."""
 
     def __init__(self, index: int, action: Action, violation: Violation) -> None:
         super().__init__(str(violation))
@@ -588,7 +595,7 @@ class _Found(Exception):
 
 def _why_stop(states: int, states_max: int, until_s: float) -> str:
     if states >= states_max:
-        return f"{states_max} states were seen"
+        return f"{states_max} states were visited"
     if time.monotonic() >= until_s:
-        return "the time was over"
+        return "the time limit was reached"
     return ""

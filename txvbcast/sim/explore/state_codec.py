@@ -1,17 +1,15 @@
-"""A replica's whole state as one hashable value, and a replica set back to it.
+"""Encode a replica's whole state as a hashable value, and restore a replica from that value.
 
-The search keeps millions of global states, so a node's state must be a value: two histories
-that lead to the same value are the same from then on.  That is true by construction here,
-because the search goes on from the value alone: :meth:`Mould.set` fills one replica of each
-node with it, and :meth:`Mould.read` takes it out again.
+The search stores millions of global states, so two histories that lead to the same value must behave identically from
+then on. This holds by construction, because the search continues from the value alone: :meth:`RestorableReplica.set`
+loads it into a replica, and :meth:`RestorableReplica.read` extracts it again.
 
-What makes different histories meet in one value:
+These normalizations let different histories converge on one value:
 
-* Times are kept relative to the node's now and only as far as a timeout tells them apart
-  (:func:`quantised`).
-* Tokens of the disk and the count of ticks are renumbered.
-* Dictionaries and sets are sorted, where their order decides nothing.
-* What only people see (reach marks) is left out.
+* Times are relative to the node's current time, and only as precise as timeouts require (:func:`quantised`).
+* Disk tokens and the tick counter are renumbered.
+* Dictionaries and sets are sorted, unless their order matters.
+* Diagnostic data, such as coverage probes, is omitted.
 """
 
 from __future__ import annotations
@@ -33,31 +31,31 @@ from txvbcast.sim.state_tables import STATE_TABLES
 
 #: The unit of the search's time: one tick of a replica, in seconds.
 TICK_S = 1.0
-#: Silence that makes a member failed; everything shorter than half of it counts as "just now".
+#: The heartbeat timeout. Times less than half of it ago are rounded to the present.
 TIMEOUT_S = 16.0
-#: Further ahead than any timeout: the end of an announced absence, a patient client's deadline.
+#: A time beyond every timeout, used for the end of an announced absence and for a patient client's deadline.
 FAR_S = 10_000.0
-#: Longer ago than any timeout looks back.
+#: A time so long ago that every timeout has expired.
 OLD_S = -1_000.0
 
-#: Fields that hold lengths of time, not points in time.
+#: Fields that hold durations rather than points in time.
 _DURATIONS = frozenset({"leeway_s", "timeout_s"})
-#: Times that show in a message, or that add up over several silences.
+#: Times that must not be rounded, because they appear in a message or accumulate over several silences.
 _EXACT = frozenset({"masterless_since_s", "ends_s", "quiet_since_s"})
-#: The same for the whole life of a replica.
+#: Fields that never change during a replica's lifetime.
 _CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s"})
-#: What only people see, and what decides nothing without a flood.
+#: Fields that are only diagnostic, or that matter only under overload.
 _UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s"})
-#: Dictionaries whose order decides something.
+#: Dictionaries whose order matters.
 _ORDERED = frozenset({"queued", "grants"})
 _PLAIN: frozenset[type] = frozenset({int, str, bool, bytes, type(None)})
 _CODE = (types.FunctionType, types.MethodType)
 
 
 def quantised(relative_s: float, exact: bool = False) -> float:
-    """A point in time, relative to now, as far as it can decide anything.
+    """Round a time, given relative to the present, to the precision that can affect a replica's decisions.
 
-    :param exact: do not round what is ahead, nor what is between now and three timeouts ago.
+    :param exact: round only times that are more than three timeouts ago.
     """
     if exact and relative_s >= -3 * TIMEOUT_S:
         return relative_s
@@ -73,43 +71,43 @@ def quantised(relative_s: float, exact: bool = False) -> float:
 
 
 class _Value(int):
-    """The number of a frozen value."""
+    """The number of an interned immutable value."""
 
 
 class _Dict(tuple[Any, ...]):
-    """(key, value) pairs."""
+    """An encoded dictionary, as (key, value) pairs."""
 
 
 class _Set(tuple[Any, ...]):
-    """Elements, sorted."""
+    """An encoded set, as its sorted elements."""
 
 
 class _List(tuple[Any, ...]):
-    """Elements in order."""
+    """An encoded list."""
 
 
 class _Deque(tuple[Any, ...]):
-    """Elements in order."""
+    """An encoded deque."""
 
 
 class _Array(tuple[Any, ...]):
-    """Elements in order."""
+    """An encoded array."""
 
 
 class _Part(tuple[Any, ...]):
-    """The place of one of the replica's fixed parts."""
+    """A reference to one of the replica's fixed parts, by index."""
 
 
 class _Machine(tuple[Any, ...]):
-    """(type of an Automat machine, name of its state)."""
+    """An encoded Automat machine, as its type and the name of its state."""
 
 
 class _Made(tuple[Any, ...]):
-    """(class, the values of its fields)."""
+    """An encoded object, as its class and the values of its fields."""
 
 
 def _machines() -> dict[type, tuple[Any, dict[str, Any]]]:
-    """For each type of machine instances: what makes them, and its states by name."""
+    """Map the type of each Automat machine to its factory and its states by name."""
     known: dict[type, tuple[Any, dict[str, Any]]] = {}
     for table in STATE_TABLES:
         states = {state.name: state for state in table.machine.__automat_automaton__.states()}
@@ -121,7 +119,7 @@ _MACHINES = _machines()
 
 
 def _is_mutable(cls: type) -> bool:
-    """Whether instances are parts of a replica that change, as opposed to frozen values."""
+    """Return whether instances of ``cls`` are mutable parts of a replica rather than immutable values."""
     hashed: object = cls.__hash__
     return cls.__module__.startswith("txvbcast.core.") and hashed in (None, object.__hash__)
 
@@ -136,16 +134,17 @@ def _field_names(thing: object) -> tuple[str, ...]:
 
 
 def _values_of(names: tuple[str, ...]) -> Callable[[Any], tuple[Any, ...]]:
-    """What gives the fields of a part with these names."""
+    """Return a function that reads the named attributes of an object as a tuple."""
     if len(names) > 1:
         return attrgetter(*names)
     return lambda part: tuple([getattr(part, name) for name in names])
 
 
 class InternTable:
-    """What the states of one node are made of, each thing once, by number.
+    """The interned components of one node's states, identified by number.
 
-    :ivar parts: for each part of the replica, its states as values; timeless: which of them hold no point in time.
+    :ivar parts: for each part of the replica, its encoded states.
+    :ivar timeless: for each part, the numbers of the states that contain no point in time.
     """
 
     def __init__(self) -> None:
@@ -158,7 +157,7 @@ class InternTable:
         self._kept: list[Any] = []
 
     def number(self, value: Any) -> _Value:
-        """The number of a frozen value; equal values have the same."""
+        """Return the number of an immutable value. Equal values have the same number."""
         number = self._known.get(id(value))
         if number is None:
             number = self._numbers.get(value)
@@ -166,30 +165,30 @@ class InternTable:
                 number = self._numbers[value] = _Value(len(self.values))
                 self.values.append(value)
             self._known[id(value)] = number
-            self._kept.append(value)  # so that its id stays its own
+            self._kept.append(value)  # keep the object alive, so that its id() is not reused
         return number
 
 
 class RestorableReplica:
-    """A replica that can be set to any state that a replica of that node was in.
+    """A replica that can be restored to any state that a replica of the same node has been in.
 
-    A state is a row of numbers, one for each part of the replica; the shelf has what they mean.
+    A state is a tuple with one number for each part of the replica. The numbers refer to an :class:`InternTable`.
 
-    :ivar replica: the one whose parts are filled; never replace any of its parts.
+    :ivar replica: the replica whose parts are overwritten in place. Its parts must never be replaced.
     """
 
-    def __init__(self, replica: Replica, shelf: InternTable) -> None:
+    def __init__(self, replica: Replica, interned: InternTable) -> None:
         self.replica = replica
-        self._shelf = shelf
+        self._interned = interned
         self._parts: list[Any] = []
-        self._places: dict[int, int] = {}
+        self._indices: dict[int, int] = {}
         self._find_parts(replica)
         self._fields = [(part, self._state_of(part)) for part in self._parts]
         self._getters = [_values_of(names) for _, names in self._fields]
-        if not shelf.parts:
-            shelf.parts = [[] for _ in self._parts]
-            shelf.timeless = [set() for _ in self._parts]
-            shelf.part_numbers = [{} for _ in self._parts]
+        if not interned.parts:
+            interned.parts = [[] for _ in self._parts]
+            interned.timeless = [set() for _ in self._parts]
+            interned.part_numbers = [{} for _ in self._parts]
         self._encoders: dict[type, Callable[[Any, str], Any]] = {
             float: self._encode_time,
             tuple: self._encode_tuple,
@@ -200,7 +199,7 @@ class RestorableReplica:
             array: lambda value, name: _Array(value),
         }
         self._decoders: dict[type, Callable[[Any], Any]] = {
-            _Value: shelf.values.__getitem__,
+            _Value: interned.values.__getitem__,
             tuple: lambda value: tuple([self._decode(each) for each in value]),
             _Dict: lambda value: {self._decode(key): self._decode(each) for key, each in value},
             _Set: set,
@@ -220,10 +219,10 @@ class RestorableReplica:
     # --- the fixed parts ---------------------------------------------------------------
 
     def _find_parts(self, thing: Any) -> None:
-        """Everything that a fresh replica is made of, and that it never exchanges."""
-        if id(thing) in self._places:
+        """Collect the mutable objects that make up a new replica, which it never replaces."""
+        if id(thing) in self._indices:
             return
-        self._places[id(thing)] = len(self._parts)
+        self._indices[id(thing)] = len(self._parts)
         self._parts.append(thing)
         for name in _field_names(thing):
             value = getattr(thing, name)
@@ -232,7 +231,7 @@ class RestorableReplica:
                     self._find_parts(each)
 
     def _state_of(self, part: Any) -> tuple[str, ...]:
-        """The fields of a part that hold state."""
+        """Return the names of a part's fields that hold state."""
         return tuple(
             name
             for name in _field_names(part)
@@ -242,37 +241,37 @@ class RestorableReplica:
     def _is_fixed(self, value: Any) -> bool:
         if isinstance(value, dict) and value:
             return all(map(self._is_fixed, value.values()))
-        return id(value) in self._places or isinstance(value, _CODE)
+        return id(value) in self._indices or isinstance(value, _CODE)
 
-    # --- out -----------------------------------------------------------------------------
+    # --- encoding ------------------------------------------------------------------------
 
     def read(self) -> tuple[int, ...]:
-        """The state of the replica, as of its last step."""
+        """Return the replica's state after its last step."""
         self._now_s = self.replica.context.now_s
         state = list(self._was or self._holds)
-        for place, (part, _) in enumerate(self._fields):
-            number, values = state[place], self._getters[place](part)
+        for index, (part, _) in enumerate(self._fields):
+            number, values = state[index], self._getters[index](part)
             # Most steps leave most parts as they were.
-            if values != self._patterns[place].get(number) or (
-                self._now_s and number not in self._shelf.timeless[place]
+            if values != self._patterns[index].get(number) or (
+                self._now_s and number not in self._interned.timeless[index]
             ):
-                state[place] = self._read_part(place, values)
+                state[index] = self._read_part(index, values)
             else:
-                self._holds[place] = number
+                self._holds[index] = number
         return tuple(state)
 
-    def _read_part(self, place: int, values: tuple[Any, ...]) -> int:
-        """The number of the state of a part whose fields are these."""
+    def _read_part(self, index: int, values: tuple[Any, ...]) -> int:
+        """Encode a part with these field values, and return the number of its state."""
         self._exact, self._timeless = not self._now_s, True
-        encoded = tuple([self._encode(value, name) for value, name in zip(values, self._fields[place][1], strict=True)])
-        known = self._shelf.part_numbers[place]
+        encoded = tuple([self._encode(value, name) for value, name in zip(values, self._fields[index][1], strict=True)])
+        known = self._interned.part_numbers[index]
         number = known.get(encoded)
         if number is None:
             number = known[encoded] = len(known)
-            self._shelf.parts[place].append(encoded)
+            self._interned.parts[index].append(encoded)
             if self._timeless:
-                self._shelf.timeless[place].add(number)
-        self._holds[place] = number if self._exact else -1
+                self._interned.timeless[index].add(number)
+        self._holds[index] = number if self._exact else -1
         return number
 
     def _encode(self, value: Any, name: str) -> Any:
@@ -292,8 +291,8 @@ class RestorableReplica:
         if attrs.has(kind) and any(field.type in (float, "float") for field in attrs.fields(kind)):
             return self._encode_made
         if attrs.has(kind) or issubclass(kind, (enum.Enum, msgspec.Struct)):
-            return lambda value, name: self._shelf.number(value)
-        raise TypeError(f"a replica holds a {kind.__name__}, which Mould does not know: teach it")
+            return lambda value, name: self._interned.number(value)
+        raise TypeError(f"cannot encode a {kind.__name__} in a replica; add an encoder to RestorableReplica")
 
     def _encode_time(self, value: float, name: str) -> float:
         if name in _DURATIONS:
@@ -312,28 +311,28 @@ class RestorableReplica:
         return _Dict([(self._encode_key(key), self._encode(each, name)) for key, each in items])
 
     def _encode_key(self, key: Any) -> Any:
-        return key if type(key) in _PLAIN else self._shelf.number(key)
+        return key if type(key) in _PLAIN else self._interned.number(key)
 
     def _encode_mutable(self, value: Any, name: str) -> Any:
-        place = self._places.get(id(value))
-        return self._encode_made(value, name) if place is None else _Part((place,))
+        index = self._indices.get(id(value))
+        return self._encode_made(value, name) if index is None else _Part((index,))
 
     def _encode_made(self, value: Any, name: str) -> _Made:
         names = _field_names(value)
         return _Made((type(value), tuple([self._encode(getattr(value, each), each) for each in names])))
 
-    # --- in --------------------------------------------------------------------------------
+    # --- decoding --------------------------------------------------------------------------
 
     def set(self, state: tuple[int, ...]) -> None:
-        """Put the replica into a state that :meth:`read` gave; its now is 0."""
-        for place, number in enumerate(state):
-            patterns = self._patterns[place]
+        """Restore the replica to a state that :meth:`read` returned. Its current time becomes 0."""
+        for index, number in enumerate(state):
+            patterns = self._patterns[index]
             if number not in patterns:
-                patterns[number] = tuple([self._decode(value) for value in self._shelf.parts[place][number]])
-            if self._holds[place] == number:
-                continue  # as the last step left it
-            part, names = self._fields[place]
-            for name, value in zip(names, self._shelf.parts[place][number], strict=True):
+                patterns[number] = tuple([self._decode(value) for value in self._interned.parts[index][number]])
+            if self._holds[index] == number:
+                continue  # unchanged since the last step
+            part, names = self._fields[index]
+            for name, value in zip(names, self._interned.parts[index][number], strict=True):
                 if type(value) is _Machine:
                     _set_machine(part, value)
                 else:
@@ -357,20 +356,20 @@ class RestorableReplica:
 
 
 def _set_machine(holder: Any, at: _Machine) -> None:
-    """Give ``holder`` its machine anew, above the core that it has, in the state it was in."""
+    """Give ``holder`` a new Automat machine around its existing core, in the encoded state."""
     kind, state = at
     machine, states = _MACHINES[kind]
     holder.machine = machine(holder.core, states[state])
 
 
-# --- numbers that only have to differ --------------------------------------------------------
+# --- renumbering of tokens -------------------------------------------------------------------
 
 
 def renumber(replica: Replica, pending: tuple[Persist | ReadLog, ...]) -> tuple[Persist | ReadLog, ...]:
-    """Count the tokens of the disk from 1 again, and the ticks within one heartbeat.
+    """Renumber the replica's disk tokens from 1, and reduce its tick counter modulo one heartbeat.
 
-    :param pending: what the disk has not answered yet.
-    :returns: the same under the new tokens.
+    :param pending: the disk operations that have not completed.
+    :returns: the same operations with their new tokens.
     """
     replica._ticks %= 2
     journal, server = replica.journal, replica.server

@@ -1,6 +1,6 @@
-"""A counterexample as text: for people to read, to keep in a file, and to replay.
+"""The text format of counterexamples, for display, storage and replay.
 
-A line says what happens to which node; lines that begin with ``#`` are for people.
+Each line describes one event on one node. Lines that begin with ``#`` are comments.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from txvbcast.sim.explore.scopes import SCOPES, Scope
 from txvbcast.sim.explore.search import Counterexample, SearchEvent
 from txvbcast.sim.formatting import message_text
 
-#: The line between how the cluster settles and what happens to it.
+#: The line that separates the settling of the cluster from the steps of the search.
 SETTLED = "settled"
 
 
 class TraceError(ValueError):
-    """A line of a trace that cannot be understood, or that does not fit the run."""
+    """A trace line is malformed, or does not match the nodes' behaviour."""
 
 
 @attrs.frozen
 class TraceLine:
-    """One happening as it is written down; ``sender`` and ``text`` are those of a message that arrives."""
+    """One parsed line of a trace. For a delivery, ``sender`` and ``text`` identify the message."""
 
     number: int
     node_id: int
@@ -35,25 +35,25 @@ class TraceLine:
 
 @attrs.frozen
 class SavedTrace:
-    """A counterexample as it stands in a file."""
+    """A counterexample parsed from a trace file. ``what`` is the expected violation."""
 
     scope: Scope
     lines: tuple[TraceLine, ...]
     what: str
 
 
-def text_of(happening: SearchEvent) -> str:
-    """A happening as a line."""
-    if happening.packet is not None:
-        packet = happening.packet
-        return f"{happening.node_id} receives {packet.sender} {message_text(packet.message)}"
-    # Who a peer is, and what a disk holds, follows from what has happened.
-    words = (each for each in (happening.node_id, *happening.event) if isinstance(each, (int, str)))
+def text_of(event: SearchEvent) -> str:
+    """Format an event as a trace line."""
+    if event.packet is not None:
+        packet = event.packet
+        return f"{event.node_id} receives {packet.sender} {message_text(packet.message)}"
+    # Peer identities and disk contents are omitted, because the replay derives them from earlier events.
+    words = (each for each in (event.node_id, *event.event) if isinstance(each, (int, str)))
     return " ".join(map(str, words))
 
 
 def written(found: Counterexample) -> str:
-    """The whole of a trace file."""
+    """Format a counterexample as a complete trace file."""
     lines = [f"scope {found.scope.name}", f"# {found.scope.about}", "", "# The cluster settles."]
     lines += [*map(text_of, found.settling), SETTLED]
     for number, step in enumerate(found.steps, 1):
@@ -62,18 +62,18 @@ def written(found: Counterexample) -> str:
 
 
 def shown(found: Counterexample) -> str:
-    """What people want to see first: the steps after the cluster has settled, and what is wrong then."""
-    lines = [f"scope {found.scope.name}: {found.scope.about}", f"({len(found.settling)} events until it has settled)"]
+    """Format a counterexample for display: the steps after the cluster settled, and the violation."""
+    lines = [f"scope {found.scope.name}: {found.scope.about}", f"({len(found.settling)} events to settle the cluster)"]
     for number, step in enumerate(found.steps, 1):
-        first, *rest = [text_of(happening) for happening in step] or ["(nothing)"]
+        first, *rest = [text_of(event) for event in step] or ["(nothing)"]
         lines += [f"{number:3d}. node {first}", *(f"     node {each}" for each in rest)]
     return "\n".join([*lines, f"     {found.what}"])
 
 
 def read(text: str) -> SavedTrace:
-    """The trace in a file.
+    """Parse a trace file.
 
-    :raises TraceError: a line cannot be understood.
+    :raises TraceError: if a line is malformed or the scope is missing.
     """
     scope: Scope | None = None
     what = ""
@@ -101,7 +101,7 @@ def _words(text: str) -> Iterator[tuple[int, list[str]]]:
 def _scope(number: int, words: list[str]) -> Scope:
     name = words[1] if len(words) == 2 else ""
     if name not in SCOPES:
-        raise TraceError(f"line {number}: no scope is called {name!r}; there are: {', '.join(SCOPES)}")
+        raise TraceError(f"line {number}: unknown scope {name!r}; the scopes are: {', '.join(SCOPES)}")
     return SCOPES[name]
 
 
@@ -113,7 +113,7 @@ def _line(number: int, words: list[str]) -> TraceLine:
             return TraceLine(number, int(words[0]), (words[1], words[2], int(words[3])))
         return TraceLine(number, int(words[0]), (words[1], *_numbers(words[2:])))
     except (IndexError, ValueError) as error:
-        raise TraceError(f"line {number}: {' '.join(words)!r} says nothing that can happen to a node") from error
+        raise TraceError(f"line {number}: {' '.join(words)!r} is not a valid event") from error
 
 
 def _numbers(words: Iterable[str]) -> tuple[int, ...]:
