@@ -34,10 +34,10 @@ class LeaseTests(unittest.TestCase):
         self.assertGreater(sum(map(run, SEEDS)), 0)
 
     def test_master_that_shortens_leases_is_detected(self) -> None:
-        def follow(term: lessor.Term, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
+        def sync(term: lessor.Term, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
             term.ends_s = {lease: term.ends_s.get(lease, now_s + 0.5) for lease in times}
 
-        self.patch(lessor.Term, "follow", follow)
+        self.patch(lessor.Term, "sync", sync)
         self.assertRaises(Violation, lambda: [run(seed) for seed in SEEDS])
         self.flushLoggedErrors()
 
