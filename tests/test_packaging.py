@@ -102,7 +102,7 @@ class ArchiveTests(unittest.TestCase):
         self.assertEqual(described.description_content_type, "text/markdown")
         text = described.description or ""
         self.assertTrue(text.startswith("# txvbcast\n"))
-        self.assertIn("| docs/operations/running.md | ", text)
+        self.assertIn("| Running a cluster | ", text)
         links = re.findall(r"\]\(([^)]*)\)", text)
         self.assertEqual([link for link in links if not link.startswith(("https://", "http://"))], [])
 

@@ -9,7 +9,7 @@ from txvbcast.wire.messages import Mode
 if TYPE_CHECKING:
     from txvbcast.service import Service
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "Aborted",
