@@ -12,28 +12,28 @@ PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.rglob("*.md")),
 
 
 def blocks(page: str, language: str = "") -> list[str]:
-    """The fenced blocks of a language, without their fences."""
+    """Return the contents of the fenced code blocks that are marked with ``language``."""
     return re.findall(rf"^```{language}\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
 
 
 def prose(page: str) -> str:
-    """A page without its fenced blocks."""
+    """Return the page without its fenced code blocks."""
     return re.sub(r"^```.*?^```$", "", page, flags=re.DOTALL | re.MULTILINE)
 
 
 def code(page: str) -> list[str]:
-    """What stands between backticks in the prose."""
+    """Return the inline code spans outside fenced code blocks."""
     return re.findall(r"`([^`]+)`", prose(page).replace("\n", " "))
 
 
 def rows(page: str, heading: str) -> list[list[str]]:
-    """The cells of the first table below a heading, without its head."""
+    """Return the cells of the first table after ``heading``, row by row, without the header row."""
     _, _, rest = page.partition(f"{heading}\n")
     (lines,) = re.findall(r"\A(?:[^|\n][^\n]*\n|\n)*((?:\|[^\n]*\n)+)", rest)
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines.splitlines()[2:]]
 
 
 def anchors(page: str) -> set[str]:
-    """The names by which links reach the headings of a page."""
+    """Return the link anchors of the page's headings."""
     headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}

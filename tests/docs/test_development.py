@@ -28,26 +28,23 @@ from txvbcast.wire.kv_operations import OPERATIONS_MAX
 class KeyValueTests(unittest.SynchronousTestCase):
     """``docs/development/key-value-store.md``."""
 
-    def test_bounds(self) -> None:
-        """Each is the one that is kept."""
+    def test_limits_table_matches_the_code(self) -> None:
         table = dict(rows((DOCS / "development/key-value-store.md").read_text(), "## Limits"))
-        changes = f"{history.CHANGES:,}".replace(",", " ")
-        for name, said in (
-            ("characters of a key", f"{KEY_CHARS_MAX}, and none is empty"),
-            ("conditions, steps if they hold, and steps if not, of a transaction", f"{OPERATIONS_MAX} each"),
-            ("keys that one step of a transaction reads", f"{KEYS_MAX}, or {VALUES_BYTES_MAX >> 20} MiB; "),
-            ("changes that are kept", f"{changes} at least, of {history.BYTES_MAX >> 20} MiB in all at most"),
-            ("watches", f"{HttpLimits().watches_max} over HTTP on each node, {WATCHES_MAX} on each connection "),
+        for name, expected in (
+            ("key length", f"1 to {KEY_CHARS_MAX} characters"),
+            ("conditions, `then` operations and `else` operations", f"{OPERATIONS_MAX} each"),
+            ("keys read by one operation", f"{KEYS_MAX}, or {VALUES_BYTES_MAX >> 20} MiB; "),
+            ("key history", f"at least {history.CHANGES:,} changes, unless they exceed {history.BYTES_MAX >> 20} MiB"),
+            ("watches", f"{HttpLimits().watches_max} per node over HTTP, {WATCHES_MAX} per Python client connection"),
         ):
-            self.assertIn(said, table[name])
+            self.assertIn(expected, table[name])
 
 
-class ProgramTests(unittest.TestCase):
-    """The first lines of ``docs/development/python-client.md`` and ``docs/development/etcd-compatibility.md``,
-    beside the cluster of the README."""
+class OpeningExampleTests(unittest.TestCase):
+    """The first examples of ``python-client.md`` and ``etcd-compatibility.md``."""
 
     def start(self) -> LocalCluster:
-        """That cluster."""
+        """Start a three-node TLS cluster like the README's."""
         cluster = LocalCluster(Path(self.mktemp()).absolute() / "cluster", 3, closed=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
@@ -55,47 +52,64 @@ class ProgramTests(unittest.TestCase):
         wait_for_lowest_master(cluster)
         return cluster
 
-    def run_there(self, cluster: LocalCluster, *words: str) -> str:
-        """What a program says that finds nothing wrong."""
+    def run_command(self, cluster: LocalCluster, *words: str) -> str:
+        """Run a command next to the cluster's directory, assert that it succeeds, and return its output."""
         folder = cluster.directory.parent
         done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=60)
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         return done.stdout
 
-    def test_client(self) -> None:
-        """It works with the first node that it names."""
+    def test_client_example_writes_and_reads_a_key(self) -> None:
         program, *_ = blocks((DOCS / "development/python-client.md").read_text(), "python")
         cluster = self.start()
         for node_id, port in ((1, 8411), (2, 8421)):
             program = program.replace(f":{port}", f":{load(cluster[node_id].config).listen.client.port}")
-        self.assertEqual(self.run_there(cluster, sys.executable, "-c", program), "b'hello'\n")
+        self.assertEqual(self.run_command(cluster, sys.executable, "-c", program), "b'hello'\n")
 
     @extended
-    def test_etcdctl(self) -> None:
-        """It hears of addresses that it can use as well."""
+    def test_etcdctl_example_succeeds_and_members_have_https_urls(self) -> None:
         if shutil.which("etcdctl") is None:
             raise unittest.SkipTest("etcdctl is not installed: it is in Debian's package etcd-client")
         lines, *_ = blocks((DOCS / "development/etcd-compatibility.md").read_text())
         cluster = self.start()
         addresses = [load(node.config).listen.etcd for node in cluster.nodes.values()]
         script = lines.replace("127.0.0.1:8413", str(addresses[0])) + "etcdctl member list --write-out=json\n"
-        said = self.run_there(cluster, "bash", "-ec", f"export ETCDCTL_API=3\n{script}")
-        self.assertTrue(said.startswith("OK\ngreeting\nhello\n"), said)
-        members = json.loads(said.splitlines()[-1])["members"]
+        output = self.run_command(cluster, "bash", "-ec", f"export ETCDCTL_API=3\n{script}")
+        self.assertTrue(output.startswith("OK\ngreeting\nhello\n"), output)
+        members = json.loads(output.splitlines()[-1])["members"]
         self.assertEqual([member["clientURLs"] for member in members], [[f"https://{each}"] for each in addresses])
 
 
 class EmbeddingTests(ClusterCase):
-    """The program in ``docs/development/embedding.md``."""
+    """The examples in ``docs/development/embedding.md``."""
 
-    def test_program(self) -> None:
-        """It runs as it stands there, on every node."""
-        (program,) = blocks((DOCS / "development/embedding.md").read_text(), "python")
-        cluster = self.make()
-        path = cluster.directory / "seats.py"
-        path.write_text(program)
-        self.run_with(lambda node: (str(path), node.config.name))
+    def write_examples(self) -> Path:
+        """Create a cluster, save the examples in its directory, and return that directory."""
+        script, tac = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        directory = self.make().directory
+        (directory / "seats.py").write_text(script)
+        (directory / "seats.tac").write_text(tac)
+        return directory
+
+    def test_script_commits_in_every_mode(self) -> None:
+        self.write_examples()
+        self.run_with(lambda node: ("seats.py", node.config.name))
         self.run_cluster()
+        self.assert_seats_are_replicated()
+
+    @extended
+    def test_tac_file_commits_in_every_mode(self) -> None:
+        directory = self.write_examples()
+        twistd = (
+            "import os, sys; from twisted.scripts.twistd import run; os.environ['NODE_CONFIG'] = sys.argv.pop(); run()"
+        )
+        options = ("--nodaemon", "--pidfile=", "--python", str(directory / "seats.tac"))
+        self.run_with(lambda node: ("-c", twistd, *options, node.config.name))
+        self.run_cluster()
+        self.assert_seats_are_replicated()
+
+    def assert_seats_are_replicated(self) -> None:
+        """Take seats through every node and in every mode, and check the remaining count."""
         self.assertEqual(self.take(2, "2pc"), "99 seats left")
         self.assertEqual(self.take(3, "3pc"), "98 seats left")
         self.assertEqual(self.take(1, "broadcast"), "97 seats left")
@@ -104,7 +118,7 @@ class EmbeddingTests(ClusterCase):
         )
 
     def take(self, node_id: int, mode: str) -> str:
-        """Take a seat; what the client hears."""
+        """Take a seat, and return the transaction's result."""
         submission: Submission = put(node_id, f"row {time.monotonic()}")
         submission.rm, submission.payload, submission.mode = "seats", b"row 7", mode
         return str(self.submit(submission).facts.get("result"))

@@ -1,8 +1,9 @@
-"""The programs on the pages about resource managers and asyncio run as they stand there."""
+"""The manual's resource manager and asyncio examples run unmodified."""
 
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -17,20 +18,20 @@ from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config.file import load
 
-#: What makes the example's ``commit`` fail for one of its payloads.
-SOUND = "        name, amount = read(tx.payload)\n        balance"
-BROKEN = '        name, amount = read(tx.payload)\n        assert name != "bob", "no bob"\n        balance'
+#: Replacing SOUND with BROKEN makes the example's ``commit`` raise for the account "bob".
+SOUND = "        name, amount = parse(tx.payload)\n        balance"
+BROKEN = '        name, amount = parse(tx.payload)\n        assert name != "bob", "no bob"\n        balance'
 
 
 class ManagerCase(ClusterCase):
-    """Nodes with the manager of the page."""
+    """Base class for clusters that run the example's accounts manager."""
 
     def start_accounts(self) -> None:
-        """A cluster at rest."""
+        """Start a cluster with the accounts plugin, and wait until it has settled."""
         cluster = self.make()
         self.folder = cluster.directory / "code" / "twisted" / "plugins"
         self.folder.mkdir(parents=True)
-        (self.program,) = blocks((DOCS / "development/resource-managers.md").read_text(), "python")
+        self.program, _ = blocks((DOCS / "development/resource-managers.md").read_text(), "python")
         self.write(self.program)
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
@@ -44,36 +45,35 @@ class ManagerCase(ClusterCase):
         self.run_cluster()
 
     def write(self, program: str) -> None:
-        """Put the module where nodes find it."""
+        """Install ``program`` as the nodes' plugin module."""
         (self.folder / "accounts_plugin.py").write_text(program)
 
     def database(self, node: LocalNode) -> Path:
-        """Where a node's manager keeps its accounts."""
+        """Return the path of a node's accounts database."""
         return node.config.parent / f"accounts{node.node_id}.db"
 
     def accounts(self) -> list[dict[str, int]]:
-        """Of every node."""
-        return [self.held(self.database(node)) for node in self.cluster.nodes.values()]
+        """Return the balances on each node."""
+        return [self.balances(self.database(node)) for node in self.cluster.nodes.values()]
 
-    def held(self, database: Path) -> dict[str, int]:
-        """The accounts in a database; none before there is a table."""
+    def balances(self, database: Path) -> dict[str, int]:
+        """Return the balances in a database, which are empty until its tables exist."""
         with closing(sqlite3.connect(database)) as connection:
             tables = connection.execute("SELECT name FROM sqlite_master").fetchall()
             return dict(connection.execute("SELECT name, balance FROM accounts")) if tables else {}
 
     def pay(self, node_id: int, payload: str, mode: str = "broadcast") -> Submission:
-        """Hand a transaction in; how it went."""
+        """Submit a transaction to the accounts manager, and return the completed submission."""
         submission = put(node_id, "pay")
         submission.rm, submission.payload, submission.mode = "accounts", payload.encode(), mode
         return self.submit(submission)
 
 
 @extended
-class Accounts(ManagerCase):
-    """What the page promises."""
+class AccountsTests(ManagerCase):
+    """The accounts manager as a plugin."""
 
-    def test_program(self) -> None:
-        """Votes, results, and a state that outlives a node that is killed."""
+    def test_overdraft_is_refused_and_balances_survive_a_killed_node(self) -> None:
         self.start_accounts()
         self.assertEqual(self.pay(1, "ann 10").facts["result"], "10")
         refused = self.pay(1, "ann -20", "2pc")
@@ -87,69 +87,67 @@ class Accounts(ManagerCase):
         self.restart(3)
         self.wait_home()
         self.assertEqual(self.pay(3, "ann 1").facts["result"], "14")
-        self.wait_until("all have it", lambda: self.accounts() == [{"ann": 14, "nobody": 0}] * 3)
+        self.wait_until("all nodes have the balances", lambda: self.accounts() == [{"ann": 14, "nobody": 0}] * 3)
 
 
 @extended
-class Failing(ManagerCase):
-    """``commit`` raises."""
+class FailingCommitTests(ManagerCase):
+    """An accounts manager whose ``commit`` raises."""
 
     def check_cluster(self) -> None:
-        """The logs have the failures that the test wants."""
+        """Skip the usual checks, because the logs contain intended failures."""
 
-    def test_until_it_is_mended(self) -> None:
-        """Nodes stop at that entry, however often they are started, and perform it once the program is right."""
+    def test_nodes_stop_at_the_entry_until_the_manager_is_fixed(self) -> None:
         self.start_accounts()
         self.pay(1, "ann 1")
-        self.start_anew(self.program.replace(SOUND, BROKEN))
+        self.restart_all(self.program.replace(SOUND, BROKEN))
         self.wait_home()
         self.pay(1, "bob 7")
         for times in (1, 2):
-            self.wait_for_the_end(times)
-            self.start_anew(self.program.replace(SOUND, BROKEN))
-        self.wait_for_the_end(3)
-        self.start_anew(self.program)
+            self.wait_for_halt(times)
+            self.restart_all(self.program.replace(SOUND, BROKEN))
+        self.wait_for_halt(3)
+        self.restart_all(self.program)
         self.wait_home()
         self.assertEqual(self.pay(2, "bob 1").facts["result"], "8")
-        self.wait_until("all have it", lambda: self.accounts() == [{"ann": 1, "bob": 8}] * 3)
+        self.wait_until("all nodes have the balances", lambda: self.accounts() == [{"ann": 1, "bob": 8}] * 3)
 
-    def start_anew(self, program: str) -> None:
-        """All nodes, with that program."""
+    def restart_all(self, program: str) -> None:
+        """Restart all nodes with ``program`` as their plugin."""
         for node in self.cluster.nodes.values():
             node.stop()
         self.write(program)
         for node in self.cluster.nodes.values():
             node.start()
 
-    def wait_for_the_end(self, times: int) -> None:
-        """A majority ends by itself and says why; without one, the last node does not know that the log has decided."""
+    def wait_for_halt(self, times: int) -> None:
+        """Wait until a majority has exited and logged why. The last node may never learn of the commit."""
         nodes = self.cluster.nodes.values()
         until_s = time.monotonic() + 60
         while sum(node.process is not None and node.process.poll() is not None for node in nodes) < 2:
             self.assertLess(time.monotonic(), until_s)
             time.sleep(0.1)
-        reasons = [line for node in nodes for line in node.log.read_text().splitlines() if " stops: no bob; " in line]
+        lines = [line for node in nodes for line in node.log.read_text().splitlines()]
+        reasons = [line for line in lines if re.search(r"stopping node \d: no bob; ", line)]
         self.assertGreaterEqual(len(reasons), 2 * times)
         for reason in reasons:
-            for part in ("resource manager accounts raised this AssertionError", "transaction 0 (request id", "entry "):
+            for part in ("resource manager accounts raised this AssertionError", "transaction 0 (request ID", "entry "):
                 self.assertIn(part, reason)
 
 
 @extended
-class Served(ManagerCase):
-    """The same accounts, in a program of their own."""
+class ExternalManagerTests(ManagerCase):
+    """The accounts manager as an external resource manager."""
 
-    def test_program(self) -> None:
-        """It hears what the cluster has committed."""
-        page = (DOCS / "development/serving.md").read_text()
+    def test_served_manager_applies_committed_transactions(self) -> None:
+        page = (DOCS / "development/resource-managers.md").read_text()
         cluster = self.make()
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
-                config.write(blocks(page, "yaml")[0])
+                config.write(blocks(page, "yaml")[1])
         self.run_cluster()
-        (accounts,) = blocks((DOCS / "development/resource-managers.md").read_text(), "python")
+        accounts, program = blocks(page, "python")
         (cluster.directory / "accounts_plugin.py").write_text(accounts)
-        (program,) = blocks(page, "python")
         for node_id, port in ((1, "8411"), (2, "8421")):
             program = program.replace(f":{port}", f":{load(cluster[node_id].config).listen.client.port}")
         environment = {"PYTHONPATH": os.pathsep.join(map(str, (cluster.directory, ROOT)))}
@@ -159,21 +157,22 @@ class Served(ManagerCase):
         self.addCleanup(process.kill)
         for number in range(3):
             self.assertEqual(self.pay(1, f"ann {number}").facts["result"], "")
-        self.wait_until("it has performed all", lambda: self.held(folder / "accounts.db") == {"ann": 3})
+        self.wait_until("the manager has applied all transactions", lambda: self.balances(folder / "accounts.db") == {"ann": 3})
         self.assertIsNone(process.poll())
 
 
 @extended
-class Asyncio(ClusterCase):
-    """Both programs of the page."""
+class AsyncioTests(ClusterCase):
+    """The two asyncio examples in ``docs/development/python-client.md``."""
 
-    def test_programs(self) -> None:
+    def test_examples_store_and_list_keys(self) -> None:
         cluster = self.start()
         arguments = [str(cluster.directory / "certs" / "admin.pem")]
         for node in cluster.nodes.values():
             address = load(node.config).listen.client
             arguments.append(f"tcp:{address.host}:{address.port}")
-        programs = blocks((DOCS / "development/asyncio.md").read_text(), "python")
+        page = (DOCS / "development/python-client.md").read_text()
+        programs = [block for block in blocks(page, "python") if block.startswith("import asyncio")]
         keys = (["city/Bonn", "city/Köln", "city/Ulm"], ["tree/ash", "tree/elm", "tree/oak"])
         for program, stored in zip(programs, keys, strict=True):
             ran = subprocess.run(
@@ -187,4 +186,4 @@ class Asyncio(ClusterCase):
             self.assertEqual(ran.stdout.splitlines()[:2], ["stored: [True, True, True]", f"keys: {stored}"])
 
     def check_cluster(self) -> None:
-        """Nothing but what the programs print is looked at."""
+        """Skip the usual checks; only the examples' output matters."""
