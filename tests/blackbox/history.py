@@ -144,7 +144,7 @@ def _wrong_deliveries(
 def _wrong_stores(stores: Mapping[int, Mapping[str, tuple[bytes, int]]], writes: Sequence[Logged]) -> list[str]:
     model = Registers()
     for write in writes:
-        model.perform(write.request, write.place[0])
+        model.apply(write.request, write.place[0])
     return [f"the keys of node {k} do not match the log" for k, store in stores.items() if store != model.values]
 
 

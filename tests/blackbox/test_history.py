@@ -76,7 +76,7 @@ class EvidenceTests(unittest.TestCase):
             "more transactions than the log", delivered={1: good, 2: {"life1": (*LINES, (4, 0, "w1"))}}
         )
         swapped = (LINES[0], LINES[2], LINES[1], LINES[3])
-        self.assert_complaint("performed different things", delivered={1: good, 2: {"life1": swapped}})
+        self.assert_complaint("applied different transactions", delivered={1: good, 2: {"life1": swapped}})
 
     def test_incarnations_are_ordered_by_number_and_not_alphabetically(self) -> None:
         incarnations = {f"life{number}": LINES[:1] for number in range(1, 10)}

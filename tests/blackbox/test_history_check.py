@@ -8,7 +8,7 @@ from twisted.trial import unittest
 from txvbcast.sim import linearizability
 from txvbcast.sim.history_check import (
     AFTER_ALL,
-    TOLD_MAX,
+    REPORTED_MAX,
     ClientCall,
     Get,
     GetResult,
@@ -83,7 +83,7 @@ class HistoryCheckTests(unittest.TestCase):
 
     def test_write_at_a_different_position_is_reported(self) -> None:
         later = attrs.evolve(FIRST, place=(2, 0))
-        self.assert_complaint("another place", [later], [logged(FIRST)])
+        self.assert_complaint("a different position", [later], [logged(FIRST)])
 
     def test_write_applied_twice_is_reported(self) -> None:
         unknown = ClientCall("first", FIRST.request, 0)
@@ -140,8 +140,8 @@ class HistoryCheckTests(unittest.TestCase):
 
     def test_long_list_of_violations_is_truncated_with_a_count(self) -> None:
         complaints = check([write(f"w{seq}", (seq, 0), seq, seq + 0.5) for seq in range(1, 21)], [])
-        self.assertEqual(len(complaints), TOLD_MAX + 1)
-        self.assertIn(f"{20 - TOLD_MAX} cases more", complaints[-1])
+        self.assertEqual(len(complaints), REPORTED_MAX + 1)
+        self.assertIn(f"{20 - REPORTED_MAX} cases more", complaints[-1])
 
 
 class PrefixTests(unittest.TestCase):

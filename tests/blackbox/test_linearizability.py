@@ -17,8 +17,8 @@ from txvbcast.sim.linearizability import (
     RegisterRead,
     RegisterSwap,
     RegisterWrite,
+    apply,
     check,
-    perform,
 )
 
 A, B, C = b"a", b"b", b"c"
@@ -157,7 +157,7 @@ def linearizable_history(seed: int, count: int, clients: int, keys: int, unknown
         action: Action = RegisterRead(before) if kind == "read" else RegisterWrite(new)
         if kind == "swap":
             action = RegisterSwap(expected, new, expected == before)
-        _, values[key] = perform(action, before)
+        _, values[key] = apply(action, before)
         made.append(Operation(f"op{number}", key, action, called, returned))
         if kind != "read" and rng.random() < unknown:
             unknown_action = attrs.evolve(action, happened=None) if isinstance(action, RegisterSwap) else action
@@ -211,7 +211,7 @@ def is_legal(order: Sequence[Operation]) -> bool:
         return False
     value = None
     for operation in order:
-        legal, value = perform(operation.action, value)
+        legal, value = apply(operation.action, value)
         if not legal:
             return False
     return True

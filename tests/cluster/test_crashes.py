@@ -146,7 +146,7 @@ class WholeClusterTests(ClusterCase):
             self.shut_down(1)
             load.wait_committed(100)
         self.assert_all_committed(load)
-        self.assertIn("handing over mastership: handing over to node 2: stopping", cluster[1].log.read_text())
+        self.assertIn("giving up mastership: handing over to node 2: stopping", cluster[1].log.read_text())
         for node_id in (2, 3):
             changes = self.events(node_id, "master_changed", "node_failed", "quorum_lost")
             self.assertEqual((changes[0]["kind"], changes[0]["master"]), ("master_changed", 2))

@@ -335,4 +335,6 @@ class SnapshotTests(CatchupCase):
         state = self.snapshot(6, SECOND)
         seen = msgspec.structs.replace(state.prefix, seen=(OriginFlights(2, 1, 1, (1,)),))
         out = self.load_snapshot(msgspec.structs.replace(state, prefix=seen))
-        self.assertEqual([[tx_slice.ticket for tx_slice in reply.shares] for reply in only(ReplyUnknown, out)], [[7]])
+        self.assertEqual(
+            [[tx_slice.ticket for tx_slice in reply.tx_slices] for reply in only(ReplyUnknown, out)], [[7]]
+        )

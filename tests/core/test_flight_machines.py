@@ -415,7 +415,7 @@ class CoordinatorPropertyTests(CoordinatorCase):
             *only(ReplyAborted, everything),
             *only(ReplyUnknown, everything),
         ]
-        tx_slices = [tx_slice for answer in answers for tx_slice in answer.shares]
+        tx_slices = [tx_slice for answer in answers for tx_slice in answer.tx_slices]
         answered = [
             (tx_slice.ticket, tx_slice.place + more) for tx_slice in tx_slices for more in range(tx_slice.count)
         ]

@@ -232,7 +232,7 @@ class WorldTests(unittest.SynchronousTestCase):
         self.assertEqual(first.answer, second.answer)
         self.assertEqual(third.answer, fourth.answer)
         self.assertIsInstance(third.answer, Committed)
-        applied = [payload for _, payload in world.nodes[3].recorder.performed]
+        applied = [payload for _, payload in world.nodes[3].recorder.applied]
         self.assertEqual(applied, [b"first", b"third"])
 
     def test_result_is_reported_only_after_the_forwarding_node_has_applied_it(self) -> None:
@@ -244,7 +244,7 @@ class WorldTests(unittest.SynchronousTestCase):
             applied.addCallback(
                 lambda committed: (
                     (committed.seq, committed.result)
-                    in [(seq, b"done " + payload) for seq, payload in recorder.performed]
+                    in [(seq, b"done " + payload) for seq, payload in recorder.applied]
                 )
             )
             world.run(0.02)
@@ -262,7 +262,7 @@ class WorldTests(unittest.SynchronousTestCase):
         world.run(3.0)
         self.assertEqual({outcome.kind for outcome in named}, {"committed"})
         self.assertEqual(nameless.kind, "OutcomeUnknown")
-        self.assertEqual(sorted(payload for _, payload in world.nodes[3].recorder.performed), [b"1", b"2", b"3"])
+        self.assertEqual(sorted(payload for _, payload in world.nodes[3].recorder.applied), [b"1", b"2", b"3"])
 
     def test_rejection_after_a_lost_response_is_an_unknown_outcome(self) -> None:
         world = self.begin(nodes=4)

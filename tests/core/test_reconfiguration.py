@@ -110,7 +110,7 @@ class AdditionTests(MembersCase):
         self.write(world, 4)
         self.assertEqual(self.members(world), dict.fromkeys((1, 2, 3, 4), [1, 2, 3, 4]))
         table = world.nodes[1].driver.replica.journal.table
-        self.assertEqual((table.voters, len(world.nodes[4].recorder.performed)), ((1, 2, 3, 4), 2))
+        self.assertEqual((table.voters, len(world.nodes[4].recorder.applied)), ((1, 2, 3, 4), 2))
         observed = [event["kind"] for _, node_id, event in world.events if node_id == 2 and event["node_id"] == 4]
         self.assertEqual(observed, ["member_added", "node_catching_up", "node_normal"])
         world.check()

@@ -179,7 +179,7 @@ class OnDemandTests(CheckCase):
         self.world.run(3)
         failure = self.failureResultOf(self.world.nodes[1].driver.check_corruption(1), Aborted)
         self.assertIn("node 3", failure.getErrorMessage())
-        self.assertEqual([entry for entry in self.world.performed if entry.flight], [])
+        self.assertEqual([entry for entry in self.world.applied if entry.flight], [])
 
     def test_clients_cannot_submit_a_marker(self) -> None:
         self.assertRaises(ValueError, check_manager, CHECK_MARKER)
@@ -196,7 +196,7 @@ class OnDemandTests(CheckCase):
 
 class PeriodicTests(CheckCase):
     def markers(self) -> int:
-        labels = [label for entry in self.world.performed if entry.flight for label in entry.flight.labels]
+        labels = [label for entry in self.world.applied if entry.flight for label in entry.flight.labels]
         return sum(label.count for label in labels if label.rm == CHECK_MARKER)
 
     def test_one_check_per_interval_also_with_a_new_master(self) -> None:

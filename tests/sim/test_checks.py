@@ -132,7 +132,7 @@ class ReadTests(unittest.SynchronousTestCase):
         """Create a cluster that has applied one write, with no client operations recorded yet."""
         self.world = World(nodes=2)
         for node in self.world.nodes.values():
-            node.recorder.performed.append((1, b"k=1"))
+            node.recorder.applied.append((1, b"k=1"))
         self.reads = ReadCheck()
         self.reads.on_world(self.world)
 

@@ -39,7 +39,7 @@ class DivergenceCase(unittest.SynchronousTestCase):
         world.network.heal()
 
     def applied(self, node_id):
-        return [payload for _, payload in self.world.nodes[node_id].recorder.performed]
+        return [payload for _, payload in self.world.nodes[node_id].recorder.applied]
 
     def reporters(self):
         return {node_id for _, node_id, event in self.world.events if event["kind"] == "log_diverged"}

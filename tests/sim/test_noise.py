@@ -79,10 +79,10 @@ class DeafTests(unittest.SynchronousTestCase):
         world.run(0.2)
         node.freeze()
         node.thaw()
-        self.assertNotIn((1, b"said meanwhile"), node.recorder.performed)
+        self.assertNotIn((1, b"said meanwhile"), node.recorder.applied)
         node.listen()
         world.run(0.2)
-        self.assertEqual([payload for _, payload in node.recorder.performed], [b"said meanwhile"])
+        self.assertEqual([payload for _, payload in node.recorder.applied], [b"said meanwhile"])
 
     def test_deaf_node_notices_no_pause_and_is_marked_failed(self) -> None:
         world = self.world()

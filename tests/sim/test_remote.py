@@ -202,8 +202,8 @@ class UnknownOutcomeTests(unittest.SynchronousTestCase):
             fixture = ClientFixture(3)
             (outcome,) = fixture.program.submit([b"k=first"], timeout_s=0.3)
             if committed_before:
-                performed = fixture.world.nodes[1].recorder.performed
-                fixture.world.run_until(lambda there=performed: bool(there), 1.0, "the master applies it", 0.0001)
+                applied = fixture.world.nodes[1].recorder.applied
+                fixture.world.run_until(lambda there=applied: bool(there), 1.0, "the master applies it", 0.0001)
             for node_id in (1, 2, 3):
                 fixture.world.freeze(node_id)
             fixture.world.run(2.0)
@@ -218,9 +218,9 @@ class UnknownOutcomeTests(unittest.SynchronousTestCase):
             fixture.end()
             self.assertIsInstance(again.answer, Committed)
             assert isinstance(again.answer, Committed)
-            performed = [payload for _, payload in fixture.world.nodes[1].recorder.performed]
-            self.assertEqual(len(performed), 1)
-            self.assertEqual(again.answer.result, b"done " + performed[0])
+            applied = [payload for _, payload in fixture.world.nodes[1].recorder.applied]
+            self.assertEqual(len(applied), 1)
+            self.assertEqual(again.answer.result, b"done " + applied[0])
 
 
 #: A fault profile that makes clients fail over. It is small, so that many seeds can be run.

@@ -53,9 +53,9 @@ class CompactionTests(SnapshotCase):
         world.run(1)
         world.restart(2)
         world.run_until(world.quiet, 10, "the node is back")
-        performed = world.nodes[2].recorder.performed
-        self.assertEqual(performed, world.nodes[1].recorder.performed)
-        self.assertEqual(len(performed), 200)
+        applied = world.nodes[2].recorder.applied
+        self.assertEqual(applied, world.nodes[1].recorder.applied)
+        self.assertEqual(len(applied), 200)
         world.check()
 
     def test_log_stays_between_one_and_two_snapshot_intervals(self) -> None:
@@ -95,13 +95,13 @@ class SnapshotTransferTests(SnapshotCase):
         self.assertGreater(world.disks[1].begin, 50)
         world.restart(3)
         world.run_until(world.quiet, 20, "the node is back")
-        self.assertEqual(world.nodes[3].recorder.performed, world.nodes[1].recorder.performed)
+        self.assertEqual(world.nodes[3].recorder.applied, world.nodes[1].recorder.applied)
         self.write(world, 100, node_id=3)
         world.run(1)
         world.crash(3)
         world.restart(3)
         world.run_until(world.quiet, 20, "the node is back")
-        self.assertEqual(len(world.nodes[3].recorder.performed), 420)
+        self.assertEqual(len(world.nodes[3].recorder.applied), 420)
         world.check()
 
 
@@ -118,7 +118,7 @@ class WitnessTests(SnapshotCase):
         world.restart(2)
         world.run_until(lambda: world.nodes[2].driver.replica.has_quorum, 10, "node 2 is master")
         self.write(world, 1, node_id=2)
-        self.assertEqual(len(world.nodes[2].recorder.performed), len(world.outcomes))
+        self.assertEqual(len(world.nodes[2].recorder.applied), len(world.outcomes))
         world.restart(1)
         world.run_until(world.quiet, 20, "node 1 is back")
         world.check()
@@ -165,7 +165,7 @@ class CorruptSnapshotTests(SnapshotCase):
             world.crash(node_id)
             world.restart(node_id)
             world.run_until(world.quiet, 20, "the node has started from its snapshot")
-        self.assertEqual([len(node.recorder.performed) for node in world.nodes.values()], [150] * 3)
+        self.assertEqual([len(node.recorder.applied) for node in world.nodes.values()], [150] * 3)
         world.check()
 
     def test_master_replaces_its_snapshot(self) -> None:

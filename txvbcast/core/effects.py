@@ -195,7 +195,7 @@ class ReplyCommitted(msgspec.Struct, frozen=True):
     :ivar indices: the offset in the entry at which each slice starts.
     """
 
-    shares: tuple[SubmissionSlice, ...]
+    tx_slices: tuple[SubmissionSlice, ...]
     indices: tuple[int, ...]
     flight: FlightId
     seq: int
@@ -208,7 +208,7 @@ class ReplyForwarded(msgspec.Struct, frozen=True):
     :ivar results: the result of each transaction in the slice.
     """
 
-    share: SubmissionSlice
+    tx_slice: SubmissionSlice
     seq: int
     index: int
     results: tuple[bytes, ...]
@@ -217,7 +217,7 @@ class ReplyForwarded(msgspec.Struct, frozen=True):
 class ReplyAborted(msgspec.Struct, frozen=True):
     """Fail these transactions with ``Aborted``, or with ``NoQuorum`` if ``no_quorum`` is set."""
 
-    shares: tuple[SubmissionSlice, ...]
+    tx_slices: tuple[SubmissionSlice, ...]
     reason: str
     who: tuple[int, ...] = ()
     no_quorum: bool = False
@@ -226,7 +226,7 @@ class ReplyAborted(msgspec.Struct, frozen=True):
 class ReplyUnknown(msgspec.Struct, frozen=True):
     """Fail these transactions with ``OutcomeUnknown``."""
 
-    shares: tuple[SubmissionSlice, ...]
+    tx_slices: tuple[SubmissionSlice, ...]
     reason: str
     who: tuple[int, ...] = ()
 
@@ -234,7 +234,7 @@ class ReplyUnknown(msgspec.Struct, frozen=True):
 class ReplyOverloaded(msgspec.Struct, frozen=True):
     """Fail these transactions with ``Overloaded``: a limit was reached before they were sent."""
 
-    shares: tuple[SubmissionSlice, ...]
+    tx_slices: tuple[SubmissionSlice, ...]
     reason: str
 
 

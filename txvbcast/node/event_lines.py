@@ -42,7 +42,7 @@ _ROLES: Final[Mapping[object, str]] = {
     "claiming": "starting an election",
     "starting": "won the election",
     "master": "serving as master",
-    "handing_over": "handing over mastership",
+    "handing_over": "giving up mastership",
 }
 
 #: Details that the summary, the reason or the line's correlation field already states.

@@ -192,8 +192,8 @@ class Submissions:
             effects.ReplyCommitted: self._reply_committed,
             effects.ReplyForwarded: self._reply_forwarded,
             effects.ReplyAborted: self._reply_aborted,
-            effects.ReplyUnknown: lambda e: self._fail(e.shares, errors.OutcomeUnknown(e.reason, e.who)),
-            effects.ReplyOverloaded: lambda e: self._fail(e.shares, errors.Overloaded(e.reason)),
+            effects.ReplyUnknown: lambda e: self._fail(e.tx_slices, errors.OutcomeUnknown(e.reason, e.who)),
+            effects.ReplyOverloaded: lambda e: self._fail(e.tx_slices, errors.Overloaded(e.reason)),
             effects.SubmitForwarded: self._submit_forwarded,
             effects.ForgetResults: self._forget_results,
             effects.ReadReady: self._read_ready,
@@ -288,11 +288,11 @@ class Submissions:
 
     def _reply_committed(self, effect: effects.ReplyCommitted) -> None:
         applied = self._results.pop(effect.flight)
-        first = self._pending.get(effect.shares[0].ticket) if effect.shares else None
+        first = self._pending.get(effect.tx_slices[0].ticket) if effect.tx_slices else None
         if first is not None:
             latency_s = self._clock.seconds() - first.begun_s
             self._host.node_metrics.committed[first.mode].observe(latency_s, len(applied.results))
-        for part, index in zip(effect.shares, effect.indices, strict=True):
+        for part, index in zip(effect.tx_slices, effect.indices, strict=True):
             sink = self._claim_sink(part)
             if sink is not None:
                 _report_committed(sink, part, effect.seq, index, applied)
@@ -306,9 +306,9 @@ class Submissions:
             barrier.addBoth(lambda _: self._report_forwarded(effect))
 
     def _report_forwarded(self, effect: effects.ReplyForwarded) -> None:
-        sink = self._claim_sink(effect.share)
+        sink = self._claim_sink(effect.tx_slice)
         if sink is not None:
-            sink.committed(effect.share.place, effect.seq, effect.index, effect.results)
+            sink.committed(effect.tx_slice.place, effect.seq, effect.index, effect.results)
 
     def _submit_forwarded(self, effect: effects.SubmitForwarded) -> None:
         forward = effect.forward
@@ -326,7 +326,7 @@ class Submissions:
 
     def _reply_aborted(self, effect: effects.ReplyAborted) -> None:
         kind = errors.NoQuorum if effect.no_quorum else errors.Aborted
-        self._fail(effect.shares, kind(effect.reason, effect.who))
+        self._fail(effect.tx_slices, kind(effect.reason, effect.who))
 
     def _forget_results(self, effect: effects.ForgetResults) -> None:
         self._results.pop(effect.flight, None)

@@ -41,7 +41,7 @@ class Cluster:
     :ivar removed: the nodes that exited after learning of their removal.
     :ivar lossy: whether disks may silently lose committed entries, so that logs can diverge.
     :ivar quarantined: the nodes that stopped because their log diverged, each with its error message.
-    :ivar performed: the committed log. Each entry comes from the first node that applied it.
+    :ivar applied: the committed log. Each entry comes from the first node that applied it.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Cluster:
         self.outcomes: list[Outcome] = []
         self.reads: list[ClientRead] = []
         self.events: list[tuple[float, int, dict[str, object]]] = []
-        self.performed: list[Entry] = []
+        self.applied: list[Entry] = []
         self.disks = {member.id: _disk(member.id, upgraded) for member in members}
         self.disk_factor = dict.fromkeys(self.disks, 1.0)
         self.given_up: set[int] = set()
@@ -91,7 +91,7 @@ class Cluster:
         self.network.start()
 
     def _create(self, node_id: int) -> SimNode:
-        self.disks[node_id].record = self.performed
+        self.disks[node_id].record = self.applied
         node = self.nodes[node_id] = SimNode(self, node_id, self.disks[node_id])
         node.driver.events.subscribe(lambda event: self.events.append((self.clock.seconds(), node_id, event)))
         self.network.add(node)

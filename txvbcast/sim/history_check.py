@@ -24,7 +24,7 @@ Place = tuple[int, int]
 AFTER_ALL: Final = 1 << 62
 
 #: Maximum number of problems of one kind to report. The rest are only counted.
-TOLD_MAX: Final = 5
+REPORTED_MAX: Final = 5
 
 
 @attrs.frozen
@@ -112,7 +112,7 @@ class Registers:
         """Return the current value and version of ``key``."""
         return GetResult(*self.values.get(key, (None, 0)))
 
-    def perform(self, request: Set, seq: int) -> SetResult:
+    def apply(self, request: Set, seq: int) -> SetResult:
         """Apply a write if its version condition holds, and return the response."""
         found = self.get(request.key).version
         if request.if_version not in (None, found):
@@ -191,8 +191,8 @@ def _action(asked: ClientCall, values: Mapping[tuple[str, int], bytes | None]) -
 
 
 def _summarize(what: str, cases: Sequence[str]) -> list[str]:
-    more = [f"{what}: {len(cases) - TOLD_MAX} cases more"] if len(cases) > TOLD_MAX else []
-    return [f"{what}: {case}" for case in cases[:TOLD_MAX]] + more
+    more = [f"{what}: {len(cases) - REPORTED_MAX} cases more"] if len(cases) > REPORTED_MAX else []
+    return [f"{what}: {case}" for case in cases[:REPORTED_MAX]] + more
 
 
 def _disorder(log: Sequence[Logged]) -> list[str]:
@@ -238,7 +238,7 @@ def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list
     cases = []
     for place, step in steps:
         if isinstance(step, Logged):
-            answer: Answer = registers.perform(step.request, place[0])
+            answer: Answer = registers.apply(step.request, place[0])
             operation = writers.get(step.name)
         else:
             assert isinstance(step.request, Get)

@@ -123,7 +123,7 @@ def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> HistoryVe
     return HistoryVerdict(Linearizability.LINEARIZABLE, steps)
 
 
-def perform(action: Action, value: Value) -> tuple[bool, Value]:
+def apply(action: Action, value: Value) -> tuple[bool, Value]:
     """Apply ``action`` to a register that holds ``value``. Return whether the response matches, and the new value."""
     if isinstance(action, RegisterRead):
         return action.heard == value, value
@@ -184,7 +184,7 @@ class _Search:
                 self._put_back(event)
                 event = self._next[event]
                 continue
-            legal, after = perform(self._operations[number].action, value)
+            legal, after = apply(self._operations[number].action, value)
             if legal and (reached := (placed | 1 << number, after)) not in seen:
                 seen.add(reached)
                 undo.append((event, value))

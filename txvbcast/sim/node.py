@@ -39,7 +39,7 @@ class NodeWorld(Protocol):
     watchers: Callbacks
     refuse: Callable[[int, Tx], str]
     vote_delay: Callable[[], float] | None
-    performed: list[Entry]
+    applied: list[Entry]
     lossy: bool
     given_up: set[int]
     further_managers: Callable[[], Sequence[IResourceManager]]
@@ -175,8 +175,8 @@ class SimNode:
             hook(self, event, wanted)
 
     def _watch_apply(self, entry: Entry, dead: bool) -> None:
-        if entry.seq == len(self.world.performed) + 1:
-            self.world.performed.append(entry)
+        if entry.seq == len(self.world.applied) + 1:
+            self.world.applied.append(entry)
         for hook in self._apply_hooks:
             hook(self, entry, dead)
 

@@ -19,7 +19,7 @@ class Recorder:
 
     A payload of the form ``key=value`` also sets a register, which clients can read.
 
-    :ivar performed: the (seq, payload) pair of each applied transaction, in order.
+    :ivar applied: the (seq, payload) pair of each applied transaction, in order.
     :ivar registers: the current value of each register.
     :ivar prepared: the transactions that were accepted and are not yet committed or aborted.
     :ivar voting: the transactions whose vote is still pending.
@@ -35,7 +35,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.applied_seq = 0
-        self.performed: list[tuple[int, bytes]] = []
+        self.applied: list[tuple[int, bytes]] = []
         self.registers: dict[bytes, bytes] = {}
         self.prepared: dict[tuple[str, int], Tx] = {}
         self.voting: set[tuple[str, int]] = set()
@@ -83,7 +83,7 @@ class Recorder:
             self.wrong(f"commit {tx}, which it has already aborted")
         self.prepared.pop((tx.flight, tx.index), None)
         self.voting.discard((tx.flight, tx.index))
-        self.performed.append((tx.seq, tx.payload))
+        self.applied.append((tx.seq, tx.payload))
         self._set(tx.payload)
         return b"done " + tx.payload
 
@@ -96,13 +96,13 @@ class Recorder:
 
     def snapshot(self) -> bytes:
         """Serialize the list of applied transactions."""
-        return msgspec.msgpack.encode(self.performed)
+        return msgspec.msgpack.encode(self.applied)
 
     def restore(self, state: bytes, seq: int) -> None:
         """Restore the applied transactions and the registers from a snapshot."""
-        self.performed = _SNAPSHOT_DECODER.decode(state)
+        self.applied = _SNAPSHOT_DECODER.decode(state)
         self.registers = {}
-        for _, payload in self.performed:
+        for _, payload in self.applied:
             self._set(payload)
 
     def _set(self, payload: bytes) -> None:

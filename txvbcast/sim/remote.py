@@ -238,7 +238,7 @@ class RemoteClients(Watcher):
 
         :raises Violation: if a response is missing or wrong.
         """
-        done = {(seq, b"done " + payload) for seq, payload in min(self.world.serving.items())[1].recorder.performed}
+        done = {(seq, b"done " + payload) for seq, payload in min(self.world.serving.items())[1].recorder.applied}
         for program in self.programs:
             if program.session.unanswered:
                 raise Violation(f"client {program.number} is still waiting for {program.session.unanswered} responses")

@@ -55,6 +55,6 @@ class World(Cluster):
         for node in self.serving.values():
             if node.recorder.prepared:
                 raise Violation(f"invariant 18: node {node.node_id} still holds {list(node.recorder.prepared)[:3]}")
-            check_outcomes(self.outcomes, node.recorder.performed)
+            check_outcomes(self.outcomes, node.recorder.applied)
         for hook in self.watchers.of("on_end"):
             hook()

@@ -81,7 +81,7 @@ class EqualSnapshots(Watcher):
         one, *others = self.world.serving.values()
         for other in others:
             mine, theirs = one.recorder, other.recorder
-            if mine.performed != theirs.performed or mine.registers != theirs.registers:
+            if mine.applied != theirs.applied or mine.registers != theirs.registers:
                 raise Violation(
                     f"invariant 21: nodes {one.node_id} and {other.node_id} have the same log but different state"
                 )

@@ -39,7 +39,7 @@ class SingleHistory(Watcher):
         if entry.flight is None or node.node_id not in self.world.serving:
             return
         history, known = (
-            hash(tuple(node.recorder.performed)),
+            hash(tuple(node.recorder.applied)),
             self._histories_before[entry.seq, entry.epoch, entry.flight],
         )
         if node.driver.replica.term is not None:
@@ -95,5 +95,5 @@ def _serves_clients(node: SimNode) -> bool:
 def _differ(one: SimNode, other: SimNode, upto: int = U64_MAX) -> bool:
     """Return whether the two have applied different transactions, as far as both have applied the log."""
     seq = min(one.driver.applied, other.driver.applied, upto)
-    first, second = ([each for each in node.recorder.performed if each[0] <= seq] for node in (one, other))
+    first, second = ([each for each in node.recorder.applied if each[0] <= seq] for node in (one, other))
     return first != second

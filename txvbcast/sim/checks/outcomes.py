@@ -10,15 +10,15 @@ from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.violations import Violation
 
 
-def check_outcomes(outcomes: Sequence[Outcome], performed: Sequence[tuple[int, bytes]]) -> None:
+def check_outcomes(outcomes: Sequence[Outcome], applied: Sequence[tuple[int, bytes]]) -> None:
     """Compare the outcomes that clients received with the transactions that were applied.
 
-    :param performed: the (seq, payload) pairs that an up-to-date node has applied.
+    :param applied: the (seq, payload) pairs that an up-to-date node has applied.
     :raises Violation: if a committed transaction is missing or at a different seq, a rejected one was applied, or a
         payload or request was applied twice.
     """
-    seqs: dict[bytes, int] = {payload: seq for seq, payload in performed}
-    twice = [payload for payload, count in Counter(payload for _, payload in performed).items() if count > 1]
+    seqs: dict[bytes, int] = {payload: seq for seq, payload in applied}
+    twice = [payload for payload, count in Counter(payload for _, payload in applied).items() if count > 1]
     if twice:
         raise Violation(f"invariant 5: applied more than once: {twice[:3]}")
     attempts: dict[object, list[Outcome]] = defaultdict(list)

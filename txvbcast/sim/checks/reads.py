@@ -54,18 +54,18 @@ class ReadCheck(Watcher):
 
         :raises Violation: if either check fails.
         """
-        performed = min(self.world.serving.items())[1].recorder.performed
-        self._check_values(performed)
-        for problem in history_check.check(self._calls(performed), _logged(performed)):
+        applied = min(self.world.serving.items())[1].recorder.applied
+        self._check_values(applied)
+        for problem in history_check.check(self._calls(applied), _logged(applied)):
             raise Violation(f"invariant 16: {problem}")
-        finding = linearizability.check(self._history(performed), STEPS_MAX)
+        finding = linearizability.check(self._history(applied), STEPS_MAX)
         if finding.verdict is Linearizability.NOT_LINEARIZABLE:
             raise Violation(f"invariant 16: {finding}")
 
-    def _check_values(self, performed: Sequence[tuple[int, bytes]]) -> None:
+    def _check_values(self, applied: Sequence[tuple[int, bytes]]) -> None:
         seqs: dict[bytes, list[int]] = defaultdict(list)
         values: dict[bytes, list[bytes]] = defaultdict(list)
-        for seq, payload in performed:
+        for seq, payload in applied:
             key, _, value = payload.partition(b"=")
             seqs[key].append(seq)
             values[key].append(value)
@@ -80,8 +80,8 @@ class ReadCheck(Watcher):
                     f"but after {read.seq} entries the value is {expected!r}"
                 )
 
-    def _calls(self, performed: Sequence[tuple[int, bytes]]) -> list[ClientCall]:
-        there = {payload for _, payload in performed}
+    def _calls(self, applied: Sequence[tuple[int, bytes]]) -> list[ClientCall]:
+        there = {payload for _, payload in applied}
         asked = []
         for outcome in self.world.outcomes:
             if outcome.payload in there:
@@ -93,11 +93,11 @@ class ReadCheck(Watcher):
                 asked.append(ClientCall(f"read {number}", Get(repr(read.key)), read.began_s, read.ended_s, place=place))
         return asked
 
-    def _history(self, performed: Sequence[tuple[int, bytes]]) -> list[Operation]:
+    def _history(self, applied: Sequence[tuple[int, bytes]]) -> list[Operation]:
         """Return the operation history without log positions, for the linearizability search."""
         found = iter([read.value for read in self.world.reads if read.seq is not None])
         history = []
-        for asked in self._calls(performed):
+        for asked in self._calls(applied):
             action = (
                 RegisterWrite(asked.request.value)
                 if isinstance(asked.request, Set)
@@ -112,5 +112,5 @@ def _request(payload: bytes) -> Set:
     return Set(repr(key), value)
 
 
-def _logged(performed: Sequence[tuple[int, bytes]]) -> list[Logged]:
-    return [Logged((seq, index), repr(payload), _request(payload)) for index, (seq, payload) in enumerate(performed)]
+def _logged(applied: Sequence[tuple[int, bytes]]) -> list[Logged]:
+    return [Logged((seq, index), repr(payload), _request(payload)) for index, (seq, payload) in enumerate(applied)]

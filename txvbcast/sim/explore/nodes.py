@@ -260,9 +260,9 @@ class NodeStep:
             effects.SetTimer: self._set_timer,
             effects.Prepare: self._prepare,
             effects.Apply: lambda effect: self.notes.append(Applied(effect.entry, effect.dead)),
-            effects.ReplyCommitted: lambda effect: self._record_result(effect.shares, effect.seq),
-            effects.ReplyAborted: lambda effect: self._record_result(effect.shares, None),
-            effects.ReplyOverloaded: lambda effect: self._record_result(effect.shares, None),
+            effects.ReplyCommitted: lambda effect: self._record_result(effect.tx_slices, effect.seq),
+            effects.ReplyAborted: lambda effect: self._record_result(effect.tx_slices, None),
+            effects.ReplyOverloaded: lambda effect: self._record_result(effect.tx_slices, None),
             effects.ResetLinks: self._reset_links,
             effects.Notify: fail_on_divergence,
         }
@@ -346,8 +346,8 @@ class NodeStep:
         refused = {each.payload for each in self.scope.submissions if me in each.refused_by}
         return tuple(Refusal(offset, "no") for offset, item in enumerate(flight.items) if item in refused)
 
-    def _record_result(self, shares: tuple[SubmissionSlice, ...], seq: int | None) -> None:
-        payloads = tuple(self._payloads[tx_slice.ticket] for tx_slice in shares)
+    def _record_result(self, tx_slices: tuple[SubmissionSlice, ...], seq: int | None) -> None:
+        payloads = tuple(self._payloads[tx_slice.ticket] for tx_slice in tx_slices)
         if payloads:
             self.notes.append(ClientResult(payloads, seq))
 
