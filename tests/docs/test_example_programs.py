@@ -157,7 +157,9 @@ class ExternalManagerTests(ManagerCase):
         self.addCleanup(process.kill)
         for number in range(3):
             self.assertEqual(self.pay(1, f"ann {number}").facts["result"], "")
-        self.wait_until("the manager has applied all transactions", lambda: self.balances(folder / "accounts.db") == {"ann": 3})
+        self.wait_until(
+            "the manager has applied all transactions", lambda: self.balances(folder / "accounts.db") == {"ann": 3}
+        )
         self.assertIsNone(process.poll())
 
 
