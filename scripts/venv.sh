@@ -1,14 +1,14 @@
-# Sourced by the scripts beside it. Sets $root (the checkout) and $python (of its .venv), and makes that
-# environment or brings it up to date when there is need. Returns non-zero, having said why, when it cannot.
-# PYTHON=/path/to/python chooses the interpreter for a new environment.
+# Sourced by the other scripts. Sets $root (the checkout) and $python (the interpreter in its .venv), and creates or
+# updates that environment as needed. On failure, prints the reason and returns non-zero.
+# PYTHON=/path/to/python selects the interpreter for a new environment.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd) || return 1
 python="$root/.venv/bin/python"
 stamp="$root/.venv/installed"
-unset PYTHONDONTWRITEBYTECODE  # or each node that is started compiles the whole program anew, as no installed one does
+unset PYTHONDONTWRITEBYTECODE  # otherwise every node start recompiles the package, unlike an installed copy
 
-# The distribution's own interpreter comes first: it is what hosts run, and it can be a good deal faster than one that
-# was compiled with the defaults (docs/reference/performance.md).
+# Prefer the distribution's interpreter: production hosts run it, and it can be much faster than one compiled with
+# default options (docs/reference/performance.md).
 find_python() {
     local candidate candidates=(/usr/bin/python3 python3 python3.13 python3.12 python3.11)
     if [ -n "${PYTHON:-}" ]; then
@@ -20,17 +20,17 @@ find_python() {
             return 0
         fi
     done
-    echo "Python 3.11 or newer with its module venv is needed, and none of these is it: ${candidates[*]}." \
-        "Install it (Debian and Ubuntu: python3 and python3-venv), or name it with PYTHON=/path/to/python." >&2
+    echo "Python 3.11 or newer with the venv module is required; tried: ${candidates[*]}." \
+        "Install it (Debian and Ubuntu: python3 and python3-venv), or select it with PYTHON=/path/to/python." >&2
     return 1
 }
 
-# The version of the libvirt that is installed here with its headers; nothing without.
+# Print the version of libvirt if its development headers are installed.
 libvirt_version() {
     pkg-config --modversion libvirt 2>/dev/null || true
 }
 
-# What the environment must hold; also where it is, because installed scripts carry that path.
+# Print a fingerprint of the required environment. It includes the location, because installed scripts embed that path.
 wanted() {
     printf '%s\n' "$root"
     { cat "$root/requirements.txt" "$root/setup.py" "$root/pyproject.toml"; libvirt_version; } | cksum
@@ -39,12 +39,12 @@ wanted() {
 make_venv() {
     local base
     base=$(find_python) || return 1
-    echo "Making $root/.venv with $("$base" --version) ..." >&2
+    echo "Creating $root/.venv with $("$base" --version) ..." >&2
     "$base" -m venv --clear "$root/.venv"
 }
 
 install() {
-    echo "Installing what requirements.txt pins ..." >&2
+    echo "Installing the packages pinned in requirements.txt ..." >&2
     local pip=("$python" -m pip --disable-pip-version-check -qq install)
     "${pip[@]}" -r "$root/requirements.txt" &&
         "${pip[@]}" --no-deps --no-build-isolation --editable "$root" &&
@@ -52,13 +52,13 @@ install() {
         wanted >"$stamp"
 }
 
-# libvirt's Python module is built against the libvirt that is installed, and has to be of its version. Where there
-# is none, or it cannot be built, its tests are skipped.
+# libvirt's Python module is built against the installed libvirt, and must match its version. If libvirt is missing or
+# the build fails, the libvirt tests are skipped.
 install_libvirt() {
     local version
     version=$(libvirt_version)
     if [ -n "$version" ] && ! "$@" --no-deps --no-build-isolation "libvirt-python==$version"; then
-        echo "libvirt-python $version could not be built: the tests with libvirt will be skipped." >&2
+        echo "libvirt-python $version could not be built; the libvirt tests will be skipped." >&2
     fi
 }
 
@@ -78,7 +78,7 @@ prepare() {
         make_venv || return 1
     fi
     if ! install; then
-        echo "Installing into $root/.venv failed; what pip said stands above." >&2
+        echo "Installing into $root/.venv failed; see pip's output above." >&2
         return 1
     fi
 }

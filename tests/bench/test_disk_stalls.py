@@ -1,4 +1,4 @@
-"""When the disk stood still by itself, and that a gap which a node has made is still there."""
+"""Tests that disk stalls are detected, and that delays caused by a busy disk are not mistaken for them."""
 
 from __future__ import annotations
 
@@ -13,21 +13,19 @@ from twisted.trial import unittest
 
 from tests.tiers import exclusive, extended
 from txvbcast.bench import absence, disk_stalls
-from txvbcast.bench.disk_stalls import STANDSTILL_SHARE, STANDSTILL_TIMES, DiskStallProbe, Sync, stopped_clock
+from txvbcast.bench.disk_stalls import STALL_FACTOR, STALL_RATE_FRACTION, DiskStallProbe, Sync, stopped_clock
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import TIMEOUT_S
 
-#: Bytes that somebody else writes while the disk is watched.
+#: Number of bytes that another writer writes while the probe runs.
 MUCH_BYTES = 8 * 1024 * 1024
 
 
 @exclusive
 @extended
-class WatchTests(unittest.TestCase):
-    """What is noted of a disk."""
-
-    def watch(self, directory: Path, third: Callable[[], object]) -> tuple[list[float], Sequence[Sync]]:
-        """Watch until it has synced six times; the third sync takes as long as ``third``. When they began, and all."""
+class DiskStallProbeTests(unittest.TestCase):
+    def run_probe(self, directory: Path, third: Callable[[], object]) -> tuple[list[float], Sequence[Sync]]:
+        """Run a probe for six syncs, calling ``third`` during the third. Return their start times and the samples."""
 
         def sync(descriptor: int) -> None:
             begun_s.append(time.monotonic())
@@ -38,21 +36,20 @@ class WatchTests(unittest.TestCase):
 
         begun_s: list[float] = []
         enough = threading.Event()
-        with mock.patch.object(os, "fdatasync", sync), DiskStallProbe(directory) as watch:
+        with mock.patch.object(os, "fdatasync", sync), DiskStallProbe(directory) as probe:
             self.assertTrue(enough.wait(TIMEOUT_S))
-        return begun_s, watch.syncs()
+        return begun_s, probe.syncs()
 
-    def test_times(self) -> None:
-        """When each sync began, and how long it took."""
+    def test_samples_record_start_and_duration_of_each_sync(self) -> None:
         slow_s = 0.05
-        begun_s, syncs = self.watch(Path(self.mktemp()).parent, lambda: time.sleep(slow_s))
+        begun_s, syncs = self.run_probe(Path(self.mktemp()).parent, lambda: time.sleep(slow_s))
         self.assertGreaterEqual(syncs[2].took_s, slow_s)
         for sync, at_s in zip(syncs, begun_s, strict=True):
             self.assertLessEqual(sync.begun_s, at_s)
             self.assertGreaterEqual(sync.begun_s + sync.took_s, at_s)
 
-    def test_what_others_write(self) -> None:
-        """It is counted, so that a disk which is kept busy does not count as one that stands still."""
+    def test_bytes_of_other_writers_are_counted(self) -> None:
+        """This keeps a busy disk from being mistaken for a stalled one."""
         path = Path(self.mktemp())
 
         def write_much() -> None:
@@ -61,42 +58,36 @@ class WatchTests(unittest.TestCase):
                 file.flush()
                 os.fsync(file.fileno())
 
-        _, syncs = self.watch(path.parent, write_much)
+        _, syncs = self.run_probe(path.parent, write_much)
         written_bytes = syncs[2].written_bytes
         if written_bytes is None:
-            raise unittest.SkipTest(f"Linux says nothing of the disk of {path.absolute()}")
+            raise unittest.SkipTest(f"no disk statistics are available for {path.absolute()}")
         self.assertGreaterEqual(written_bytes, MUCH_BYTES)
 
-    def test_no_disk(self) -> None:
-        """A file system in memory has none of which anything is known."""
-        _, syncs = self.watch(Path("/dev/shm"), lambda: None)
+    def test_written_bytes_are_unknown_on_tmpfs(self) -> None:
+        _, syncs = self.run_probe(Path("/dev/shm"), lambda: None)
         self.assertEqual({sync.written_bytes for sync in syncs}, {None})
 
-    def test_disk_that_fails(self) -> None:
-        """It is heard of when the watch is over."""
-        with DiskStallProbe(Path(self.mktemp())) as watch:
+    def test_write_error_is_raised_after_the_probe_stops(self) -> None:
+        with DiskStallProbe(Path(self.mktemp())) as probe:
             pass
-        self.assertRaises(FileNotFoundError, watch.syncs)
-        with self.assertRaisesRegex(CommandError, "the disk of the nodes cannot be watched: .*No such file"):
-            absence.watched(watch)
+        self.assertRaises(FileNotFoundError, probe.syncs)
+        with self.assertRaisesRegex(CommandError, "cannot probe the nodes' disk: .*No such file"):
+            absence.probe_samples(probe)
 
 
 @extended
-class StandstillTests(unittest.TestCase):
-    """Which syncs count, and the clock that stops for them."""
-
-    def test_which(self) -> None:
-        """Much longer than usual, while less was written than usual in such a time."""
-        usual = [Sync(place / 100, 0.001, 1000) for place in range(1000)]  # 10^6 bytes a second
-        least_s = 0.001 * STANDSTILL_TIMES
-        still = Sync(11.0, least_s * 1.1, round(least_s * 1e6 * STANDSTILL_SHARE))
+class StallTests(unittest.TestCase):
+    def test_only_slow_syncs_with_little_disk_activity_are_stalls(self) -> None:
+        usual = [Sync(index / 100, 0.001, 1000) for index in range(1000)]  # 10^6 bytes per second
+        least_s = 0.001 * STALL_FACTOR
+        stalled = Sync(11.0, least_s * 1.1, round(least_s * 1e6 * STALL_RATE_FRACTION))
         short = Sync(12.0, least_s * 0.9, 0)
-        busy = Sync(13.0, least_s * 1.1, round(least_s * 1.2e6 * STANDSTILL_SHARE))
-        self.assertEqual(disk_stalls.standstills([*usual, still, short, busy, Sync(14.0, 1.0, None)]), [still])
-        self.assertEqual(disk_stalls.standstills([]), [])
+        busy = Sync(13.0, least_s * 1.1, round(least_s * 1.2e6 * STALL_RATE_FRACTION))
+        self.assertEqual(disk_stalls.find_stalls([*usual, stalled, short, busy, Sync(14.0, 1.0, None)]), [stalled])
+        self.assertEqual(disk_stalls.find_stalls([]), [])
 
-    def test_clock(self) -> None:
-        """It loses what the stops took, and stands still in the middle of one."""
+    def test_clock_stops_during_stalls(self) -> None:
         clock = stopped_clock([Sync(10.0, 1.0, 0), Sync(20.0, 2.0, 0)])
         for time_s, own_s in ((9.0, 9.0), (10.5, 10.0), (11.0, 10.0), (12.0, 11.0), (21.0, 19.0), (30.0, 27.0)):
             self.assertEqual(clock(time_s), own_s, time_s)

@@ -1,4 +1,4 @@
-"""``vbcast bench programs``: what it asks of servers, what it hears, and what it prints; never how fast anything is."""
+"""Tests of the requests, response handling and output of ``vbcast bench etcd-api``. They do not check performance."""
 
 from __future__ import annotations
 
@@ -36,68 +36,62 @@ REFUSED = b"\0\x0bgrpc-status\x018\0\x0cgrpc-message\x08no space"
 
 @extended
 class ClientTests(unittest.TestCase):
-    """Calls and streams, fed by hand."""
+    """Unary calls and streams, with scripted responses."""
 
-    def feed(self, work: Callable[[EtcdClient], Coroutine[Any, Any, Any]], *pieces: bytes) -> Any:
-        """What comes of ``work`` with a client to which these pieces come."""
+    def feed(self, work: Callable[[EtcdClient], Coroutine[Any, Any, Any]], *chunks: bytes) -> Any:
+        """Run ``work`` with a client that receives ``chunks``, and return its result."""
 
         async def feeding() -> Any:
             client = EtcdClient("host:1")
             client.connection_made(mock.Mock(spec=asyncio.Transport))
             client.data_received(frame(4, 0, 0))
             working = asyncio.ensure_future(work(client))
-            await asyncio.sleep(0)  # it begins
-            for piece in pieces:
-                client.data_received(piece)
+            await asyncio.sleep(0)  # let the task start
+            for chunk in chunks:
+                client.data_received(chunk)
             return await working
 
         return asyncio.run(feeding())
 
-    def call(self, *pieces: bytes) -> Any:
-        return self.feed(lambda client: client.call("/path", RangeRequest(key=b"k")), *pieces)
+    def call(self, *chunks: bytes) -> Any:
+        return self.feed(lambda client: client.call("/path", RangeRequest(key=b"k")), *chunks)
 
-    def test_call(self) -> None:
-        """The answer is whole, however it is cut."""
+    def test_fragmented_response_is_reassembled(self) -> None:
         stream = frame(0, 0, 1, b"\0\0\0\0\4an") + frame(0, 0, 1, b"sw") + frame(1, 5, 1, OK)
-        for pieces in ((stream,), tuple(bytes((byte,)) for byte in stream)):
-            self.assertEqual(self.call(*pieces), b"answ")
+        for chunks in ((stream,), tuple(bytes((byte,)) for byte in stream)):
+            self.assertEqual(self.call(*chunks), b"answ")
 
-    def test_refused(self) -> None:
-        """The server's words are told, and where it is."""
-        for end, words in ((frame(1, 5, 1, REFUSED), "no space"), (frame(3, 0, 1, b"\0\0\0\7"), "broke the call off")):
+    def test_failed_call_reports_the_server_address_and_message(self) -> None:
+        for end, words in ((frame(1, 5, 1, REFUSED), "no space"), (frame(3, 0, 1, b"\0\0\0\7"), "reset the stream")):
             with self.assertRaisesRegex(LoadFailed, f"host:1: .*{words}"):
                 self.call(end)
 
-    def test_no_answer(self) -> None:
+    def test_call_without_a_response_times_out(self) -> None:
         self.patch(etcd_client, "ANSWER_S", 0.01)
-        with self.assertRaisesRegex(LoadFailed, "/path at host:1: no answer within"):
+        with self.assertRaisesRegex(LoadFailed, "/path at host:1: no response within"):
             self.call()
 
-    def test_watchers(self) -> None:
-        """They are complete when each has got a message; one message may come in parts, and two together."""
+    def test_watches_are_open_once_each_has_received_a_complete_message(self) -> None:
         parts = with_prefix(b"one")
-        pieces = frame(0, 0, 1, parts[:6]), frame(0, 0, 3, parts), frame(0, 0, 1, parts[6:])
-        self.feed(lambda client: open_watches([client], [watch(b"k")] * 2), *pieces)
+        chunks = frame(0, 0, 1, parts[:6]), frame(0, 0, 3, parts), frame(0, 0, 1, parts[6:])
+        self.feed(lambda client: open_watches([client], [watch(b"k")] * 2), *chunks)
 
-    def test_watcher_that_ends(self) -> None:
-        """Its end is told where the others wait."""
+    def test_failed_or_silent_watch_fails_the_group(self) -> None:
         self.patch(watchers, "ANSWER_S", 0.01)
         opening = lambda client: open_watches([client], [watch(b"k")] * 2)  # noqa: E731
         with self.assertRaisesRegex(LoadFailed, "watchers: host:1: no space"):
             self.feed(opening, frame(0, 0, 1, with_prefix(b"")), frame(1, 5, 3, REFUSED))
-        with self.assertRaisesRegex(LoadFailed, "watchers: 1 had heard nothing"):
+        with self.assertRaisesRegex(LoadFailed, "watchers: 1 received no message"):
             self.feed(opening, frame(0, 0, 1, with_prefix(b"")))
 
 
 @extended
 class TargetTests(unittest.TestCase):
-    """Which figures are held against each other."""
-
-    def test_targets(self) -> None:
+    def test_rates_and_watch_latency_are_compared_with_etcd(self) -> None:
         rates = {OURS: 600.0, ETCD: 1000.0}
         found = EtcdApiResults(
             rates=[measured(system, call, rate) for call in CALLS for system, rate in rates.items()],
-            heard=[
+            watched=[
                 WatchLatencies(OURS, 9, (21.0, 20.0, 30.0), 1.0, 0.1),
                 WatchLatencies(ETCD, 9, (10.0, 10.0, 1.0), 1.0, 0.1),
             ],
@@ -106,13 +100,13 @@ class TargetTests(unittest.TestCase):
         self.assertEqual(verdicts, ["FAIL", "PASS", "PASS", "FAIL"])
         self.assertEqual(targets_of(found, ("held",)), [])
 
-    def test_without_etcd(self) -> None:
+    def test_targets_are_not_measured_without_etcd(self) -> None:
         found = EtcdApiResults(rates=[measured(OURS, call, 1.0) for call in BOUNDS])
         self.assertEqual({target.verdict for target in targets_of(found, ("rates", "watchers"))}, {"not measured"})
 
 
 def measured(system: str, call: str, rate: float) -> Measurement:
-    """A point of which only the rate matters."""
+    """Return a measurement that has only a point and a rate."""
     blank = dict.fromkeys((field.name for field in attrs.fields(Measurement)), None)
     return Measurement(**{**blank, "point": Point(system, ETCD, 3, "all", call, 128, 64), "committed_per_s": rate})
 
@@ -120,12 +114,11 @@ def measured(system: str, call: str, rate: float) -> Measurement:
 @exclusive
 @extended
 class NodesTests(unittest.TestCase):
-    """Nodes of ours, as processes."""
+    """Measurements of real txvbcast node processes."""
 
     timeout = 120
 
-    async def test_nodes(self) -> None:
-        """What is measured has taken place: keys are written and read, watchers hear, leases are there."""
+    async def test_measured_calls_watches_and_leases_take_effect(self) -> None:
         directory = Path(self.mktemp()).absolute()
         directory.mkdir(parents=True)
         cluster = LocalCluster(directory, 2, name="bench")
@@ -135,24 +128,26 @@ class NodesTests(unittest.TestCase):
             await deferToThread(check, LocalNodes(cluster))
 
     def check_calls(self, nodes: LocalNodes) -> None:
-        """Every call is performed, and as many keys are there as were to be written."""
+        """Check that every kind of call succeeds, and that exactly the expected keys exist afterwards."""
         for call in CALLS:
             point = Point(OURS, "etcd", 2, "all", call, 10, 8, keys=20, key_bytes=30)
             found = nodes.measure(point, 0.2, 1)
             self.assertEqual(found.failures, {}, call)
             self.assertGreater(found.committed, 0, call)
-        answer = asyncio.run(ask(nodes, "/etcdserverpb.KV/Range", RangeRequest(key=b"bench/", range_end=b"bench0")))
-        values = {each.key: each.value for each in RangeResponse.FromString(answer).kvs}
+        response = asyncio.run(
+            call_master(nodes, "/etcdserverpb.KV/Range", RangeRequest(key=b"bench/", range_end=b"bench0"))
+        )
+        values = {each.key: each.value for each in RangeResponse.FromString(response).kvs}
         self.assertEqual(values, dict.fromkeys(keys_of(20, 30), b"v" * 10))
         self.assertEqual({len(key) for key in values}, {30})
 
     def check_watchers(self, nodes: LocalNodes) -> None:
-        heard = asyncio.run(measure_watchers(OURS, nodes.etcd_servers(), 10, 3, keys_of(4), b"v"))
-        self.assertEqual((len(heard.times_ms), heard.watchers), (4, 10))
-        self.assertGreaterEqual(heard.worst_ms, heard.median_ms)
+        watched = asyncio.run(measure_watchers(OURS, nodes.etcd_servers(), 10, 3, keys_of(4), b"v"))
+        self.assertEqual((len(watched.times_ms), watched.watchers), (4, 10))
+        self.assertGreaterEqual(watched.worst_ms, watched.median_ms)
 
     def check_held(self, nodes: LocalNodes) -> None:
-        """Other leases of the same ids are refused: the first ones are there."""
+        """Check that watches and leases are created. Granting the same lease IDs again must fail."""
         address, pid = next(iter(nodes.etcd_servers().items()))
 
         def hold(what: str) -> IdleCost:
@@ -166,8 +161,8 @@ class NodesTests(unittest.TestCase):
             hold("idle leases")
 
 
-async def ask(nodes: LocalNodes, path: str, request: Any) -> bytes:
-    """The answer of the master."""
+async def call_master(nodes: LocalNodes, path: str, request: Any) -> bytes:
+    """Send a request to the master, and return its response."""
     async with connected(tuple(nodes.etcd_servers()), 1) as (client,):
         return await client.call(path, request)
 
@@ -175,17 +170,16 @@ async def ask(nodes: LocalNodes, path: str, request: Any) -> bytes:
 @exclusive
 @extended
 class CommandTests(CliCase):
-    """The whole of it, as a process with nodes of its own."""
+    """The complete command, run as a subprocess with its own nodes."""
 
     timeout = 240
 
-    async def test_json(self) -> None:
-        """One document with everything that was measured, of etcd too where it is installed."""
+    async def test_json_report_covers_every_group_and_installed_system(self) -> None:
         temporary = Path(self.mktemp()).absolute()
         temporary.mkdir(parents=True)
         sizes = ("--keys", "20", "--watchers", "10", "--puts", "3", "--held", "20", "--connections", "2")
         child = self.start(
-            "bench", "programs", "--rounds", "1", "--seconds", "0.2", *sizes, "--json", TMPDIR=str(temporary)
+            "bench", "etcd-api", "--rounds", "1", "--seconds", "0.2", *sizes, "--json", TMPDIR=str(temporary)
         )
         self.assertIn(await child.done, (ExitCode.DONE, ExitCode.REFUSED), child.err)
         document = json.loads(child.out)
@@ -199,7 +193,7 @@ class CommandTests(CliCase):
         self.assertEqual({target["verdict"] == "not measured" for target in document["targets"]}, {len(systems) == 1})
         self.assertEqual(list(temporary.iterdir()), [])
 
-    async def test_too_much(self) -> None:
-        """What the load could not hold in memory is refused at once."""
-        words = ("bench", "programs", "--keys", "1000000", "--payload", "100000")
-        await self.fails(ExitCode.USAGE, *words, says="--keys")
+    async def test_data_too_large_for_memory_is_a_usage_error(self) -> None:
+        for name in ("etcd-api", "programs"):
+            words = ("bench", name, "--keys", "1000000", "--payload", "100000")
+            await self.fails(ExitCode.USAGE, *words, says="--keys")

@@ -1,9 +1,9 @@
-"""Coverage-guided fuzzing of whatever reads bytes from outside; ``docs/contributing/testing.md`` tells how to run it.
+"""Coverage-guided fuzzing of all code that parses external input. See ``docs/contributing/testing.md``.
 
-Each module in :data:`TARGETS` has ``check(data)``, which raises if ``data`` breaks a property, and
-``mutate(data, bytes_max, seed, blind)``, which makes another input of one: mostly one that still gets past
-checksums, or else by the fuzzer's own blind changes.  No target needs the fuzzer, so an input is replayed by calling
-``check``.
+Each module in :data:`TARGETS` provides two functions. ``check(data)`` raises if ``data`` violates a property.
+``mutate(data, bytes_max, seed, blind)`` derives a new input, usually one with valid checksums, and otherwise uses
+``blind``, the fuzzer's own byte-level mutator. Targets do not depend on the fuzzer, so calling ``check`` replays an
+input.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from collections.abc import Callable, Hashable
 from pathlib import Path
 from typing import Any, Final
 
-#: The modules of this package that are targets, each with a folder of the same name in :data:`CORPUS`.
+#: The fuzz targets. Each is a module of this package, and has a folder of the same name in :data:`CORPUS`.
 TARGETS: Final = ("frames", "strangers", "client_frames", "http2", "entrances", "logins", "datagrams", "config")
 
 CORPUS: Final = Path(__file__).parent / "corpus"
 
-#: Longer inputs are not tried: what they could show, shorter ones do, and faster.
+#: Maximum input size. Shorter inputs find the same bugs faster.
 INPUT_BYTES_MAX: Final = 2048
 
-#: A target's word that its input is of this kind, where no branch of Python tells: MessagePack is read in C.  The
-#: fuzzer keeps one input of each kind, and makes others of it; without the fuzzer nothing hears it.
+#: A hook through which a target reports the kind of an input where Python branch coverage cannot, because MessagePack
+#: is decoded in C. The fuzzer keeps and mutates one input of each kind. Without the fuzzer, the hook does nothing.
 reached: Callable[[Hashable], None] = lambda kind: None  # noqa: E731
 
 
 def target(name: str) -> Any:
-    """The module of the target ``name``."""
+    """Import and return the module of the target ``name``."""
     return importlib.import_module(f"tests.fuzz.{name}")
 
 
 def check_of(name: str) -> Callable[[bytes], None]:
-    """The properties of the target ``name``, as a function that raises if its input breaks one."""
+    """Return the target's ``check`` function, which raises if its input violates a property."""
     check: Callable[[bytes], None] = target(name).check
     return check

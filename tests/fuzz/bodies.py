@@ -1,4 +1,4 @@
-"""Makes other MessagePack bodies of one: by the fuzzer's blind changes, or value by value."""
+"""Mutate MessagePack bodies, either byte by byte or value by value."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from txvbcast.wire.bodies import encode
 from txvbcast.wire.client_messages import CLIENT_OPCODES, ClientMessage
 from txvbcast.wire.messages import OPCODES, Message
 
-#: The fuzzer's own changes: bytes, and how long the result may be.
+#: The fuzzer's byte-level mutator. It takes the input and the maximum size of the result.
 Blind = Callable[[bytes, int], bytes]
 
 _CLASSES: Final[dict[int, type]] = {**OPCODES, **CLIENT_OPCODES}
 _FIELDS: Final = {cls: cls.__struct_fields__ for cls in _CLASSES.values()}
 
-#: The names of types and fields in a decoder's words.
+#: Matches the type and field names in a decoder's error message.
 _REASON: Final = re.compile(r"`[^`]*`")
 REASON_CHARS_MAX: Final = 120
 
@@ -37,12 +37,12 @@ _ODD: Final[tuple[Any, ...]] = (
 
 
 def messages() -> dict[str, Message]:
-    """Each message type: typical, and with the least and the greatest in every field."""
+    """Return samples of each peer message type: typical, all fields at their minimum, and all at their maximum."""
     return {**wire_samples.TYPICAL, **_extremes(OPCODES.values())}
 
 
 def client_messages() -> dict[str, ClientMessage]:
-    """The same of what clients and nodes say to each other."""
+    """Return typical, minimum and maximum samples of each client protocol message type."""
     return {**wire_samples.CLIENT_TYPICAL, **_extremes(CLIENT_OPCODES.values())}
 
 
@@ -54,9 +54,9 @@ def _extremes(classes: Iterable[type]) -> dict[str, Any]:
     }
 
 
-def good(number: int, chance: Random) -> bytes:
-    """A body that is read as a message of type ``number``."""
-    return chance.choice(_GOOD[number])
+def good(number: int, rng: Random) -> bytes:
+    """Return a valid body for the message type ``number``."""
+    return rng.choice(_GOOD[number])
 
 
 _GOOD: Final = {
@@ -65,20 +65,20 @@ _GOOD: Final = {
 }
 
 
-def tell_kinds(message: Message | ClientMessage) -> None:
-    """Tell the fuzzer what kind of value each field of ``message`` has."""
+def report_kinds(message: Message | ClientMessage) -> None:
+    """Report the kind of value in each field of ``message`` to the fuzzer."""
     cls = type(message)
     for name in _FIELDS[cls]:
         fuzz.reached((cls, name, _kind(getattr(message, name))))
 
 
-def tell_refused(cls: type, said: str) -> None:
-    """Tell the fuzzer which field of a ``cls`` was wrong, and in which way, by the decoder's words."""
-    fuzz.reached((cls, *_REASON.findall(said[:REASON_CHARS_MAX])))
+def report_rejection(cls: type, error: str) -> None:
+    """Report to the fuzzer which field of a ``cls`` was invalid and why, based on the decoder's error message."""
+    fuzz.reached((cls, *_REASON.findall(error[:REASON_CHARS_MAX])))
 
 
 def _kind(value: object) -> Hashable:
-    """Roughly how large it is."""
+    """Classify a value by its approximate size, or by its type."""
     if isinstance(value, int):
         return value.bit_length() // 8
     if isinstance(value, str | bytes | tuple):
@@ -86,45 +86,45 @@ def _kind(value: object) -> Hashable:
     return (type(value), value if isinstance(value, enum.Enum) else None)
 
 
-def changed(body: bytes, bytes_max: int, chance: Random, blind: Blind) -> bytes:
-    """Another body: mostly still MessagePack, as far as ``body`` is, and with values of the same types."""
-    if chance.random() < 0.25:
+def changed(body: bytes, bytes_max: int, rng: Random, blind: Blind) -> bytes:
+    """Mutate a body, usually keeping it valid MessagePack with values of the same types."""
+    if rng.random() < 0.25:
         return blind(body, bytes_max)
     try:
         value = msgspec.msgpack.decode(body)
-        other = msgspec.msgpack.encode(_changed_value(value, chance))
+        other = msgspec.msgpack.encode(_changed_value(value, rng))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, TypeError, OverflowError):
         return blind(body, bytes_max)
     return other if len(other) <= bytes_max else body
 
 
-def _changed_value(value: Any, chance: Random) -> Any:
-    """``value`` with one value inside it replaced, left out, repeated or added."""
-    if isinstance(value, dict) and value and chance.random() < 0.9:
-        return _changed_map(value, chance)
-    if isinstance(value, list) and value and chance.random() < 0.9:
-        return _changed_list(value, chance)
-    if type(value) is int and chance.random() < 0.3:
-        return value + chance.choice((-1, 1, 256, -256))
+def _changed_value(value: Any, rng: Random) -> Any:
+    """Return ``value`` with one nested value replaced, removed, duplicated or added."""
+    if isinstance(value, dict) and value and rng.random() < 0.9:
+        return _changed_map(value, rng)
+    if isinstance(value, list) and value and rng.random() < 0.9:
+        return _changed_list(value, rng)
+    if type(value) is int and rng.random() < 0.3:
+        return value + rng.choice((-1, 1, 256, -256))
     alike = [odd for odd in _ODD if type(odd) is type(value)]
-    return chance.choice(alike if alike and chance.random() < 0.9 else _ODD)
+    return rng.choice(alike if alike and rng.random() < 0.9 else _ODD)
 
 
-def _changed_map(fields: dict[Any, Any], chance: Random) -> dict[Any, Any]:
-    name = chance.choice(list(fields))
-    what = chance.random()
+def _changed_map(fields: dict[Any, Any], rng: Random) -> dict[Any, Any]:
+    name = rng.choice(list(fields))
+    what = rng.random()
     if what < 0.1:
         return {key: value for key, value in fields.items() if key != name}
     if what < 0.2:
         return {**fields, f"{name}2": fields[name]}
-    return {**fields, name: _changed_value(fields[name], chance)}
+    return {**fields, name: _changed_value(fields[name], rng)}
 
 
-def _changed_list(items: list[Any], chance: Random) -> list[Any]:
-    at = chance.randrange(len(items))
-    what = chance.random()
+def _changed_list(items: list[Any], rng: Random) -> list[Any]:
+    at = rng.randrange(len(items))
+    what = rng.random()
     if what < 0.1:
         return items[:at] + items[at + 1 :]
     if what < 0.2:
         return items[:at] + items[at : at + 1] + items[at:]
-    return [*items[:at], _changed_value(items[at], chance), *items[at + 1 :]]
+    return [*items[:at], _changed_value(items[at], rng), *items[at + 1 :]]

@@ -1,6 +1,6 @@
-"""One run of the fuzzer, in a process of its own, because the fuzzer ends it: ``python -m tests.fuzz.child``.
+"""One fuzzer run, in a separate process because the fuzzer exits it: ``python -m tests.fuzz.child``.
 
-The first argument names the target, the second a planted defect or nothing; the rest are the fuzzer's own.
+The arguments are the target, the name of a mutant (or an empty string), and libFuzzer's options.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from twisted.logger import globalLogBeginner
 
 from tests import fuzz
 
-#: Whose branches and comparisons guide the fuzzer: what reads bytes.  That costs time, and in YAML's
-#: innermost loops so much of it that less would be found.
+#: The packages whose branches and comparisons guide the fuzzer. YAML's inner loops are excluded, because instrumenting
+#: them is so slow that fewer bugs would be found.
 INSTRUMENTED = ("txvbcast", "yaml")
 NOT_INSTRUMENTED = ("yaml.reader", "yaml.scanner", "yaml.constructor")
 
 
-#: Kinds of input that are told apart; each costs a counter.
+#: Maximum number of distinct input kinds. Each needs a coverage counter.
 KINDS_MAX = 20_000
 
 
 class Kinds:
-    """Gives each kind of input a branch of its own, which the fuzzer sees."""
+    """A map from input kinds to instrumented functions, so that a new kind appears to the fuzzer as new coverage."""
 
     def __init__(self) -> None:
         self._branches: dict[Hashable, Callable[[], None]] = {}
 
     def reached(self, kind: Hashable) -> None:
-        """Go through the branch of ``kind``."""
+        """Call the instrumented function for ``kind``."""
         branch = self._branches.get(kind)
         if branch is None:
             if len(self._branches) == KINDS_MAX:
@@ -40,16 +40,16 @@ class Kinds:
 
 
 def main() -> None:
-    """Fuzz until a limit or a failure; does not return."""
-    _, name, defect, *options = sys.argv
+    """Fuzz until a limit is reached or a check fails, then exit the process."""
+    _, name, mutant, *options = sys.argv
     fuzz.reached = Kinds().reached
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
     with atheris.instrument_imports(include=INSTRUMENTED, exclude=NOT_INSTRUMENTED):
         module = fuzz.target(name)
-    if defect:
-        from tests.fuzz.mutants import DEFECTS
+    if mutant:
+        from tests.fuzz.mutants import MUTANTS
 
-        DEFECTS[defect].plant()
+        MUTANTS[mutant].install()
 
     def mutate(data: bytes, bytes_max: int, seed: int) -> bytes:
         other: bytes = module.mutate(data, bytes_max, seed, atheris.Mutate)

@@ -1,7 +1,4 @@
-"""A node's configuration file, through the real loader.
-
-An input is the content of the file.
-"""
+"""Fuzz target for the configuration loader. An input is the content of a node's configuration file."""
 
 from __future__ import annotations
 
@@ -23,41 +20,41 @@ from txvbcast.config.file import load
 from txvbcast.config.schema import PROBLEMS_LISTED_MAX
 from txvbcast.errors import ConfigError
 
-#: The most characters in a line of an error.
+#: Maximum length of a line in an error message.
 LINE_CHARS_MAX: Final = 2000
 
 _LINE_BREAKS: Final = re.compile("\r\n|[\r\n\x85\u2028\u2029]")
 
 
-# --- a file that is refused --------------------------------------------------------------
+# --- rejected files ----------------------------------------------------------------------
 
 
 def check_error(error: ConfigError, data: bytes) -> None:
-    """It tells file and line, one problem a line, in words that can be shown."""
+    """Check that the error lists one problem per line, with the file and line number, in printable text."""
     lines = str(error).split("\n")
     assert 1 <= len(lines) <= PROBLEMS_LISTED_MAX + 1
     count = len(_LINE_BREAKS.findall(data.decode("utf-8", "replace"))) + 1
     for line in lines:
-        place = re.match(r"/etc/vbcast/node\.yaml(?::(?P<line>[0-9]+))?: .", line)
-        assert place is not None, repr(line)
-        assert place["line"] is None or 1 <= int(place["line"]) <= count, repr(line)
+        location = re.match(r"/etc/vbcast/node\.yaml(?::(?P<line>[0-9]+))?: .", line)
+        assert location is not None, repr(line)
+        assert location["line"] is None or 1 <= int(location["line"]) <= count, repr(line)
         assert line.isprintable(), repr(line)
         assert len(line) <= LINE_CHARS_MAX, f"{len(line)} characters: {line[:200]}"
 
 
-# --- a file that is accepted -------------------------------------------------------------
+# --- accepted files ----------------------------------------------------------------------
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes numbers in plain digits, as the loader wants them."""
+    """A YAML dumper that writes floats without exponents, as the loader requires."""
 
 
-for _add in (_Dumper.add_representer, _Dumper.add_multi_representer):  # the second for those that keep their text
+for _add in (_Dumper.add_representer, _Dumper.add_multi_representer):  # the latter covers float subclasses
     _add(float, lambda dumper, number: dumper.represent_scalar("tag:yaml.org,2002:float", f"{number:.15f}"))
 
 
 def written(config: Config) -> str:
-    """A file that says the same as ``config``, with every key."""
+    """Serialize ``config`` as a YAML file that sets every key."""
     protocol = config.protocol
     listen = config.listen
     tree = {
@@ -81,7 +78,7 @@ def written(config: Config) -> str:
             "handback_delay": _duration(protocol.master.handback_delay_s),
         },
         "queue": {"max_bytes": config.queue.max_bytes, "max_age": _duration(config.queue.max_age_s)},
-        "state_every": protocol.state_bytes,
+        "snapshot_every": protocol.state_bytes,
         "resource_managers": [_plugin(plugin) for plugin in config.resource_managers],
         "adapters": [_adapter(plugin) for plugin in config.adapters],
         "hooks": [_hook(hook) for hook in config.hooks],
@@ -129,7 +126,7 @@ def _hook(hook: HookConfig) -> dict[str, object]:
 
 
 def check_config(config: Config) -> None:
-    """What was accepted can be used: its paths name files, its addresses can be told."""
+    """Check that an accepted configuration is usable: its paths are valid and its addresses printable."""
     files = () if config.security is None else attrs.astuple(config.security)
     for path in (config.data_dir, config.log.file or config.data_dir, *files):
         os.fsencode(path)
@@ -140,7 +137,7 @@ def check_config(config: Config) -> None:
 
 
 def same(one: Any, other: Any) -> bool:
-    """Whether two values are equal, numbers nearly: a duration comes back in another unit."""
+    """Compare two values recursively. Floats may differ slightly, because durations are written in another unit."""
     if isinstance(one, float) and isinstance(other, float):
         return math.isclose(one, other, rel_tol=1e-9, abs_tol=1e-12)
     if type(one) is not type(other):
@@ -156,7 +153,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 class _File(PosixPath):
-    """A file that is not on the disk, which would be too slow."""
+    """An in-memory file. Using the disk would be too slow."""
 
     content = b""
 
@@ -165,9 +162,9 @@ class _File(PosixPath):
 
 
 def loaded(content: bytes) -> Config:
-    """The configuration in a file of that content.
+    """Load a configuration from ``content``.
 
-    :raises ConfigError: it is refused.
+    :raises ConfigError: if the configuration is invalid.
     """
     file = _File("/etc/vbcast/node.yaml")
     file.content = content
@@ -175,7 +172,7 @@ def loaded(content: bytes) -> Config:
 
 
 def check(data: bytes) -> None:
-    """A file is accepted, and then it can be written again; or refused as every file is refused."""
+    """Check that a file either loads and survives a round trip, or is rejected with a well-formed error."""
     try:
         config = loaded(data)
     except ConfigError as error:
@@ -190,15 +187,15 @@ _TOKENS: Final = re.compile(r"\w+|\s+|[^\w\s]")
 
 _QUANTITY: Final = re.compile(r"-?[0-9.]+(|ms|s|m|h|[KMGT]iB)")
 
-#: What YAML gives a meaning to.
-_SIGNS: Final = (
+#: Tokens that have a special meaning in YAML.
+_SYMBOLS: Final = (
     "{", "}", "[", "]", ",", ": ", "- ", "? ", "# ", "|\n", ">-\n", "|9\n", "&a ", "*a", "<<: ",
     "!!int ", "!!bool ", "!!binary ", "!<tag:yaml.org,2002:str> ", "!", "!e!x ", "!a%0Ab ",
     "%YAML 1.1\n---\n", "%YAML 1.2\n---\n", "%TAG !e! x:\n---\n", "---\n", "...\n",
     "\n", "\r\n", "\t", " ", "  ", "\ufeff", "\x85", "\u2028", "\0", "\x1b", '"', "'", '"\\',
 )  # fmt: skip
 
-#: Values at the edges of what is accepted, and beyond.
+#: Boundary values, valid and invalid.
 _VALUES: Final = (
     r'"\0"', r'"\x7f"', r'"\n"', r'"\ud800"', r'"\uFFFE"', r'"\U0001F600"', r'"\U00110000"', r'"\UFFFFFFFF"', "a\u0301",
     "\u202e", "null", "~", "yes", "off", "true", "2026-01-01", "1:30", ".inf", ".nan", "1e3", "0x10", "010", "9" * 600,
@@ -210,48 +207,48 @@ _VALUES: Final = (
 
 
 def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind) -> bytes:
-    """Another file: mostly with another value, or with some words and signs taken out, put in, or put elsewhere."""
-    chance = Random(seed)
-    if chance.random() < 0.5:
-        data = chance.choice((FULL, LEAST)).encode()  # of a file that is refused, only others come that are
+    """Mutate a file, usually by replacing a value, or by inserting, deleting or copying tokens."""
+    rng = Random(seed)
+    if rng.random() < 0.5:
+        data = rng.choice((FULL, LEAST)).encode()  # mutating an invalid file rarely yields a valid one
     try:
         tokens = _TOKENS.findall(data.decode())
     except UnicodeDecodeError:
         return blind(data, bytes_max)
-    if not tokens or chance.random() < 0.2:
+    if not tokens or rng.random() < 0.2:
         return blind(data, bytes_max)
-    for _ in range(1 + chance.randrange(2)):
-        chance.choice((_other_value, _other_value, _other_sign, _copy, _leave_out))(tokens, chance)
+    for _ in range(1 + rng.randrange(2)):
+        rng.choice((_other_value, _other_value, _other_symbol, _copy, _leave_out))(tokens, rng)
     return "".join(tokens).encode()[:bytes_max]
 
 
-def _other_value(tokens: list[str], chance: Random) -> None:
-    """Another word or number in the place of one, mostly of the same kind."""
-    places = [at for at, token in enumerate(tokens) if token.isalnum()]
-    quantities = [at for at in places if _kind(tokens[at]) != "text"]  # there are few, with many edges
-    if not places:
+def _other_value(tokens: list[str], rng: Random) -> None:
+    """Replace a word or number, usually with one of the same kind."""
+    positions = [at for at, token in enumerate(tokens) if token.isalnum()]
+    quantities = [at for at in positions if _kind(tokens[at]) != "text"]  # these are few, but have many boundary cases
+    if not positions:
         return
-    at = chance.choice(quantities if quantities and chance.random() < 0.5 else places)
+    at = rng.choice(quantities if quantities and rng.random() < 0.5 else positions)
     alike = [value for value in _VALUES if _kind(value) == _kind(tokens[at])]
-    tokens[at] = chance.choice(alike if alike and chance.random() < 0.8 else _VALUES)
+    tokens[at] = rng.choice(alike if alike and rng.random() < 0.8 else _VALUES)
 
 
 def _kind(value: str) -> str:
-    """Number, duration, size or something else."""
+    """Classify a value as a number, duration, size or text."""
     found = _QUANTITY.fullmatch(value)
     return found[1][-1:] if found else "text"
 
 
-def _other_sign(tokens: list[str], chance: Random) -> None:
-    at = chance.randrange(len(tokens) + 1)
-    tokens[at : at + chance.randrange(2)] = [chance.choice(_SIGNS)]
+def _other_symbol(tokens: list[str], rng: Random) -> None:
+    at = rng.randrange(len(tokens) + 1)
+    tokens[at : at + rng.randrange(2)] = [rng.choice(_SYMBOLS)]
 
 
-def _copy(tokens: list[str], chance: Random) -> None:
-    start, at = chance.randrange(len(tokens) + 1), chance.randrange(len(tokens) + 1)
-    tokens[at:at] = tokens[start : start + chance.choice((1, 2, 8, 40))]
+def _copy(tokens: list[str], rng: Random) -> None:
+    start, at = rng.randrange(len(tokens) + 1), rng.randrange(len(tokens) + 1)
+    tokens[at:at] = tokens[start : start + rng.choice((1, 2, 8, 40))]
 
 
-def _leave_out(tokens: list[str], chance: Random) -> None:
-    at = chance.randrange(len(tokens) + 1)
-    del tokens[at : at + chance.choice((1, 2, 8, 40))]
+def _leave_out(tokens: list[str], rng: Random) -> None:
+    at = rng.randrange(len(tokens) + 1)
+    del tokens[at : at + rng.choice((1, 2, 8, 40))]

@@ -1,5 +1,4 @@
-"""Chooses, of what the fuzzer found, the few inputs that are worth shipping: each goes a way through the code that no
-other goes."""
+"""Select the fuzzer's inputs that are worth committing: those that cover a line transition that no other covers."""
 
 from __future__ import annotations
 
@@ -17,12 +16,12 @@ from tests.fuzz import CORPUS, check_of
 
 _FOLDERS: Final = tuple(str(Path(str(module.__file__)).parent) for module in (txvbcast, yaml))
 
-#: A step from one line to another in one function.
+#: A transition from one line to another within a function.
 Step = tuple[CodeType, int, int]
 
 
 def steps(check: Callable[[bytes], None], data: bytes) -> set[Step]:
-    """The steps through the code under test that ``check`` takes with ``data``."""
+    """Return the line transitions in the code under test that ``check(data)`` executes."""
     taken: set[Step] = set()
 
     def entered(frame: FrameType, event: str, argument: object) -> Any:
@@ -48,7 +47,7 @@ def steps(check: Callable[[bytes], None], data: bytes) -> set[Step]:
 
 
 def chosen(check: Callable[[bytes], None], shipped: Iterable[bytes], found: Iterable[bytes]) -> list[bytes]:
-    """Those of ``found``, shortest first, that take a step which neither ``shipped`` nor one chosen before takes."""
+    """Return the inputs in ``found``, shortest first, that add coverage to ``shipped`` and to those already chosen."""
     known = set[Step]().union(*(steps(check, data) for data in shipped))
     new = []
     for data in sorted(found, key=len):
@@ -60,7 +59,7 @@ def chosen(check: Callable[[bytes], None], shipped: Iterable[bytes], found: Iter
 
 
 def keep(target: str, folder: Path) -> int:
-    """Copy the inputs in ``folder`` that are worth it into the corpus; how many."""
+    """Copy the inputs in ``folder`` that add coverage into the corpus, and return their number."""
     shipped = [path.read_bytes() for path in (CORPUS / target).iterdir()]
     found = {path.read_bytes(): path for path in folder.iterdir()}
     new = chosen(check_of(target), shipped, found)

@@ -1,6 +1,6 @@
-"""What anybody sends to a node's UDP port: one datagram, to the decoder and to the node's real datagrams.
+"""Fuzz target for a node's UDP port: one datagram, fed to the decoder and to a real ``Datagrams`` instance.
 
-An input is the datagram as it travels.  What else is tried with it follows from a hash of it.
+An input is the datagram's wire format. Its hash determines which variations of it are also tried.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from twisted.internet.task import Clock
 
 from tests.fuzz import bodies
 from tests.fuzz.bodies import Blind
-from tests.fuzz.frames import check_words, config
+from tests.fuzz.frames import check_loggable, config
 from tests.wire.samples import CLUSTER_ID, enveloped
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.datagrams import Datagrams
@@ -28,7 +28,7 @@ _LEAD: Final = struct.Struct("!2sBBHI")  # magic, version, type, sender, checksu
 _CHECKED_BYTES: Final = 6
 _NUMBERS: Final = tuple(number for number, cls in OPCODES.items() if cls in DATAGRAM_TYPES)
 
-#: The fields that have a default are written even if they were not read, which takes so many bytes at most.
+#: Maximum growth on re-encoding, which writes fields with defaults even if the input omitted them.
 _DEFAULTS_BYTES_MAX: Final = 64
 
 
@@ -36,8 +36,10 @@ _DEFAULTS_BYTES_MAX: Final = 64
 
 
 def wanted(data: bytes) -> type[Message] | None:
-    """What the body of ``data`` has to be, by ``docs/reference/wire-protocol.md`` and not by the decoder; None: it
-    is not to be read."""
+    """Return the message type that ``data`` must decode to, or None if its header must be rejected.
+
+    This follows ``docs/reference/wire-protocol.md``, independently of the decoder.
+    """
     if not HEADER_BYTES < len(data) <= DATAGRAM_BYTES_MAX:
         return None
     magic, version, number, sender, checksum = _LEAD.unpack_from(data)
@@ -49,7 +51,7 @@ def wanted(data: bytes) -> type[Message] | None:
 
 
 def refusal(data: bytes) -> str | None:
-    """Why ``data`` is not read; None: it is.  Anything that is raised but the declared error goes through."""
+    """Return the decoder's error message for ``data``, or None if it is accepted. Undeclared exceptions propagate."""
     try:
         decode_datagram(data, CLUSTER_ID)
     except RemoteProtocolError as error:
@@ -58,34 +60,34 @@ def refusal(data: bytes) -> str | None:
 
 
 def check_decoder(data: bytes) -> tuple[int, Message] | None:
-    """The decoder reads what it has to, and refuses the rest in words that can be logged."""
+    """Check that the decoder accepts valid datagrams, and rejects the others with a message that is safe to log."""
     cls = wanted(data)
-    said = refusal(data)
-    if said is not None:
-        check_words(said)
+    reason = refusal(data)
+    if reason is not None:
+        check_loggable(reason)
         if cls is not None:
-            assert said.startswith(f"the body is not a {cls.__name__}: "), said
-            bodies.tell_refused(cls, said)
+            assert reason.startswith(f"the body is not a {cls.__name__}: "), reason
+            bodies.report_rejection(cls, reason)
         return None
     sender, message = decode_datagram(data, CLUSTER_ID)
     assert type(message) is cls
     assert sender == int.from_bytes(data[4:6])
-    bodies.tell_kinds(message)
+    bodies.report_kinds(message)
     return sender, message
 
 
-def check_return(sender: int, message: Message) -> None:
-    """What was read can be said, in just one way, and is read the same again."""
-    said = encode_datagram(sender, CLUSTER_ID, message)
-    again, read = decode_datagram(said, CLUSTER_ID)
+def check_round_trip(sender: int, message: Message) -> None:
+    """Check that a decoded message has one canonical encoding, which decodes to the same message."""
+    encoded = encode_datagram(sender, CLUSTER_ID, message)
+    again, read = decode_datagram(encoded, CLUSTER_ID)
     assert (again, read) == (sender, message)
-    assert encode_datagram(again, CLUSTER_ID, read) == said
+    assert encode_datagram(again, CLUSTER_ID, read) == encoded
 
 
-def check_others(data: bytes, chance: int) -> None:
-    """A datagram that is read is not read any more with something wrong, though its checksum be right."""
+def check_others(data: bytes, digest: int) -> None:
+    """Check that invalid variations of a valid datagram are rejected, even with a correct checksum."""
     number, sender, body = data[3], int.from_bytes(data[4:6]), data[HEADER_BYTES:]
-    at = chance % len(body)
+    at = digest % len(body)
     for other in (
         enveloped(body, number, sender, cluster_id="another"),
         enveloped(body, number, sender, version=VERSION + 1),
@@ -93,7 +95,7 @@ def check_others(data: bytes, chance: int) -> None:
         enveloped(body, number, sender=0),
         enveloped(body[:at], number, sender),
         enveloped(body + b"\0", number, sender),
-        data[:at] + bytes((data[at] ^ 1 << chance % 8,)) + data[at + 1 :],
+        data[:at] + bytes((data[at] ^ 1 << digest % 8,)) + data[at + 1 :],
     ):
         assert refusal(other) is not None, other.hex()
 
@@ -102,7 +104,7 @@ def check_others(data: bytes, chance: int) -> None:
 
 
 class Reactor(Clock):
-    """Hands over what would be bound to a socket."""
+    """A fake reactor that records the protocol instead of binding a UDP socket."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,7 +115,7 @@ class Reactor(Clock):
 
 
 class _Node:
-    """The real datagrams of node 2 of three."""
+    """The real ``Datagrams`` instance of node 2 in a three-node cluster."""
 
     def __init__(self) -> None:
         reactor = Reactor()
@@ -127,7 +129,7 @@ class _Node:
         self.got.append((sender, message))
 
     def check(self, data: bytes, read: tuple[int, Message] | None) -> None:
-        """What a peer sent is passed on; the rest hurts nobody, and is counted unless an earlier key may open it."""
+        """Check that a peer's datagram is delivered, and any other counted as malformed unless it may be sealed."""
         self.got.clear()
         malformed = self.datagrams.malformed.count
         self.socket.datagramReceived(data, ("192.0.2.9", 8409))
@@ -144,29 +146,29 @@ _node: Final = _Node()
 
 
 def check(data: bytes) -> None:
-    """One datagram, and some that differ from it in one thing."""
+    """Check one datagram, and variations that differ from it in one respect."""
     read = check_decoder(data)
     _node.check(data, read)
     if read is None:
         return
     if len(data) <= DATAGRAM_BYTES_MAX - _DEFAULTS_BYTES_MAX:
-        check_return(*read)
+        check_round_trip(*read)
     check_others(data, zlib.crc32(data))
 
 
 def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind) -> bytes:
-    """Another datagram: mostly one whose header and checksum are right, with something else in its body."""
-    chance = Random(seed)
-    if wanted(data) is None or chance.random() < 0.1:
+    """Mutate a datagram, usually keeping its header and checksum valid."""
+    rng = Random(seed)
+    if wanted(data) is None or rng.random() < 0.1:
         return blind(data, bytes_max)
     number, sender, body = data[3], int.from_bytes(data[4:6]), data[HEADER_BYTES:]
-    if chance.random() < 0.5:
-        body = bodies.good(number, chance)
-    what = chance.random()
+    if rng.random() < 0.5:
+        body = bodies.good(number, rng)
+    what = rng.random()
     if what < 0.1:
-        number = chance.choice((*_NUMBERS, chance.randrange(256)))
+        number = rng.choice((*_NUMBERS, rng.randrange(256)))
     elif what < 0.2:
-        sender = chance.choice((0, 1, 2, 3, 4, NODE_ID_MAX))
+        sender = rng.choice((0, 1, 2, 3, 4, NODE_ID_MAX))
     else:
-        body = bodies.changed(body, bytes_max - HEADER_BYTES, chance, blind)
+        body = bodies.changed(body, bytes_max - HEADER_BYTES, rng, blind)
     return enveloped(body, number, sender)

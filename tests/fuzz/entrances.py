@@ -1,6 +1,6 @@
-"""The first bytes of a connection to a port for programs that wants TLS: a handshake, or a protocol in plain.
+"""Fuzz target for the first bytes sent to a TLS-only client-facing port: a handshake or a plaintext protocol.
 
-An input is what a stranger writes, cut anyhow, to each of the three ports.
+Each input is split arbitrarily, and sent to all three ports by an unauthenticated client.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.api.fake_node import FakeNode
 from tests.api.grpc.in_memory_port import Services
 from tests.fuzz import client_frames, frames
 from tests.fuzz.bodies import Blind
-from tests.fuzz.frames import check_words, cut
+from tests.fuzz.frames import check_loggable, cut
 from tests.security.test_contexts import ONE
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.http.site import ApiSite
@@ -32,14 +32,14 @@ from txvbcast.wire.client_messages import Refused
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
 
 _RECORD_BYTES: Final = 5
-#: ``HTTP/1.1 400``.
+#: The length of ``HTTP/1.1 400``.
 _STATUS_BYTES: Final = 12
-#: Types of records: an alert, and what belongs to the handshake or looks as if it did.
+#: TLS record types: change cipher spec, alert, handshake and application data (which also carries handshake messages).
 _RECORDS: Final = (20, 21, 22, 23)
 
 
 class _Transport(frames.Transport):
-    """TCP's, where nobody need have registered a producer."""
+    """An in-memory TCP transport that allows unregistering a producer when none is registered."""
 
     protocol: Any
 
@@ -48,26 +48,26 @@ class _Transport(frames.Transport):
 
 
 class _Untouched(Resource):
-    """Nobody may get so far."""
+    """A resource that records requests. No request may reach it."""
 
     isLeaf = True
 
     def __init__(self) -> None:
         super().__init__()
-        self.asked: list[Any] = []
+        self.requests: list[Any] = []
 
     def render(self, request: Any) -> bytes:
-        self.asked.append(request)
+        self.requests.append(request)
         return b""
 
 
 class _Ports:
-    """The closed ports of a node, without a network."""
+    """A node's TLS-only ports, without a network."""
 
     def __init__(self) -> None:
         self.clock: Any = Clock()
         self.resource, self.services = _Untouched(), Services()
-        self.clients = ClientConnections(FakeNode(), (), client_frames.FACTS)
+        self.clients = ClientConnections(FakeNode(), (), client_frames.PORT_INFO)
         self.logged: list[str] = []
         listeners = ListenerSet(self.clock, ONE, False, "node.example", lambda node_id: True)
         self.all = {
@@ -76,17 +76,17 @@ class _Ports:
             "etcd": listeners.for_etcd(EtcdPort(self.services.methods(), {}, self.clock)),
         }
 
-    def said(self, name: str, pieces: list[bytes]) -> bytes:
-        """What a port says to whoever writes that; nothing stays of him."""
+    def respond(self, name: str, chunks: list[bytes]) -> bytes:
+        """Send ``chunks`` to a port, check that closing leaves no state behind, and return the port's output."""
         transport = _Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         protocol: Any = self.all[name].buildProtocol(None)
         transport.protocol = protocol
         protocol.makeConnection(transport)
         observer: Any = self._on_log
         globalLogPublisher.addObserver(observer)
-        for piece in pieces:
-            if piece and not transport.disconnecting:
-                transport.protocol.dataReceived(piece)
+        for chunk in chunks:
+            if chunk and not transport.disconnecting:
+                transport.protocol.dataReceived(chunk)
                 self.clock.advance(0)
         transport.connected = False
         transport.protocol.connectionLost(frames.GONE)
@@ -99,57 +99,57 @@ class _Ports:
         self.logged.append(formatEvent(event))
 
     def check_untouched(self) -> None:
-        """Nobody was let in, and no stranger's words are in the log as they were."""
-        assert not self.resource.asked and not self.clients._open
+        """Check that no client was accepted, and that all log lines are safe."""
+        assert not self.resource.requests and not self.clients._open
         assert not self.services.callers and not self.services.streams and not self.services.pending
         logged, self.logged = self.logged, []
         for line in logged:
-            check_words(line)
+            check_loggable(line)
 
 
 _ports: Final = _Ports()
 
 
-def _check_tls(said: bytes) -> tuple[int, ...]:
-    """Records of TLS and nothing else; their types."""
+def _check_tls(output: bytes) -> tuple[int, ...]:
+    """Check that the output consists only of TLS records, and return their types."""
     kinds = []
-    while said:
-        assert said[0] in _RECORDS, said[:40]  # an alert may have the version that the client has made up
-        kinds.append(said[0])
-        said = said[_RECORD_BYTES + int.from_bytes(said[3:_RECORD_BYTES]) :]
+    while output:
+        assert output[0] in _RECORDS, output[:40]  # an alert may echo the client's invalid version
+        kinds.append(output[0])
+        output = output[_RECORD_BYTES + int.from_bytes(output[3:_RECORD_BYTES]) :]
     return tuple(kinds)
 
 
-def _check_plain(name: str, said: bytes) -> bytes:
-    """A refusal in the language of the port, or nothing yet; its kind."""
-    if not said or said.startswith((b"HTTP/1.1 4", b"HTTP/1.0 4")):
-        return said[:_STATUS_BYTES]
+def _check_plain(name: str, output: bytes) -> bytes:
+    """Check that the output is empty or a rejection in the port's protocol, and return its kind."""
+    if not output or output.startswith((b"HTTP/1.1 4", b"HTTP/1.0 4")):
+        return output[:_STATUS_BYTES]
     if name == "client":
-        assert [type(message) for message in FrameDecoder(family=CLIENTS).feed(said)] == [Refused]
+        assert [type(message) for message in FrameDecoder(family=CLIENTS).feed(output)] == [Refused]
     else:
-        assert name == "etcd" and said[3] == SETTINGS, said[:40]
+        assert name == "etcd" and output[3] == SETTINGS, output[:40]
     return b"refused"
 
 
 def check(data: bytes) -> None:
-    """Nobody gets in, whatever he begins with, and each is answered in what he speaks."""
-    pieces = [piece for piece in cut(data, zlib.crc32(data)) if piece]
+    """Check that every port rejects the input, and responds in the protocol that the client used."""
+    chunks = [chunk for chunk in cut(data, zlib.crc32(data)) if chunk]
     for name in _ports.all:
-        said = _ports.said(name, pieces)
+        output = _ports.respond(name, chunks)
         if data[:1] == bytes((HANDSHAKE,)):
-            fuzz.reached((name, _check_tls(said)))
+            fuzz.reached((name, _check_tls(output)))
         else:
-            fuzz.reached((name, _check_plain(name, said)))
+            fuzz.reached((name, _check_plain(name, output)))
     _ports.check_untouched()
 
 
 def record(body: bytes, kind: int = HANDSHAKE) -> bytes:
-    """A record of TLS."""
+    """Return a TLS record."""
     return bytes((kind, 3, 1)) + len(body).to_bytes(2) + body
 
 
 def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind) -> bytes:
-    """Another beginning: of a handshake, mostly one whose record is as long as it says."""
+    """Mutate the input. A handshake usually keeps a correct record length."""
     if data[:1] != bytes((HANDSHAKE,)) or Random(seed).random() < 0.1:
         return blind(data, bytes_max)
     return record(blind(data[_RECORD_BYTES:], bytes_max - _RECORD_BYTES))[:bytes_max]

@@ -1,7 +1,7 @@
-"""What a peer writes on a link: frames, cut anyhow, to the decoder and to a real link.
+"""Fuzz target for peer links: arbitrarily split frames, fed to the decoder and to a real link.
 
-An input is the bytes as they travel.  How they are cut, and what the link went through before, follow from a hash of
-them, so that an input always does the same.
+An input is the bytes on the wire. Its hash determines how it is split and the link's initial state, so each input
+behaves deterministically.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _HEADER: Final = struct.Struct("!IBBHI")
 _CHECKED_BYTES: Final = 8
 _LENGTH_BYTES: Final = 4
 
-#: The most characters in what a node says about malformed bytes, to its log and to its peer.
-SAID_CHARS_MAX: Final = 1000
+#: Maximum length of an error message about malformed input, whether logged or sent to the peer.
+ERROR_CHARS_MAX: Final = 1000
 
-#: The messages of an input about which the fuzzer is told more than their number.
-TOLD_MAX: Final = 2
+#: Number of messages per input whose field kinds are reported to the fuzzer.
+REPORTED_MESSAGES_MAX: Final = 2
 
 
 # --- the decoder -------------------------------------------------------------------------
@@ -47,12 +47,12 @@ TOLD_MAX: Final = 2
 
 @attrs.frozen
 class Stream:
-    """How bytes divide into frames, by ``docs/reference/wire-protocol.md`` and not by the decoder.
+    """The frames in a byte stream according to ``docs/reference/wire-protocol.md``, independently of the decoder.
 
-    :ivar frames: type number and body of each whole frame.
-    :ivar ends: how many bytes were there when each was.
-    :ivar refused_at: how many bytes show that the rest is not to be read; None: it may be.
-    :ivar left: the bytes after the last frame, if they may be the beginning of another.
+    :ivar frames: the type number and body of each complete frame.
+    :ivar ends: the offset at which each frame ends.
+    :ivar refused_at: the number of bytes after which the stream must be rejected, or None if it is valid so far.
+    :ivar left: the number of trailing bytes that may begin another frame.
     """
 
     frames: list[tuple[int, bytes]]
@@ -61,8 +61,8 @@ class Stream:
     left: int
 
 
-def divided(data: bytes, family: Family[Any] = PEERS) -> Stream:
-    """What a decoder has to find in ``data``, before it looks into the bodies."""
+def split_frames(data: bytes, family: Family[Any] = PEERS) -> Stream:
+    """Split ``data`` into frames as a decoder must, without decoding the bodies."""
     frames: list[tuple[int, bytes]] = []
     ends = [0]
     while True:
@@ -90,11 +90,11 @@ def divided(data: bytes, family: Family[Any] = PEERS) -> Stream:
 
 @attrs.frozen
 class Decoded:
-    """What a decoder made of bytes.
+    """The result of feeding bytes to a decoder.
 
-    :ivar failure: what it said when it refused to go on.
-    :ivar fed: the bytes that it had been given by then.
-    :ivar held: the bytes that it kept.
+    :ivar failure: the decoder's error message, or None.
+    :ivar fed: the number of bytes fed until the end or the error.
+    :ivar held: the number of bytes that the decoder still buffers.
     """
 
     messages: list[Any]
@@ -103,98 +103,96 @@ class Decoded:
     held: int
 
 
-def decoded(pieces: list[bytes], family: Family[Any] = PEERS) -> Decoded:
-    """What a decoder makes of ``pieces``; anything that it raises but its declared error goes through."""
+def decoded(chunks: list[bytes], family: Family[Any] = PEERS) -> Decoded:
+    """Feed ``chunks`` to a new decoder, and return the result. Undeclared exceptions propagate."""
     decoder: FrameDecoder[Any] = FrameDecoder(family=family)
     messages: list[Any] = []
     fed = 0
     try:
-        for piece in pieces:
-            fed += len(piece)
-            messages.extend(decoder.feed(piece))
+        for chunk in chunks:
+            fed += len(chunk)
+            messages.extend(decoder.feed(chunk))
     except RemoteProtocolError as error:
         return Decoded(messages, str(error), fed, decoder.buffered_bytes)
     return Decoded(messages, None, fed, decoder.buffered_bytes)
 
 
-def check_decoder(data: bytes, pieces: list[bytes], family: Family[Any] = PEERS) -> Decoded:
-    """The decoder reads what is there, refuses the rest as early as it can, and keeps no more than it must.
+def check_decoder(data: bytes, chunks: list[bytes], family: Family[Any] = PEERS) -> Decoded:
+    """Check that the decoder reads valid frames, rejects invalid ones as early as possible, and buffers no excess.
 
-    :return: what it made of ``data`` in one piece.
+    :return: the result of decoding ``data`` as a single chunk.
     """
-    stream = divided(data, family)
+    stream = split_frames(data, family)
     whole = decoded([data], family)
     types = [family.classes[number] for number, _ in stream.frames]
     assert [type(message) for message in whole.messages] == types[: len(whole.messages)]
     refused_at = stream.refused_at
-    if len(whole.messages) < len(types):  # a whole frame, with a body that is none
+    if len(whole.messages) < len(types):  # a complete frame with an invalid body
         assert whole.failure is not None
         assert whole.failure.startswith(f"the body is not a {types[len(whole.messages)].__name__}: "), whole.failure
         refused_at = stream.ends[len(whole.messages)]
-        bodies.tell_refused(types[len(whole.messages)], whole.failure)
-    for message in whole.messages[:TOLD_MAX]:
-        bodies.tell_kinds(message)
+        bodies.report_rejection(types[len(whole.messages)], whole.failure)
+    for message in whole.messages[:REPORTED_MESSAGES_MAX]:
+        bodies.report_kinds(message)
     assert (whole.failure is None) == (refused_at is None), whole.failure
     assert whole.held == (stream.left if refused_at is None else 0)
-    check_words(whole.failure or "")
+    check_loggable(whole.failure or "")
 
-    cut = decoded(pieces, family)
+    cut = decoded(chunks, family)
     assert (cut.messages, cut.failure, cut.held) == (whole.messages, whole.failure, whole.held)
     if refused_at is not None:
-        assert refused_at <= cut.fed < refused_at + max(map(len, pieces)), "it did not refuse as early as it could"
+        assert refused_at <= cut.fed < refused_at + max(map(len, chunks)), "rejected at the wrong offset"
     return whole
 
 
-def check_words(said: str) -> None:
-    """What a node says about malformed bytes cannot damage a log."""
-    assert len(said) <= SAID_CHARS_MAX, f"{len(said)} characters: {said[:200]}"
-    assert said.isprintable(), repr(said)
+def check_loggable(text: str) -> None:
+    """Check that a message about malformed input is safe to log: printable and of limited length."""
+    assert len(text) <= ERROR_CHARS_MAX, f"{len(text)} characters: {text[:200]}"
+    assert text.isprintable(), repr(text)
 
 
-def check_return(messages: list[Any], family: Family[Any] = PEERS) -> None:
-    """What was read can be said, in just one way, and is read the same again."""
-    said = [encode_frame(message) for message in messages]
-    again = decoded([b"".join(said)], family)
+def check_round_trip(messages: list[Any], family: Family[Any] = PEERS) -> None:
+    """Check that decoded messages have one canonical encoding, which decodes to the same messages."""
+    sent = [encode_frame(message) for message in messages]
+    again = decoded([b"".join(sent)], family)
     assert (again.messages, again.failure, again.held) == (messages, None, 0)
-    assert [encode_frame(message) for message in again.messages] == said
+    assert [encode_frame(message) for message in again.messages] == sent
 
 
-def cut(data: bytes, chance: int) -> list[bytes]:
-    """``data`` in up to eight pieces, or (one time in 64, since it is slow) byte by byte."""
-    size = 1 if chance % 64 == 0 else len(data) // (1 + chance % 7) + 1
-    first = (chance >> 6) % size
+def cut(data: bytes, digest: int) -> list[bytes]:
+    """Split ``data`` into at most eight chunks or, one time in 64 because it is slow, into single bytes."""
+    size = 1 if digest % 64 == 0 else len(data) // (1 + digest % 7) + 1
+    first = (digest >> 6) % size
     return [data[max(at, 0) : at + size] for at in range(first - size, len(data), size)]
 
 
 # --- the link ----------------------------------------------------------------------------
 
 
-#: The end of a connection.
+#: The reason passed to ``connectionLost`` for a clean close.
 GONE: Final = Failure(ConnectionDone())
 
 
 class Transport(StringTransport):
-    """Twisted's in-memory transport, with the calls of TCP that a link makes."""
+    """Twisted's in-memory transport, extended with the TCP methods that a link calls."""
 
     def __init__(self, peer: IPv4Address) -> None:
         super().__init__(hostAddress=IPv4Address("TCP", "192.0.2.1", 8410), peerAddress=peer)
         self.ended = False
 
-    def setTcpNoDelay(self, enabled: bool) -> None:
-        """Nothing to do in memory."""
+    def setTcpNoDelay(self, enabled: bool) -> None: ...
 
-    def setTcpKeepAlive(self, enabled: bool) -> None:
-        """Nothing to do in memory."""
+    def setTcpKeepAlive(self, enabled: bool) -> None: ...
 
     def loseWriteConnection(self) -> None:
-        """Our side is done."""
+        """Record that the write side was closed."""
         self.ended = True
 
 
-class Notes:
-    """A receiver that writes down what it hears.
+class RecordingReceiver:
+    """A link receiver that records messages and peer state.
 
-    :ivar up: the peers that it was told of and that are not gone.
+    :ivar up: the peers that are currently connected.
     """
 
     def __init__(self) -> None:
@@ -234,7 +232,7 @@ class Notes:
         return True
 
     def superseded(self, reason: str) -> None:
-        check_words(reason)
+        check_loggable(reason)
 
 
 OWN_ID: Final = 2
@@ -243,7 +241,7 @@ _IDENTITY: Final = Identity(incarnation=1, disk_id="d")
 
 
 def config(node_id: int = OWN_ID) -> Config:
-    """The configuration of one of three nodes; the links under test are those of the second."""
+    """Return the configuration of one of three nodes. The links under test belong to node 2."""
     own = _MEMBERS[node_id - 1]
     return Config(
         cluster_id="6f1d2c1e-demo",
@@ -257,18 +255,18 @@ def config(node_id: int = OWN_ID) -> Config:
 
 
 def hello_of(node_id: int) -> Hello:
-    """What that node says first."""
+    """Return the Hello that the node ``node_id`` sends."""
     return own_hello(config(node_id), _IDENTITY, configured(config(node_id)))
 
 
-class _Keeper:
-    """The real links of node 2, without a network: connections are handed to them."""
+class _LinkHarness:
+    """The real link manager of node 2, with in-memory connections."""
 
     def __init__(self) -> None:
         self.clock: Any = MemoryReactorClock()
         self.links = LinkManager(config(), self.clock, linked=lambda peer, host: None)
-        self.links.start(Notes())
-        self.clock.tcpClients.clear()  # the link with node 1 is handed to them
+        self.links.start(RecordingReceiver())
+        self.clock.tcpClients.clear()  # the test supplies the link to node 1
         self.logged: list[str] = []
         observer: Any = self._on_log
         globalLogPublisher.addObserver(observer)
@@ -276,137 +274,139 @@ class _Keeper:
     def _on_log(self, event: LogEvent) -> None:
         self.logged.append(formatEvent(event))
 
-    def check(self, pieces: list[bytes], whole: Decoded, dialled: bool, greeted: bool) -> None:
-        """A link passes on what the decoder finds as long as it may, and says why when it stops.
+    def check(self, chunks: list[bytes], whole: Decoded, dialled: bool, greeted: bool) -> None:
+        """Check that a link delivers the decoded messages until it must close, and then gives a reason.
 
-        :param dialled: the peer is node 1, which this node dials; otherwise node 3, which dials this one.
-        :param greeted: the peer said a good Hello before.
+        :param dialled: True if the peer is node 1, which this node dials; False for node 3, which dials this node.
+        :param greeted: whether the peer sends a valid Hello first.
         """
-        self.logged.clear()  # others of this process log, too
+        self.logged.clear()  # other code in this process also logs
         peer = 1 if dialled else 3
-        notes = self.links.receiver = Notes()
+        receiver = self.links.receiver = RecordingReceiver()
         transport = Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         link = Link(self.links, peer if dialled else None)
         link.makeConnection(transport)
-        for piece in [_HELLO_FRAMES[peer], *pieces] if greeted else pieces:
-            link.dataReceived(piece)
+        for chunk in [_HELLO_FRAMES[peer], *chunks] if greeted else chunks:
+            link.dataReceived(chunk)
         messages = [_HELLOS[peer], *whole.messages] if greeted else whole.messages
         assert not greeted or link.up_since_s is not None
         if link.up_since_s is None:
-            assert not notes.up and not notes.got
+            assert not receiver.up and not receiver.got
         else:
-            self._check_heard(messages, whole.failure, notes, link)
-        self._check_said(transport, dialled, link)
+            self._check_received(messages, whole.failure, receiver, link)
+        self._check_sent(transport, dialled, link)
         link.connectionLost()
-        assert not notes.up
+        assert not receiver.up
         assert not any(self.links.links().values())
         self._check_nothing_stays(dialled)
 
-    def _check_heard(self, messages: list[Message], failure: str | None, notes: Notes, link: Link) -> None:
-        """The receiver got what came between Hello and whatever ends a link, if anything did, and is for it."""
+    def _check_received(
+        self, messages: list[Message], failure: str | None, receiver: RecordingReceiver, link: Link
+    ) -> None:
+        """Check that the receiver got the messages between Hello and the end of the link, except StillThere."""
         hello, rest = messages[0], messages[1:]
         assert isinstance(hello, Hello)
         assert link.peer == hello.node_id
         ending = next((at for at, m in enumerate(rest) if isinstance(m, Hello | HelloRefused | StartTls)), None)
-        assert notes.got == [m for m in rest[:ending] if not isinstance(m, StillThere)]
-        assert notes.up == ([link.peer] if ending is None and failure is None else [])
+        assert receiver.got == [m for m in rest[:ending] if not isinstance(m, StillThere)]
+        assert receiver.up == ([link.peer] if ending is None and failure is None else [])
 
-    def _check_said(self, transport: Transport, dialled: bool, link: Link) -> None:
-        """Hello at most, answers, and then a reason at most, after which our side is closed."""
-        said = list(FrameDecoder().feed(transport.value()))
+    def _check_sent(self, transport: Transport, dialled: bool, link: Link) -> None:
+        """Check that the link sent only Hello, StillThere replies, and at most one rejection followed by a close."""
+        sent = list(FrameDecoder().feed(transport.value()))
         if not dialled or link.up_since_s is not None:
-            assert said.pop(0) == self.links.hello()
-        said = [message for message in said if message != StillThere(answer=True)]
-        assert len(said) <= 1
-        for message in said:
+            assert sent.pop(0) == self.links.hello()
+        sent = [message for message in sent if message != StillThere(answer=True)]
+        assert len(sent) <= 1
+        for message in sent:
             assert isinstance(message, HelloRefused)
             assert transport.ended
-            check_words(message.reason)
+            check_loggable(message.reason)
 
     def _check_nothing_stays(self, dialled: bool) -> None:
-        while self.clock.tcpClients:  # a link that was lost: is anybody there?
+        while self.clock.tcpClients:  # the connect probe after a lost link
             self.clock.tcpClients.pop()[2].clientConnectionFailed(None, Failure(ConnectionRefusedError()))
         waiting = self.clock.getDelayedCalls()
         assert len(waiting) == (1 if dialled else 0), waiting  # the next attempt to dial
         for call in waiting:
             call.cancel()
         for line in self.logged:
-            check_words(line)
+            check_loggable(line)
 
 
 _HELLOS: Final = {peer: hello_of(peer) for peer in (1, 3)}
 _HELLO_FRAMES: Final = {peer: encode_frame(hello) for peer, hello in _HELLOS.items()}
-_keeper: Final = _Keeper()
+_harness: Final = _LinkHarness()
 
 
 # --- the target --------------------------------------------------------------------------
 
 
 def check(data: bytes) -> None:
-    """Bytes of a peer, whole and cut, to the decoder and (one time in four, since it is slow) to a link."""
-    chance = zlib.crc32(data)
-    pieces = cut(data, chance)
-    whole = check_decoder(data, pieces)
-    check_return(whole.messages)
-    if chance >> 30 == 0:
-        _keeper.check(pieces, whole, dialled=chance >> 28 & 1 == 1, greeted=chance >> 29 & 1 == 1)
+    """Feed the input to the decoder, whole and split. Also feed one input in four to a link, which is slow."""
+    digest = zlib.crc32(data)
+    chunks = cut(data, digest)
+    whole = check_decoder(data, chunks)
+    check_round_trip(whole.messages)
+    if digest >> 30 == 0:
+        _harness.check(chunks, whole, dialled=digest >> 28 & 1 == 1, greeted=digest >> 29 & 1 == 1)
 
 
 def check_links(data: bytes, size: int) -> None:
-    """The same bytes, in pieces of ``size``, to a link of each kind and state."""
-    pieces = [data[at : at + size] for at in range(0, len(data), size)]
+    """Feed the input in chunks of ``size`` to dialled and accepted links, both before and after Hello."""
+    chunks = [data[at : at + size] for at in range(0, len(data), size)]
     whole = decoded([data])
     for dialled, greeted in itertools.product((False, True), repeat=2):
-        _keeper.check(pieces, whole, dialled, greeted)
+        _harness.check(chunks, whole, dialled, greeted)
 
 
 def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind, family: Family[Any] = PEERS) -> bytes:
-    """Another stream: mostly one whose headers and checksums are right, with something else in them."""
-    chance = Random(seed)
+    """Mutate a stream, usually keeping its headers and checksums valid."""
+    rng = Random(seed)
     numbers = tuple(family.classes)
-    frames = divided(data, family).frames
-    if not frames or chance.random() < 0.1:
+    frames = split_frames(data, family).frames
+    if not frames or rng.random() < 0.1:
         return blind(data, bytes_max)
-    changed = _changed(frames, bytes_max, chance, blind, numbers)
+    changed = _changed(frames, bytes_max, rng, blind, numbers)
     other = b"".join(frame(number, body) for number, body in changed)
-    return (other + _tail(chance, numbers))[:bytes_max]
+    return (other + _tail(rng, numbers))[:bytes_max]
 
 
 def frame(number: int, body: bytes, length: int | None = None, version: int = VERSION, flags: int = 0) -> bytes:
-    """A frame with a checksum that is right, whatever else is."""
+    """Return a frame with a correct checksum, even if its other fields are invalid."""
     header = _HEADER.pack(len(body) if length is None else length, version, number, flags, 0)[:_CHECKED_BYTES]
     return header + zlib.crc32(header + body).to_bytes(4) + body
 
 
 def _changed(
-    frames: list[tuple[int, bytes]], bytes_max: int, chance: Random, blind: Blind, numbers: tuple[int, ...]
+    frames: list[tuple[int, bytes]], bytes_max: int, rng: Random, blind: Blind, numbers: tuple[int, ...]
 ) -> list[tuple[int, bytes]]:
-    """Other frames: one has another body or type, or is somewhere else, twice, or not at all.
+    """Change one frame's body or type, or move, duplicate or delete it.
 
-    Half of the time all the others are good: a stream is read no further than its first bad frame.
+    Half of the time, all bodies are first replaced with valid ones, because decoding stops at the first invalid frame.
     """
-    if chance.random() < 0.5:
-        frames = [(number, bodies.good(number, chance)) for number, _ in frames]
-    at = chance.randrange(len(frames))
+    if rng.random() < 0.5:
+        frames = [(number, bodies.good(number, rng)) for number, _ in frames]
+    at = rng.randrange(len(frames))
     number, body = frames[at]
-    what = chance.random()
+    what = rng.random()
     if what < 0.7:
-        return [*frames[:at], (number, bodies.changed(body, bytes_max, chance, blind)), *frames[at + 1 :]]
+        return [*frames[:at], (number, bodies.changed(body, bytes_max, rng, blind)), *frames[at + 1 :]]
     if what < 0.8:
-        return [*frames[:at], (chance.choice(numbers), body), *frames[at + 1 :]]
+        return [*frames[:at], (rng.choice(numbers), body), *frames[at + 1 :]]
     if what < 0.9:
         return [*frames[:at], *frames[at + 1 :], frames[at]]
     return [*frames, (number, body)] if what < 0.95 else frames[:at] + frames[at + 1 :]
 
 
-def _tail(chance: Random, numbers: tuple[int, ...]) -> bytes:
-    """Mostly nothing; else a frame that is to be refused, with a checksum that is right."""
-    if chance.random() < 0.9:
+def _tail(rng: Random, numbers: tuple[int, ...]) -> bytes:
+    """Return an invalid frame with a correct checksum one time in ten, and no bytes otherwise."""
+    if rng.random() < 0.9:
         return b""
     return frame(
-        number=chance.choice((*numbers, 0, 255, chance.randrange(256))),
-        body=chance.randbytes(chance.randrange(20)),
-        length=chance.choice((None, 0, 1, FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**31, 2**32 - 1)),
-        version=chance.choice((VERSION, 0, VERSION + 1, 255)),
-        flags=chance.choice((0, 1, 0x8000)),
+        number=rng.choice((*numbers, 0, 255, rng.randrange(256))),
+        body=rng.randbytes(rng.randrange(20)),
+        length=rng.choice((None, 0, 1, FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1, 2**31, 2**32 - 1)),
+        version=rng.choice((VERSION, 0, VERSION + 1, 255)),
+        flags=rng.choice((0, 1, 0x8000)),
     )

@@ -1,6 +1,6 @@
-"""What a program for etcd writes to its port: frames of HTTP/2, cut anyhow, to a real connection.
+"""Fuzz target for the etcd port: arbitrarily split HTTP/2 frames, fed to a real connection.
 
-An input is the bytes behind the greeting.  Behind the port are services that answer at once.
+An input is the bytes after the connection preface. The port's fake services respond immediately.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests import fuzz
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import Side
 from tests.fuzz.bodies import Blind
-from tests.fuzz.frames import check_words, cut
+from tests.fuzz.frames import check_loggable, cut
 from txvbcast.api.http2.frames import (
     CONTINUATION,
     END_HEADERS,
@@ -38,13 +38,13 @@ _TYPES: Final = 12
 
 
 def head(path: str = in_memory_port.PUT, *fields: tuple[str, str], kind: str = "application/grpc") -> bytes:
-    """The block of a request's header fields."""
+    """Return the header block of a request."""
     first = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", kind)]
     return block_of([*first, *fields])
 
 
-def said(data: bytes) -> list[Frame]:
-    """The frames that left, by another library than ours; the last is whole."""
+def parse_output(data: bytes) -> list[Frame]:
+    """Parse the server's output with an independent library, and check that the last frame is complete."""
     found = []
     while data:
         each, length = Frame.parse_frame_header(memoryview(data[:_HEADER_BYTES]))
@@ -56,19 +56,19 @@ def said(data: bytes) -> list[Frame]:
 
 
 def check(data: bytes) -> None:
-    """The connection goes on, or ends with a reason behind which nothing is said; and then nothing stays."""
+    """Check that the connection stays usable or ends with a final GOAWAY, and that closing it leaves no state."""
     side = Side()
     side.feed(GREETING)
-    answers = said(b"".join(side.feed(piece) for piece in cut(data, zlib.crc32(data))))
-    ends = [each for each in answers if isinstance(each, GoAwayFrame)]
+    responses = parse_output(b"".join(side.feed(chunk) for chunk in cut(data, zlib.crc32(data))))
+    ends = [each for each in responses if isinstance(each, GoAwayFrame)]
     assert side.transport.ended == bool(ends)
     for end in ends:
-        assert end is answers[-1]
-        check_words(end.additional_data.decode())
-    _check_streams(answers)
-    fuzz.reached(tuple(sorted({(type(each).__name__, getattr(each, "error_code", 0)) for each in answers})))
+        assert end is responses[-1]
+        check_loggable(end.additional_data.decode())
+    _check_streams(responses)
+    fuzz.reached(tuple(sorted({(type(each).__name__, getattr(each, "error_code", 0)) for each in responses})))
     if not ends and _is_whole(data):
-        assert any(isinstance(each, PingFrame) for each in said(side.feed(_PING)))
+        assert any(isinstance(each, PingFrame) for each in parse_output(side.feed(_PING)))
     side.protocol.connectionLost()
     side.port.close()
     assert not side.clock.getDelayedCalls()
@@ -76,10 +76,10 @@ def check(data: bytes) -> None:
     assert side.services.given_up == side.services.pending
 
 
-def _check_streams(answers: list[Frame]) -> None:
-    """No stream goes on behind its end, and none has data before its head."""
+def _check_streams(responses: list[Frame]) -> None:
+    """Check that no stream has data before its headers, or frames after its end."""
     begun, ended = set(), set()
-    for each in answers:
+    for each in responses:
         if isinstance(each, HeadersFrame | DataFrame):
             assert each.stream_id not in ended
             assert isinstance(each, HeadersFrame) or each.stream_id in begun
@@ -89,14 +89,14 @@ def _check_streams(answers: list[Frame]) -> None:
 
 
 def _is_whole(data: bytes) -> bool:
-    """Whether another frame can follow: none is cut off, and no header fields are to be continued."""
-    frames = divided(data)
+    """Return whether another frame can follow: no frame is truncated, and no header block is unfinished."""
+    frames = split_frames(data)
     blocks = [flags & END_HEADERS for kind, flags, _, _ in frames if kind in (HEADERS, CONTINUATION)]
     return sum(_HEADER_BYTES + len(body) for *_, body in frames) == len(data) and (not blocks or bool(blocks[-1]))
 
 
-def divided(data: bytes) -> list[Any]:
-    """The frames in an input, up to the first that is none."""
+def split_frames(data: bytes) -> list[Any]:
+    """Return the frames of an input, up to the first invalid one."""
     frames: list[Any] = []
     with suppress(H2ConnectionError):
         for each in FrameReader().read(PREFACE + data):
@@ -105,24 +105,24 @@ def divided(data: bytes) -> list[Any]:
 
 
 def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind) -> bytes:
-    """Another stream: mostly one of whole frames, one of which has another type, flag, stream or body."""
-    chance = Random(seed)
-    frames = divided(data)
-    if not frames or chance.random() < 0.1:
+    """Mutate a stream, usually by changing the type, flags, stream ID or body of one frame."""
+    rng = Random(seed)
+    frames = split_frames(data)
+    if not frames or rng.random() < 0.1:
         return blind(data, bytes_max)
-    at = chance.randrange(len(frames))
+    at = rng.randrange(len(frames))
     kind, flags, stream_id, body = frames[at]
-    what = chance.random()
+    what = rng.random()
     if what < 0.4:
         body = blind(body, bytes_max)
     elif what < 0.5:
-        kind = chance.randrange(_TYPES)
+        kind = rng.randrange(_TYPES)
     elif what < 0.6:
-        flags ^= 1 << chance.randrange(8)
+        flags ^= 1 << rng.randrange(8)
     elif what < 0.7:
-        stream_id = chance.randrange(8)
+        stream_id = rng.randrange(8)
     elif what < 0.85:
-        frames.insert(chance.randrange(len(frames) + 1), frames[at])
+        frames.insert(rng.randrange(len(frames) + 1), frames[at])
     frames[at] = kind, flags, stream_id, body
     if what >= 0.95:
         del frames[at]

@@ -1,4 +1,4 @@
-"""Wrong versions of what reads bytes, by name: the fuzzer has to find each.  Only a test plants them."""
+"""Mutants of the input parsers, which the fuzzer must detect. Only tests install them."""
 
 from __future__ import annotations
 
@@ -26,14 +26,16 @@ from txvbcast.wire.messages import Claim, HeartbeatReply, Message, Probe
 
 
 @attrs.frozen
-class Defect:
-    """``target`` has to find what ``plant`` does to this process.
+class Mutant:
+    """A deliberate bug that a fuzz target must detect.
 
-    :ivar hidden: nothing in the shipped corpus shows it: the fuzzer has to make an input that does.
+    :ivar target: the name of the fuzz target.
+    :ivar install: a function that patches the bug into this process.
+    :ivar hidden: whether no input in the shipped corpus triggers the bug, so that the fuzzer must generate one.
     """
 
     target: str
-    plant: Callable[[], None]
+    install: Callable[[], None]
     hidden: bool = False
 
 
@@ -42,7 +44,7 @@ def _replace(owner: Any, name: str, other: object) -> None:
 
 
 def _replace_decode(after: Callable[[Any], Any]) -> None:
-    """What comes out of a body goes through ``after`` too."""
+    """Pass every decoded message through ``after``."""
     decode = bodies.decode_message
     _replace(bodies, "decode_message", lambda family, number, body: after(decode(family, number, body)))
 
@@ -51,13 +53,13 @@ def _replace_decode(after: Callable[[Any], Any]) -> None:
 
 
 def _length_unchecked() -> None:
-    """The decoder waits for whatever length a header claims."""
+    """Make the decoder accept any length in a frame header."""
     init = codec.FrameDecoder.__init__
     _replace(codec.FrameDecoder, "__init__", lambda decoder, **options: init(decoder, 2**32 - 1, **options))
 
 
 def _frame_leaks() -> None:
-    """Behind a good header, one message type lets another exception through."""
+    """Raise an undeclared exception for some Claim messages."""
 
     def leaky(message: Message) -> Message:
         if isinstance(message, Claim) and message.of_epoch > message.epoch:
@@ -68,7 +70,7 @@ def _frame_leaks() -> None:
 
 
 def _loses_a_bit() -> None:
-    """What is read is not what was said, in one field of one message type."""
+    """Flip a bit in the nonce of some decoded Probe messages."""
 
     def lossy(message: Message) -> Message:
         if isinstance(message, Probe) and 65535 < message.nonce < 2**62:
@@ -78,34 +80,34 @@ def _loses_a_bit() -> None:
     _replace_decode(lossy)
 
 
-def _words_unescaped() -> None:
-    """A peer's words reach the log as they are."""
+def _text_unescaped() -> None:
+    """Log text from a peer without escaping it."""
     _replace(link, "_printable", lambda text: text)
 
 
 # --- strangers ---------------------------------------------------------------------------
 
 
-def _plain_believed() -> None:
-    """Who has shown no certificate is let in."""
-    _replace(encryption.Encryption, "objection", lambda encryption, theirs, shown: None)
+def _plaintext_peer_accepted() -> None:
+    """Accept a peer that has presented no certificate."""
+    _replace(encryption.Encryption, "objection", lambda encryption, theirs, presented: None)
 
 
-def _replay_believed() -> None:
-    """A sealed datagram counts each time that it comes."""
+def _replay_accepted() -> None:
+    """Accept replayed sealed datagrams."""
     _replace(sealing._Opener, "_note", lambda opener, number, age: None)
 
 
-# --- frames of clients -------------------------------------------------------------------
+# --- client frames -----------------------------------------------------------------------
 
 
-def _answer_missing() -> None:
-    """What is refused at the door is not answered."""
+def _response_missing() -> None:
+    """Send no response for transactions that are rejected on admission."""
     _replace(session.ClientConnection, "_fail", lambda connection, wanted, kind, reason: None)
 
 
 def _client_frame_leaks() -> None:
-    """Behind a good header, one message type lets another exception through."""
+    """Raise an undeclared exception for some ListKeys messages."""
 
     def leaky(message: object) -> object:
         if isinstance(message, ListKeys) and 65535 < message.limit < 2**62:
@@ -115,22 +117,22 @@ def _client_frame_leaks() -> None:
     _replace_decode(leaky)
 
 
-# --- frames of programs for etcd ---------------------------------------------------------
+# --- HTTP/2 frames -----------------------------------------------------------------------
 
 
-def _head_leaks() -> None:
-    """Header fields that cannot be decoded let the library's own exception through."""
+def _headers_leak() -> None:
+    """Let the HPACK library's exception escape for an invalid header block."""
     _replace(headers, "HPACKError", KeyError)
 
 
 def _window_leaks() -> None:
-    """A window that grows by some numbers lets another exception through."""
+    """Raise an undeclared exception for some window increments."""
     grow = FrameWriter.on_stream_window
 
-    def leaky(outflow: FrameWriter, stream: OutStream, more_bytes: int) -> None:
+    def leaky(writer: FrameWriter, stream: OutStream, more_bytes: int) -> None:
         if 65535 < more_bytes < 2**30:
             raise KeyError(more_bytes)
-        grow(outflow, stream, more_bytes)
+        grow(writer, stream, more_bytes)
 
     _replace(FrameWriter, "on_stream_window", leaky)
 
@@ -138,13 +140,13 @@ def _window_leaks() -> None:
 # --- the first bytes of a connection -------------------------------------------------------
 
 
-def _plain_let_in() -> None:
-    """A port that wants TLS takes whoever comes without it for somebody who may do everything."""
+def _plaintext_client_accepted() -> None:
+    """Give plaintext clients full access to a TLS-only port."""
     _replace(listener_set, "WITHOUT_TLS", OPEN)
 
 
 def _hello_leaks() -> None:
-    """A handshake that fails for one of the reasons lets another exception through."""
+    """Raise an undeclared exception for one kind of handshake failure."""
     explain = tls_sniffer.explain
 
     def leaky(error: BaseException) -> str:
@@ -159,12 +161,12 @@ def _hello_leaks() -> None:
 
 
 def _proof_unchecked() -> None:
-    """A login counts without its proof."""
-    _replace(sessions, "_proof", lambda said, password: bytes(32))
+    """Accept a session token without a valid proof."""
+    _replace(sessions, "_proof", lambda claims, password: bytes(32))
 
 
 def _login_leaks() -> None:
-    """A name of some kind lets another exception through."""
+    """Raise an undeclared exception for unprintable user names."""
     password_of = users.Users._password_of
 
     def leaky(found: users.Users, name: str) -> bytes:
@@ -179,7 +181,7 @@ def _login_leaks() -> None:
 
 
 class _Equal(bytes):
-    """Is like any other bytes."""
+    """A bytes value that compares equal to everything."""
 
     def __eq__(self, other: object) -> bool:
         return True
@@ -191,13 +193,13 @@ class _Equal(bytes):
 
 
 def _cluster_unchecked() -> None:
-    """Datagrams of other clusters are read."""
+    """Accept datagrams from other clusters."""
     mark = datagram._cluster_mark
     _replace(datagram, "_cluster_mark", lambda cluster_id: _Equal(mark(cluster_id)))
 
 
 def _datagram_leaks() -> None:
-    """Behind a good header, one message type lets another exception through."""
+    """Raise an undeclared exception for some HeartbeatReply messages."""
 
     def leaky(message: Message) -> Message:
         if isinstance(message, HeartbeatReply) and message.stored > message.applied + 1000:
@@ -208,7 +210,7 @@ def _datagram_leaks() -> None:
 
 
 def _trailing_ignored() -> None:
-    """What follows the body is not looked at."""
+    """Ignore a trailing byte after a message body."""
     decode = bodies.decode_message
 
     def lax(family: Family[Message], number: int, body: bytes | bytearray) -> Message:
@@ -224,12 +226,12 @@ def _trailing_ignored() -> None:
 
 
 def _keys_unquoted() -> None:
-    """A key with a line break in it is told as it is."""
+    """Include keys in error messages without escaping line breaks."""
     _replace(schema, "_shown", lambda raw: raw)
 
 
 def _duration_leaks() -> None:
-    """A duration of less than one of its own unit, such as 0.5h, cannot be read."""
+    """Raise an undeclared exception for a duration below one unit, such as 0.5h."""
     read = units._one_duration
 
     def leaky(text: str) -> dict[str, str]:
@@ -241,24 +243,24 @@ def _duration_leaks() -> None:
     _replace(units, "_one_duration", leaky)
 
 
-DEFECTS: Final = {
-    "length unchecked": Defect("frames", _length_unchecked),
-    "words unescaped": Defect("frames", _words_unescaped),
-    "frame leaks": Defect("frames", _frame_leaks, hidden=True),
-    "loses a bit": Defect("frames", _loses_a_bit, hidden=True),
-    "plain believed": Defect("strangers", _plain_believed),
-    "replay believed": Defect("strangers", _replay_believed),
-    "answer missing": Defect("client_frames", _answer_missing),
-    "client frame leaks": Defect("client_frames", _client_frame_leaks, hidden=True),
-    "head leaks": Defect("http2", _head_leaks),
-    "window leaks": Defect("http2", _window_leaks, hidden=True),
-    "plain let in": Defect("entrances", _plain_let_in),
-    "hello leaks": Defect("entrances", _hello_leaks, hidden=True),
-    "proof unchecked": Defect("logins", _proof_unchecked),
-    "login leaks": Defect("logins", _login_leaks, hidden=True),
-    "cluster unchecked": Defect("datagrams", _cluster_unchecked),
-    "trailing ignored": Defect("datagrams", _trailing_ignored),
-    "datagram leaks": Defect("datagrams", _datagram_leaks, hidden=True),
-    "keys unquoted": Defect("config", _keys_unquoted),
-    "duration leaks": Defect("config", _duration_leaks, hidden=True),
+MUTANTS: Final = {
+    "length unchecked": Mutant("frames", _length_unchecked),
+    "text unescaped": Mutant("frames", _text_unescaped),
+    "frame leaks": Mutant("frames", _frame_leaks, hidden=True),
+    "loses a bit": Mutant("frames", _loses_a_bit, hidden=True),
+    "plaintext peer accepted": Mutant("strangers", _plaintext_peer_accepted),
+    "replay accepted": Mutant("strangers", _replay_accepted),
+    "response missing": Mutant("client_frames", _response_missing),
+    "client frame leaks": Mutant("client_frames", _client_frame_leaks, hidden=True),
+    "headers leak": Mutant("http2", _headers_leak),
+    "window leaks": Mutant("http2", _window_leaks, hidden=True),
+    "plaintext client accepted": Mutant("entrances", _plaintext_client_accepted),
+    "hello leaks": Mutant("entrances", _hello_leaks, hidden=True),
+    "proof unchecked": Mutant("logins", _proof_unchecked),
+    "login leaks": Mutant("logins", _login_leaks, hidden=True),
+    "cluster unchecked": Mutant("datagrams", _cluster_unchecked),
+    "trailing ignored": Mutant("datagrams", _trailing_ignored),
+    "datagram leaks": Mutant("datagrams", _datagram_leaks, hidden=True),
+    "keys unquoted": Mutant("config", _keys_unquoted),
+    "duration leaks": Mutant("config", _duration_leaks, hidden=True),
 }

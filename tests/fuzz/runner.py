@@ -1,4 +1,4 @@
-"""Starts the fuzzer in a child process, with bounds, and tells what came of it."""
+"""Run the fuzzer in a child process with time and memory limits, and report the outcome."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ import attrs
 from tests import ROOT, child_timeouts
 from tests.fuzz import CORPUS, INPUT_BYTES_MAX
 
-#: Where inputs that broke something are kept.
+#: The folder for inputs that violated a property.
 FOUND: Final = Path(__file__).parent / "found"
 
-#: One input may take so long, on a machine that is busy with something else too; longer is taken for endless.
+#: Timeout for one input, generous enough for a busy machine. A slower input counts as a hang.
 INPUT_TIMEOUT_S: Final = 30
 
-#: How often an input is changed before another one is taken: after more changes it is hardly ever one that is read.
+#: Maximum number of consecutive mutations of one input. More mutations rarely leave it parseable.
 MUTATIONS_MAX: Final = 2
 
-#: The child may need so much longer than it fuzzes: to start, to try the corpus, and to end.
+#: Extra time for the child to start, run the corpus and exit.
 MARGIN_S: Final = 120
 
-#: The child may not hold more memory; it needs about 80 MB.
+#: Memory limit for the child, which needs about 80 MB.
 RSS_MB_MAX: Final = 512
 
-#: Stands between this process and the child: whoever is started by a large process counts as having been as large.
+#: An intermediate shell, because a child inherits the peak RSS of the process that starts it.
 _IN_BETWEEN: Final = ("sh", "-c", '"$@"; exit $?', "sh")
 
 _STATUS: Final = re.compile(
@@ -41,15 +41,15 @@ _STATUS: Final = re.compile(
 _WRITTEN: Final = re.compile(r"Test unit written to (?P<path>.*)")
 _DONE: Final = re.compile(r"stat::number_of_executed_units:\s+(?P<runs>\d+)")
 _CHATTER: Final = re.compile(r"INFO: |WARNING: Failed to find function|stat::|#+ |\"|Done |artifact_prefix=|MS: |\s*$")
-_TOLD: Final = ("INITED", "pulse", "DONE")
+_PROGRESS_EVENTS: Final = ("INITED", "pulse", "DONE")
 
-#: How much of what the child printed is kept: a traceback, and more.
-SAID_LINES_MAX: Final = 200
+#: Number of trailing output lines to keep, enough for a traceback.
+OUTPUT_LINES_MAX: Final = 200
 
 
 @attrs.frozen
 class Progress:
-    """So far: inputs tried; branches reached; inputs kept, each because it reached something new."""
+    """The number of inputs tried, branches covered, and inputs kept for their new coverage."""
 
     runs: int
     coverage: int
@@ -58,20 +58,20 @@ class Progress:
 
 @attrs.frozen
 class Outcome:
-    """What came of a run.
+    """The outcome of a fuzzer run.
 
-    :ivar found: the file with the input that broke a property; None: none did.
-    :ivar said: the last of what the child printed; the exception, if there was one.
+    :ivar found: the file with the input that violated a property, or None.
+    :ivar output: the end of the child's output, including any traceback.
     """
 
     progress: Progress
     found: Path | None
-    said: str
+    output: str
     status: int
 
 
-def absence() -> str | None:
-    """Why there is no fuzzer on this machine; None: there is, or should be."""
+def unavailable_reason() -> str | None:
+    """Return the reason why the fuzzer is unavailable on this platform, or None if it is supported."""
     machine = (platform.system(), platform.machine(), platform.python_implementation())
     if machine != ("Linux", "x86_64", "CPython") or sys.version_info >= (3, 14):
         return f"atheris 3.0.0 has no wheel for {' '.join(machine)} {platform.python_version()}"
@@ -83,19 +83,19 @@ def fuzz(
     seconds: int,
     seed: int = 0,
     runs: int = -1,
-    defect: str = "",
+    mutant: str = "",
     found: Path = FOUND,
-    told: Callable[[Progress], None] = lambda progress: None,
+    on_progress: Callable[[Progress], None] = lambda progress: None,
     grown: Path | None = None,
 ) -> Outcome:
-    """Try inputs for ``seconds``, beginning with the shipped corpus, until one breaks a property.
+    """Fuzz a target for ``seconds``, starting from the shipped corpus, until an input violates a property.
 
-    :param seed: of the fuzzer's choices; 0: another one each time.
-    :param runs: try no more inputs than this; -1: as many as there is time for.
-    :param defect: a planted defect, by its name in :mod:`tests.fuzz.mutants`.
-    :param found: the folder for the input that did.
-    :param told: hears from time to time how far it is.
-    :param grown: a folder for inputs that reach something that the shipped corpus does not.
+    :param seed: the random seed, or 0 for a new seed on each run.
+    :param runs: the maximum number of inputs to try, or -1 for no limit.
+    :param mutant: the name of a mutant in :mod:`tests.fuzz.mutants` to install.
+    :param found: the folder in which to save a failing input.
+    :param on_progress: called periodically with the progress so far.
+    :param grown: a folder for inputs that add coverage to the shipped corpus.
     """
     found.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f"fuzz-{target}-") as folder:
@@ -106,14 +106,14 @@ def fuzz(
             f"-max_len={INPUT_BYTES_MAX}",
             f"-mutate_depth={MUTATIONS_MAX}",
             f"-timeout={INPUT_TIMEOUT_S}",
-            f"-report_slow_units={INPUT_TIMEOUT_S}",  # they would count as found
+            f"-report_slow_units={INPUT_TIMEOUT_S}",  # slow inputs would be saved as findings
             f"-rss_limit_mb={RSS_MB_MAX}",
             f"-artifact_prefix={found}/{target}-",
             "-print_final_stats=1",
             str(grown or folder),
             str(CORPUS / target),
         )
-        command = [*_IN_BETWEEN, sys.executable, "-m", "tests.fuzz.child", target, defect, *options]
+        command = [*_IN_BETWEEN, sys.executable, "-m", "tests.fuzz.child", target, mutant, *options]
         with subprocess.Popen(
             command,
             cwd=ROOT,
@@ -123,36 +123,36 @@ def fuzz(
             errors="replace",
             process_group=0,
         ) as child:
-            return followed(child, seconds + MARGIN_S, told)
+            return followed(child, seconds + MARGIN_S, on_progress)
 
 
-def followed(child: subprocess.Popen[str], timeout_s: float, told: Callable[[Progress], None]) -> Outcome:
-    """Read what the child prints until it ends, or its time does."""
+def followed(child: subprocess.Popen[str], timeout_s: float, on_progress: Callable[[Progress], None]) -> Outcome:
+    """Parse the child's output until it exits, and kill it after ``timeout_s``."""
     assert child.stdout is not None
     progress, found = Progress(0, 0, 0), None
-    said: deque[str] = deque(maxlen=SAID_LINES_MAX)
+    output: deque[str] = deque(maxlen=OUTPUT_LINES_MAX)
     with child_timeouts.killed_after(child, timeout_s):
         for line in child.stdout:
             if status := _STATUS.match(line):
                 progress = Progress(*map(int, status.group("runs", "coverage", "corpus")))
-                if status["what"] in _TOLD:
-                    told(progress)
+                if status["what"] in _PROGRESS_EVENTS:
+                    on_progress(progress)
             elif done := _DONE.match(line):
                 progress = attrs.evolve(progress, runs=int(done["runs"]))
             elif written := _WRITTEN.search(line):
                 found = Path(written["path"])
             elif not _CHATTER.match(line):
-                said.append(line)
+                output.append(line)
         status_code = child.wait()
-    return Outcome(progress, found, "".join(said), status_code)
+    return Outcome(progress, found, "".join(output), status_code)
 
 
 def finding(target: str, outcome: Outcome) -> str:
-    """What an input broke, and how to see it again."""
+    """Describe a failing input, and give the command that replays it."""
     assert outcome.found is not None
     data = outcome.found.read_bytes()
     return (
-        f"an input broke a property of {target}\n{outcome.said}\n{len(data)} bytes: {data.hex()}\n"
-        f"kept in {outcome.found}\n"
+        f"an input violated a property of {target}\n{outcome.output}\n{len(data)} bytes: {data.hex()}\n"
+        f"saved in {outcome.found}\n"
         f"to replay: python -m tests.fuzz --target {target} --replay {outcome.found}"
     )

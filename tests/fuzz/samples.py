@@ -1,6 +1,6 @@
-"""The part of the corpus that is written by hand: one good sample of each kind, and bad inputs of every kind.
+"""Generators for the fixed part of the corpus: a valid sample of each kind of input, and many invalid ones.
 
-Files whose names begin with ``found-`` are the fuzzer's own; :func:`write` leaves them alone.
+Files whose names begin with ``found-`` come from the fuzzer, and :func:`write` does not touch them.
 """
 
 from __future__ import annotations
@@ -44,19 +44,19 @@ from txvbcast.wire.hello import members_digest
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX
 from txvbcast.wire.messages import DATAGRAM_TYPES, Hello, HelloRefused, MemberLine, Read, StartTls
 
-#: What begins the names of the files that :func:`write` makes.
+#: Name prefixes of the files that :func:`write` generates.
 SAMPLE: Final = "sample-"
 BAD: Final = "bad-"
 
 
 def files(target: str) -> dict[str, bytes]:
-    """The samples and the bad inputs for a target, by file name."""
+    """Return a target's valid and invalid samples, by file name."""
     good, bad = _MAKERS[target]
     return {**{f"{SAMPLE}{n}": data for n, data in good()}, **{f"{BAD}{n}": data for n, data in bad()}}
 
 
 def write() -> int:
-    """Write all of them anew; how many there are."""
+    """Regenerate all sample files, and return their number."""
     count = 0
     for target in _MAKERS:
         folder = CORPUS / target
@@ -107,7 +107,7 @@ def _bad_frames() -> Iterator[tuple[str, bytes]]:
 
 
 def _bad_bodies() -> Iterator[tuple[str, bytes]]:
-    """Bodies that are not Read: ``{"nonce": 9}``."""
+    """Yield malformed and unusual variations of a Read body, ``{"nonce": 9}``."""
     key = b"\x81" + _PACK("nonce")
     for name, head in (("array", b"\xdd"), ("map", b"\xdf"), ("text", b"\xdb"), ("bytes", b"\xc6")):
         for count in (2**32 - 1, 2**31, 100):
@@ -139,7 +139,7 @@ _ODD: Final[dict[str, Any]] = {
 
 
 def _bad_greetings() -> Iterator[tuple[str, bytes]]:
-    """What may not begin a link."""
+    """Yield invalid link handshakes."""
     good = frames.hello_of(3)
     crowd = tuple(MemberLine(id=n, name=f"n{n}", peer="a:1") for n in range(1, 1001))
     for name, hello in (
@@ -170,7 +170,7 @@ def _with(hello: Hello, members: tuple[MemberLine, ...]) -> Hello:
 
 
 def _good_strangers() -> Iterator[tuple[str, bytes]]:
-    """What nodes say in plain, before they know each other."""
+    """Yield the messages that nodes send before they have authenticated each other, and a sealed datagram."""
     begun, hello = encode_frame(StartTls(3)), frames.hello_of(3)
     yield "begins-tls", begun + strangers.client_hello()
     yield "offers-tls", encode_frame(msgspec.structs.replace(frames.hello_of(1), tls=True))
@@ -207,7 +207,7 @@ def _bad_strangers() -> Iterator[tuple[str, bytes]]:
     yield "plain-datagram", encode_datagram(3, CLUSTER_ID, wire_samples.TYPICAL["HeartbeatReply"])
 
 
-# --- frames of clients -------------------------------------------------------------------
+# --- client frames -----------------------------------------------------------------------
 
 _PING: Final = encode_frame(client_messages.Ping(9))
 _CLIENT_BODY: Final = _PING[12:]
@@ -255,11 +255,11 @@ def _fields_of(name: str) -> dict[str, Any]:
     return fields
 
 
-# --- frames of programs for etcd ---------------------------------------------------------
+# --- HTTP/2 frames -----------------------------------------------------------------------
 
 
 def _calls() -> dict[str, tuple[bytes, bytes]]:
-    """Head and body of each kind of request."""
+    """Return the header block and body of each kind of request."""
     message = with_prefix(in_memory_port.put().SerializeToString())
     watch = with_prefix(WatchRequest(create_request=WatchCreateRequest(key=b"k")).SerializeToString())
     return {
@@ -315,7 +315,7 @@ def _bad_http2() -> Iterator[tuple[str, bytes]]:
 
 
 def _client_hello(versions: bytes = b"\x03\x04", group: int = 29, ciphers: bytes = b"\x13\x01") -> bytes:
-    """How a handshake of TLS 1.3 begins, with the same random numbers each time."""
+    """Return a TLS 1.3 ClientHello record with fixed random values."""
     share = b"\x09" * 32
     extensions = b"".join(
         number.to_bytes(2) + len(body).to_bytes(2) + body
@@ -359,17 +359,17 @@ def _bad_entrances() -> Iterator[tuple[str, bytes]]:
 # --- logins ------------------------------------------------------------------------------
 
 
-def _basic(said: bytes) -> str:
-    return f"Basic {base64.b64encode(said).decode()}"
+def _basic(credentials: bytes) -> str:
+    return f"Basic {base64.b64encode(credentials).decode()}"
 
 
 def _login(user: str, until_s: int) -> str:
-    """A token as whoever has logged in gets it, but for the proof."""
+    """Return an Authorization value with a session token that is well-formed but has an invalid proof."""
     return f"Bearer {base64.urlsafe_b64encode(bytes(32) + _PACK([user, until_s, bytes(16)])).decode()}"
 
 
 def _good_logins() -> Iterator[tuple[str, bytes]]:
-    """In forms that are read."""
+    """Yield well-formed requests with wrong or missing credentials."""
     yield "password", logins.request(_basic(b"eve:wrong"))
     yield "token", logins.request("Bearer wrong")
     yield "login", logins.request(_login("eve", 2**40))

@@ -1,6 +1,6 @@
-"""What somebody sends to a node's peer port who has shown no certificate, where nothing else counts.
+"""Fuzz target for the peer port of a TLS-only node, with input from a sender that has no certificate.
 
-An input is what he says in plain, and what then begins TLS; the same bytes are also tried as a datagram.
+An input is a plaintext frame followed by the start of a TLS handshake. The same bytes are also tried as a datagram.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from tests.fuzz import frames
 from tests.fuzz.bodies import Blind
 from tests.fuzz.datagrams import Reactor
-from tests.fuzz.frames import OWN_ID, Transport, check_words, config, cut, divided
+from tests.fuzz.frames import OWN_ID, Transport, check_loggable, config, cut, split_frames
 from tests.security.samples import AUTHORITY, KEY, NOW
 from tests.wire.samples import TYPICAL
 from txvbcast.errors import RemoteProtocolError
@@ -34,7 +34,7 @@ from txvbcast.wire.codec import FrameDecoder
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls
 
-#: What the link with node 3 has given, which nobody else knows.
+#: The secret key material from the link with node 3.
 MATERIAL: Final = bytes(range(32))
 
 _SELF: Final = NodeIdentity(config().cluster_id, OWN_ID)
@@ -45,7 +45,7 @@ _CREDENTIALS: Final = Credentials(
 
 
 def client_hello() -> bytes:
-    """How TLS 1.3 begins: one cipher, one curve, one kind of signature."""
+    """Return a TLS 1.3 ClientHello with one cipher suite, one curve and one signature algorithm."""
     extensions = b"".join(
         struct.pack("!HH", number, len(content)) + content
         for number, content in (
@@ -61,27 +61,27 @@ def client_hello() -> bytes:
 
 
 def sealed(peer: int = 3, message: Message = TYPICAL["HeartbeatReply"]) -> bytes:
-    """The first datagram that node 3 seals, in the name of ``peer``."""
+    """Return the first datagram that node 3 seals, with ``peer`` as its claimed sender."""
     seals = Seals()
     seals.renew(OWN_ID, MATERIAL, dialled=True)
     return seals.seal(OWN_ID, encode_datagram(peer, config().cluster_id, message))
 
 
-class _Notes(frames.Notes):
-    """Nobody is ever told of."""
+class _RejectingReceiver(frames.RecordingReceiver):
+    """A link receiver that fails if any peer is reported as connected."""
 
-    def peer_up(self, *told: object) -> None:
-        raise AssertionError(f"a link without a certificate: {told}")
+    def peer_up(self, *args: object) -> None:
+        raise AssertionError(f"a link without a certificate: {args}")
 
 
 class _Ports:
-    """The real links and datagrams of node 2."""
+    """The real link manager and ``Datagrams`` instance of node 2."""
 
     def __init__(self) -> None:
         self.clock: Any = MemoryReactorClock()
         self.encryption = Encryption(OWN_ID, _CREDENTIALS, has_plain=False)
         self.links = LinkManager(config(), self.clock, linked=lambda peer, host: None, encryption=self.encryption)
-        self.links.start(_Notes())
+        self.links.start(_RejectingReceiver())
         self.clock.tcpClients.clear()
         reactor = Reactor()
         self.datagrams = Datagrams(config(), reactor, self.encryption)
@@ -90,43 +90,43 @@ class _Ports:
         self.socket = reactor.bound
         self.got: list[tuple[int, Message]] = []
 
-    def check_link(self, pieces: list[bytes], is_dialled: bool) -> None:
-        """There is no link; the stranger hears what he has to do, or a reason, and nothing stays."""
+    def check_link(self, chunks: list[bytes], is_dialled: bool) -> None:
+        """Check that no link is established, the sender is asked for TLS or rejected, and no state remains."""
         transport = Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         link: Any = Link(self.links, 1 if is_dialled else None)
         transport.protocol = link
         link.makeConnection(transport)
-        for piece in pieces:
+        for chunk in chunks:
             if transport.disconnecting or transport.ended:
                 break
-            transport.protocol.dataReceived(piece)
+            transport.protocol.dataReceived(chunk)
         assert link.up_since_s is None
         assert is_dialled or link.transport is not transport or link._decoder.buffered_bytes <= STARTING_BYTES_MAX + 12
-        self._check_said(transport.value(), is_dialled, link.transport is not transport)
+        self._check_sent(transport.value(), is_dialled, link.transport is not transport)
         transport.protocol.connectionLost(Failure(ConnectionDone()))
         waiting = self.clock.getDelayedCalls()
         assert len(waiting) == is_dialled, waiting  # the next attempt to dial
         for call in waiting:
             call.cancel()
 
-    def _check_said(self, data: bytes, is_dialled: bool, has_tls: bool) -> None:
-        """Never Hello: not even that is told to strangers."""
-        said: list[Message] = []
+    def _check_sent(self, data: bytes, is_dialled: bool, has_tls: bool) -> None:
+        """Check the node's plaintext output. An unauthenticated peer must never receive Hello."""
+        sent: list[Message] = []
         try:
-            said.extend(FrameDecoder().feed(data))
+            sent.extend(FrameDecoder().feed(data))
         except RemoteProtocolError:
             assert has_tls
-        for message in said:
+        for message in sent:
             assert not isinstance(message, Hello)
-            check_words(getattr(message, "reason", ""))
+            check_loggable(getattr(message, "reason", ""))
         if is_dialled:
-            assert [type(message) for message in said] == ([StartTls] if has_tls else [HelloRefused] * len(said))
+            assert [type(message) for message in sent] == ([StartTls] if has_tls else [HelloRefused] * len(sent))
         else:
-            assert isinstance(said[0], HelloRefused) and said[0].tls
-        assert len(said) <= 2
+            assert isinstance(sent[0], HelloRefused) and sent[0].tls
+        assert len(sent) <= 2
 
     def check_datagram(self, data: bytes) -> None:
-        """Only what node 3 has sealed counts, and only once."""
+        """Check that only the datagram sealed by node 3 is delivered, and only once."""
         self.encryption._seals = Seals()
         self.encryption._seals.renew(3, MATERIAL, dialled=False)
         for wanted in ([(3, TYPICAL["HeartbeatReply"])] if data == _SEALED else [], []):
@@ -140,22 +140,22 @@ _ports: Final = _Ports()
 
 
 def check(data: bytes) -> None:
-    """Bytes of a stranger who has dialled, of one who was dialled (one time in four), and in a datagram."""
-    chance = zlib.crc32(data)
-    pieces = cut(data, chance)
+    """Try the input as a datagram, on an accepted connection, and one time in four on a dialled connection."""
+    digest = zlib.crc32(data)
+    chunks = cut(data, digest)
     _ports.check_datagram(data)
-    _ports.check_link(pieces, is_dialled=False)
-    if chance >> 30 == 0:
-        _ports.check_link(pieces, is_dialled=True)
+    _ports.check_link(chunks, is_dialled=False)
+    if digest >> 30 == 0:
+        _ports.check_link(chunks, is_dialled=True)
 
 
 def mutate(data: bytes, bytes_max: int, seed: int, blind: Blind) -> bytes:
-    """Other bytes: another first frame, or something else behind it; of a sealed datagram, other bytes in it."""
-    chance = Random(seed)
-    found = divided(data)
-    if data.startswith(MAGIC) or not found.frames or chance.random() < 0.1:
+    """Mutate the first frame or the bytes after it. A sealed datagram is mutated byte by byte."""
+    rng = Random(seed)
+    found = split_frames(data)
+    if data.startswith(MAGIC) or not found.frames or rng.random() < 0.1:
         return blind(data, bytes_max)
     end = found.ends[0]
-    if len(data) > end and chance.random() < 0.5:
+    if len(data) > end and rng.random() < 0.5:
         return (data[:end] + blind(data[end:], bytes_max - end))[:bytes_max]
     return (frames.mutate(data[:end], bytes_max, seed, blind) + data[end:])[:bytes_max]

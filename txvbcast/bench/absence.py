@@ -1,4 +1,4 @@
-"""``vbcast bench absence``: what it costs the clients that a node is away, and how fast it catches up."""
+"""``vbcast bench absence``: measure how a node's absence affects clients, and how fast the node catches up."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from txvbcast.api.native.session import OUTSTANDING_MAX
 from txvbcast.bench import runner
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import FREEZE_S, RATE_PER_S, SOME, on_this_machine
-from txvbcast.bench.disk_stalls import DiskStallProbe, Sync, standstills, stopped_clock
+from txvbcast.bench.disk_stalls import DiskStallProbe, Sync, find_stalls, stopped_clock
 from txvbcast.bench.load import LoadResult, MeasurementWindow
 from txvbcast.bench.options import payload_option, several_option
 from txvbcast.bench.report import number, progress, ratio, show_failures, write_report
@@ -25,22 +25,21 @@ from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-#: The load goes on for so long before the absence, about as long as that and the return take: the longest gap of a
-#: longer time is longer. And for so long after the return.
+#: Seconds of load before the absence and after the return. The longest gap grows with the observation period, so
+#: ``BEFORE_S`` is about as long as the absence and the return together.
 BEFORE_S = 7.0
 AFTER_S = 5.0
-#: The longest that the cluster may take to give its word on an announcement.
+#: Timeout for the cluster to confirm an announcement.
 CONFIRM_S = 5.0
-#: The longest that a return may take.
+#: Timeout for the node to become normal after it resumes.
 RETURN_S = 60.0
-#: How often nodes are asked meanwhile how they are. Each answer takes processor time from the commits between which the
-#: gaps are measured.
+#: Interval between status polls. Polling takes CPU time from the commits whose gaps are being measured.
 POLL_INTERVAL_S = 0.1
 HOWS = ("announced", "unannounced")
 WHOS = ("master", "follower")
 HEADINGS = (
     "absence",
-    "of",
+    "node",
     "load",
     ">commits/s before",
     ">while away",
@@ -53,17 +52,19 @@ HEADINGS = (
     ">commits/s",
     ">entries/s",
     ">MB/s",
-    ">times the rate missed",
+    ">catch-up ratio",
 )
 
 
 @attrs.frozen
 class AbsencePlan:
-    """One absence.
+    """The parameters of one absence measurement.
 
-    :ivar how: one of :data:`HOWS`.
-    :ivar who: one of :data:`WHOS`; the client talks to the master, and the follower is the last node.
-    :ivar outstanding, rate_per_s: the load, as in :class:`~txvbcast.bench.load.LoadSpec`.
+    :ivar how: whether the absence is announced; one of :data:`HOWS`.
+    :ivar who: the node to freeze; one of :data:`WHOS`. The client connects to the master, and the follower is the node
+        with the highest ID.
+    :ivar outstanding: the number of outstanding transactions in a closed loop.
+    :ivar rate_per_s: the arrival rate of an open loop, or None for a closed loop.
     """
 
     how: str
@@ -75,17 +76,17 @@ class AbsencePlan:
 
     @property
     def load(self) -> str:
-        """For people."""
+        """A short description of the load, for display."""
         return f"{self.outstanding} outstanding" if self.rate_per_s is None else f"{self.rate_per_s:g}/s"
 
 
 @attrs.frozen
-class Moments:
-    """When what happened, on the monotonic clock, and where the absent node's log stood.
+class Timeline:
+    """The timeline of an absence on the monotonic clock, and the log positions before and after it.
 
-    :ivar left_s: the announcement, or the freeze where there is none.
-    :ivar normal_s: the absent node was normal again, in its own eyes.
-    :ivar restored_s: all was as before; None if it did not come to that.
+    :ivar left_s: the time of the announcement, or of the freeze if it was unannounced.
+    :ivar normal_s: when the absent node considered itself normal again.
+    :ivar restored_s: when all nodes were normal and the original master had taken over again, or None on timeout.
     """
 
     left_s: float
@@ -100,11 +101,11 @@ class Moments:
 
 @attrs.frozen
 class Gaps:
-    """The longest times without a commit.
+    """The longest intervals without a commit in each phase of an absence.
 
-    :ivar before_ms: the absence, under the same load.
-    :ivar leaving_ms: from the announcement (or the freeze) to the thaw.
-    :ivar returning_ms: from the thaw until all was as before.
+    :ivar before_ms: the longest gap before the absence, under the same load.
+    :ivar leaving_ms: the longest gap between the announcement (or the freeze) and the thaw.
+    :ivar returning_ms: the longest gap between the thaw and full recovery.
     """
 
     before_ms: float
@@ -113,26 +114,27 @@ class Gaps:
 
     @property
     def longest_ms(self) -> float:
-        """Of the whole absence."""
+        """The longest gap during the absence, including the return."""
         return max(self.leaving_ms, self.returning_ms)
 
     @property
     def ratio(self) -> float | None:
-        """How much longer that was than the longest before."""
+        """The longest gap during the absence, divided by the longest gap before it."""
         return ratio(self.longest_ms, self.before_ms)
 
 
 @attrs.frozen
 class AbsenceCost:
-    """What an absence cost.
+    """The measured cost of one absence.
 
-    :ivar gaps: without the time in which the disk stood still by itself; seen_gaps: as the client saw them.
-    :ivar standstill_ms: how long the disk did, from beginning to end; None if that cannot be known.
-    :ivar missed_entries: of the log, while the node was frozen.
-    :ivar missed_per_s: commits per second while it was frozen.
-    :ivar catch_up_ms: from the thaw until it was normal.
-    :ivar caught_up_per_s: commits that it had to hear of until then, by that time.
-    :ivar restored: whether all became as before.
+    :ivar gaps: the commit gaps, excluding disk stalls that the nodes did not cause.
+    :ivar seen_gaps: the commit gaps as the client saw them.
+    :ivar standstill_ms: the total duration of the excluded disk stalls, or None if disk statistics are unavailable.
+    :ivar missed_entries: the number of log entries that the node missed while frozen.
+    :ivar missed_per_s: the commit rate while the node was frozen.
+    :ivar catch_up_ms: the time from the thaw until the node was normal.
+    :ivar caught_up_per_s: the commits between the freeze and the end of catch-up, divided by the catch-up time.
+    :ivar restored: whether all nodes became normal and the original master took over again.
     """
 
     plan: AbsencePlan
@@ -151,22 +153,19 @@ class AbsenceCost:
 
     @property
     def catch_up_ratio(self) -> float | None:
-        """How much faster it caught up than what it missed had come."""
+        """The catch-up rate, divided by the commit rate while the node was frozen."""
         return ratio(self.caught_up_per_s, self.missed_per_s)
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         own = attrs.asdict(self)
         caught_up_mb_per_s = self.caught_up_per_s * self.plan.payload_bytes / 1e6
         more = {"catch_up_ratio": self.catch_up_ratio, "caught_up_mb_per_s": caught_up_mb_per_s}
         return {**own.pop("plan"), **own, **more}
 
 
-@click.command(short_help="Measure what the absence of a node costs.")
-@several_option("--how", "hows", click.Choice(HOWS), "HOW", HOWS, "Whether the node says so before it is frozen.")
-@several_option(
-    "--who", "whos", click.Choice(WHOS), "WHO", WHOS, "Which node is frozen. The clients talk to the master."
-)
+@click.command(short_help="Measure the cost of a node's absence.")
+@several_option("--how", "hows", click.Choice(HOWS), "HOW", HOWS, "Whether the node announces the freeze.")
+@several_option("--who", "whos", click.Choice(WHOS), "WHO", WHOS, "Node to freeze. Clients connect to the master.")
 @click.option(
     "--freeze",
     "freeze_s",
@@ -174,7 +173,7 @@ class AbsenceCost:
     metavar="S",
     default=FREEZE_S,
     show_default=True,
-    help="How long.",
+    help="Duration of the freeze, in seconds.",
 )
 @click.option(
     "--rate",
@@ -183,7 +182,7 @@ class AbsenceCost:
     metavar="N",
     default=RATE_PER_S,
     show_default=True,
-    help="Transactions a second of the open loop.",
+    help="Transactions per second in the open loop.",
 )
 @click.option(
     "--outstanding",
@@ -191,7 +190,7 @@ class AbsenceCost:
     metavar="N",
     default=SOME,
     show_default=True,
-    help="Transactions under way of the closed loop.",
+    help="Outstanding transactions in the closed loop.",
 )
 @payload_option()
 @json_command
@@ -204,11 +203,11 @@ def absence(
     payload_bytes: int,
     as_json: bool,
 ) -> int:
-    """Measure what the absence of a node costs the clients, and how fast it catches up.
+    """Measure how a node's absence affects clients, and how fast the node catches up.
 
-    A node of three is stopped (SIGSTOP) for some seconds, under two loads: an open loop of some transactions a second,
-    and a closed loop of some under way. The gaps are the longest times between two commits as a client sees them, but
-    for the time in which the disk stood still by itself, which is said as well.
+    One of three nodes is frozen with SIGSTOP under two loads: an open loop with a fixed rate, and a closed loop with a
+    fixed number of outstanding transactions. A gap is the longest interval between two commits as the client sees them.
+    Disk stalls that the nodes did not cause are excluded from the gaps and reported separately.
     """
     loads: tuple[tuple[int, float | None], ...] = ((outstanding, rate_per_s), (outstanding, None))
     plans = [
@@ -223,35 +222,35 @@ def absence(
 
 
 def measure_absence(nodes: LocalNodes, plan: AbsencePlan) -> AbsenceCost:
-    """Have a node be away under load.
+    """Freeze a node under load as ``plan`` describes, and measure the cost.
 
-    :raises CommandError: the node cannot be told what it should hear, or the load cannot be brought about.
+    :raises CommandError: if the announcement or the return fails, or the load cannot be generated.
     """
     progress(f"{plan.how} absence of the {plan.who}, {plan.load}")
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     cluster = nodes.cluster
     spec = nodes.traced_load("master", plan.payload_bytes, plan.outstanding, plan.rate_per_s)
-    watch = DiskStallProbe(cluster.directory)
-    with LoadProcesses(spec) as load, watch:
+    probe = DiskStallProbe(cluster.directory)
+    with LoadProcesses(spec) as load, probe:
         window = load.begin(BEFORE_S + plan.freeze_s + AFTER_S, runner.WARM_UP_S)
         sleep_until(window.begin_s + BEFORE_S)
-        moments = _go_through(cluster, plan)
+        timeline = _run_absence(cluster, plan)
         result = load.result()
-    return cost_of(plan, moments, window, result, watched(watch))
+    return cost_of(plan, timeline, window, result, probe_samples(probe))
 
 
-def watched(watch: DiskStallProbe) -> Sequence[Sync]:
-    """How the disk did meanwhile.
+def probe_samples(probe: DiskStallProbe) -> Sequence[Sync]:
+    """Return the samples that a finished disk probe recorded.
 
-    :raises CommandError: it could not be written to.
+    :raises CommandError: if the probe could not write to the disk.
     """
     try:
-        return watch.syncs()
+        return probe.syncs()
     except OSError as error:  # such as a full disk
-        raise CommandError("unreachable", f"the disk of the nodes cannot be watched: {error}") from error
+        raise CommandError("unreachable", f"cannot probe the nodes' disk: {error}") from error
 
 
-def _go_through(cluster: LocalCluster, plan: AbsencePlan) -> Moments:
+def _run_absence(cluster: LocalCluster, plan: AbsencePlan) -> Timeline:
     home = min(cluster.nodes)
     node = cluster[home if plan.who == "master" else max(cluster.nodes)]
     left_s = time.monotonic()
@@ -260,26 +259,26 @@ def _go_through(cluster: LocalCluster, plan: AbsencePlan) -> Moments:
     node.freeze()
     frozen_s = time.monotonic()
     sleep_until(frozen_s + plan.freeze_s)
-    witness = cluster[next(k for k in cluster.nodes if k != node.node_id)]
-    committed = _field(witness, "committed")
+    observer = cluster[next(k for k in cluster.nodes if k != node.node_id)]
+    committed = _field(observer, "committed")
     thawed_s = time.monotonic()
     node.thaw()
     if change_id is not None:
         node.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": "done"})
     applied_after, normal_s = _wait_until_normal(node, thawed_s)
     restored_s = _wait_until_restored(cluster, home)
-    return Moments(left_s, frozen_s, thawed_s, normal_s, restored_s, applied_before, applied_after, committed)
+    return Timeline(left_s, frozen_s, thawed_s, normal_s, restored_s, applied_before, applied_after, committed)
 
 
 def _announce(node: LocalNode, plan: AbsencePlan) -> int:
-    """Announce the absence; the id of the change."""
+    """Announce the absence, and return its change ID."""
     expected_ms = round(plan.freeze_s * 1000)
     body = {"kind": "freeze", "expected_ms": expected_ms, "wait_ms": round(CONFIRM_S * 1000)}
-    answer = node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
-    if not answer.field("confirmed", bool):
-        why = answer.to_json().get("unsafe") or "no answer"
+    response = node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
+    if not response.field("confirmed", bool):
+        why = response.to_json().get("unsafe") or "no response"
         raise CommandError("unreachable", f"the cluster did not confirm an announcement: {why}")
-    return answer.field("change_id", int)
+    return response.field("change_id", int)
 
 
 def _field(node: LocalNode, name: str) -> int:
@@ -287,7 +286,7 @@ def _field(node: LocalNode, name: str) -> int:
 
 
 def _wait_until_normal(node: LocalNode, since_s: float) -> tuple[int, float]:
-    """What the node has applied when it is seen to be normal again, and since when it is."""
+    """Wait until the node is normal again. Return its applied seq and the time at which it became normal."""
     while time.monotonic() < since_s + RETURN_S:
         time.sleep(POLL_INTERVAL_S)
         document = node.status() or {}
@@ -298,14 +297,14 @@ def _wait_until_normal(node: LocalNode, since_s: float) -> tuple[int, float]:
 
 
 def _normal_since_s(node: LocalNode) -> float:
-    """When the node last became normal in its own eyes, on the monotonic clock."""
+    """Return the monotonic time at which the node last became normal, according to its own events."""
     events = node.api.events({"from": 0, "follow": 0})
     changes = [event for event in events if event["kind"] == "own_standing" and event.get("state") == "normal"]
     return float(changes[-1]["time_s"]) - time.time() + time.monotonic()
 
 
 def _wait_until_restored(cluster: LocalCluster, home: int) -> float | None:
-    """When every node was normal in every node's eyes, and the preferred master at work."""
+    """Wait until all nodes see each other as normal and ``home`` is master. Return the time, or None on timeout."""
 
     def is_restored() -> bool:
         states = [node.status() for node in cluster.nodes.values()]
@@ -317,55 +316,55 @@ def _wait_until_restored(cluster: LocalCluster, home: int) -> float | None:
         )
 
     try:
-        cluster.wait("all is as before", is_restored, RETURN_S, POLL_INTERVAL_S)
+        cluster.wait("the cluster has recovered", is_restored, RETURN_S, POLL_INTERVAL_S)
     except TimeoutError:
         return None
     return time.monotonic()
 
 
 def cost_of(
-    plan: AbsencePlan, moments: Moments, window: MeasurementWindow, result: LoadResult, syncs: Sequence[Sync]
+    plan: AbsencePlan, timeline: Timeline, window: MeasurementWindow, result: LoadResult, syncs: Sequence[Sync]
 ) -> AbsenceCost:
-    """What the clients saw, and how fast the node caught up.
+    """Compute the commit gaps and the catch-up rate of an absence.
 
-    :param syncs: how the disk of the nodes did.
+    :param syncs: the disk probe's samples, used to exclude disk stalls.
     """
     commits = result.commits
-    stops = standstills(syncs)
+    stalls = find_stalls(syncs)
     is_known = any(sync.written_bytes is not None for sync in syncs)
-    away_s, catch_up_s = moments.thawed_s - moments.frozen_s, moments.normal_s - moments.thawed_s
-    missed = _count(commits, moments.frozen_s, moments.thawed_s)
-    to_hear = missed + _count(commits, moments.thawed_s, moments.normal_s)
+    away_s, catch_up_s = timeline.thawed_s - timeline.frozen_s, timeline.normal_s - timeline.thawed_s
+    missed = _count(commits, timeline.frozen_s, timeline.thawed_s)
+    to_apply = missed + _count(commits, timeline.thawed_s, timeline.normal_s)
     return AbsenceCost(
         plan=plan,
-        commits_before_per_s=_count(commits, window.begin_s, moments.left_s) / (moments.left_s - window.begin_s),
+        commits_before_per_s=_count(commits, window.begin_s, timeline.left_s) / (timeline.left_s - window.begin_s),
         missed_per_s=missed / away_s,
-        gaps=_gaps(commits, moments, window, stopped_clock(stops)),
-        seen_gaps=_gaps(commits, moments, window, stopped_clock(())),
-        standstill_ms=sum(stop.took_s for stop in stops) * 1000 if is_known else None,
+        gaps=_gaps(commits, timeline, window, stopped_clock(stalls)),
+        seen_gaps=_gaps(commits, timeline, window, stopped_clock(())),
+        standstill_ms=sum(stall.took_s for stall in stalls) * 1000 if is_known else None,
         failed=result.failed,
         failures={kind: attrs.asdict(failure) for kind, failure in sorted(result.failures.items())},
-        missed_entries=moments.committed_at_thaw - moments.applied_before,
+        missed_entries=timeline.committed_at_thaw - timeline.applied_before,
         catch_up_ms=catch_up_s * 1000,
-        caught_up_per_s=to_hear / catch_up_s,
-        caught_up_entries_per_s=(moments.applied_after - moments.applied_before) / catch_up_s,
-        restored=moments.restored_s is not None,
+        caught_up_per_s=to_apply / catch_up_s,
+        caught_up_entries_per_s=(timeline.applied_after - timeline.applied_before) / catch_up_s,
+        restored=timeline.restored_s is not None,
     )
 
 
 def _gaps(
-    commits: Sequence[tuple[float, int]], moments: Moments, window: MeasurementWindow, clock: Callable[[float], float]
+    commits: Sequence[tuple[float, int]], timeline: Timeline, window: MeasurementWindow, clock: Callable[[float], float]
 ) -> Gaps:
-    """By ``clock``, which is given times of the monotonic one."""
+    """Compute the longest gap of each phase, after mapping monotonic times through ``clock``."""
 
     def longest_ms(some: Sequence[tuple[float, int]]) -> float:
         pairs = itertools.pairwise(clock(time_s) for time_s, _ in some)
         return max((after_s - before_s for before_s, after_s in pairs), default=0.0) * 1000
 
     return Gaps(
-        before_ms=longest_ms([each for each in commits if window.begin_s <= each[0] < moments.left_s]),
-        leaving_ms=longest_ms(_around(commits, moments.left_s, moments.thawed_s)),
-        returning_ms=longest_ms(_around(commits, moments.thawed_s, moments.restored_s or window.end_s)),
+        before_ms=longest_ms([each for each in commits if window.begin_s <= each[0] < timeline.left_s]),
+        leaving_ms=longest_ms(_around(commits, timeline.left_s, timeline.thawed_s)),
+        returning_ms=longest_ms(_around(commits, timeline.thawed_s, timeline.restored_s or window.end_s)),
     )
 
 
@@ -374,25 +373,25 @@ def _count(commits: Sequence[tuple[float, int]], begin_s: float, end_s: float) -
 
 
 def _around(commits: Sequence[tuple[float, int]], begin_s: float, end_s: float) -> Sequence[tuple[float, int]]:
-    """Those from the last one before ``begin_s`` to the first one after ``end_s``."""
+    """Return the commits from the last one before ``begin_s`` to the first one after ``end_s``."""
     first = bisect.bisect_left(commits, (begin_s, 0))
     last = bisect.bisect_left(commits, (end_s, 0))
     return commits[max(0, first - 1) : last + 1]
 
 
 def show_costs(costs: Sequence[AbsenceCost]) -> None:
-    """Print them for people."""
+    """Print a table of absence costs, followed by notes on failures and disk stalls."""
     console().print(table(HEADINGS, [_row(cost) for cost in costs]))
     for row, cost in enumerate(costs, 1):
         title = f"row {row}, {cost.plan.how}, {cost.plan.who}, {cost.plan.load}"
         show_failures(title, cost.failures)
         if cost.standstill_ms is None:
-            click.echo(f"{title}: the system does not say when the disk stood still by itself; the gaps hold that too")
+            click.echo(f"{title}: the gaps include any disk stalls, because disk statistics are unavailable")
         elif cost.standstill_ms:
             *before, last = (number(gap_ms, 1) for gap_ms in attrs.astuple(cost.seen_gaps))
             click.echo(
-                f"{title}: the disk stood still by itself for {number(cost.standstill_ms, 0)} ms in all, which the "
-                f"gaps leave out; with it they were {', '.join(before)} and {last} ms"
+                f"{title}: the gaps exclude disk stalls of {number(cost.standstill_ms, 0)} ms in total; "
+                f"including them, the gaps were {', '.join(before)} and {last} ms"
             )
 
 

@@ -1,4 +1,4 @@
-"""What is measured: a cluster of our own nodes, or one of a peer."""
+"""The systems under test: txvbcast clusters and baseline clusters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
 from txvbcast.core import epochs
 
-#: Which nodes a load uses: the master, the first that is not, or all.
+#: The nodes that a load can connect to: the master, the first follower, or all.
 VIAS = ("master", "other", "all")
 
 
@@ -33,19 +33,19 @@ class System(Protocol):
 
     @property
     def name(self) -> str:
-        """Whose it is: ``txvbcast``, or a peer's name."""
+        """The system's name: ``txvbcast`` or the name of a baseline."""
 
     def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
-        """Measure one point.
+        """Measure one point for ``seconds``, using ``clients`` load processes.
 
-        :raises CommandError: it cannot be.
+        :raises CommandError: if the measurement fails.
         """
 
 
 def measure_all(system: System, points: Iterable[Point], seconds: float, clients: int) -> list[Measurement]:
-    """Measure one point after the other, and say so.
+    """Measure the points in order, and report progress on stderr.
 
-    :raises CommandError: one cannot be measured.
+    :raises CommandError: if a measurement fails.
     """
     found = []
     for point in points:
@@ -55,10 +55,11 @@ def measure_all(system: System, points: Iterable[Point], seconds: float, clients
 
 
 class Nodes:
-    """Nodes of ours, wherever they run.
+    """A running txvbcast cluster, local or remote.
 
-    :param addresses: of the client port of each, in the order of ``apis``.
-    :ivar directory: where they keep their files, if on this machine; cert: that of their operator, if they are closed.
+    :param addresses: the address of each node's client port, in the order of ``apis``.
+    :ivar directory: the nodes' directory, or None if the cluster is remote.
+    :ivar cert: the path of the admin certificate if the cluster is TLS-only, otherwise empty.
     """
 
     name = OURS
@@ -66,22 +67,22 @@ class Nodes:
     cert = ""
 
     def __init__(self, apis: Sequence[Api], addresses: Sequence[str]) -> None:
-        self._places = list(zip(apis, addresses, strict=True))
+        self._endpoints = list(zip(apis, addresses, strict=True))
 
     def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
-        """Measure one point.
+        """Measure one point for ``seconds``, using ``clients`` load processes.
 
-        :raises CommandError: a node cannot be reached, they have no master, or ``point.via`` names none of them.
-        :raises TimeoutError: the nodes of this machine do not come to rest.
-        :raises RuntimeError: one of them has ended.
+        :raises CommandError: if a node is unreachable, there is no master, or no node matches ``point.via``.
+        :raises TimeoutError: if a local cluster does not settle.
+        :raises RuntimeError: if a local node has exited.
         """
-        self.wait_for_rest()
-        before = self.look()
+        self.wait_until_settled()
+        before = self.sample()
         used = before.used(point.via)[: point.outstanding]
-        targets = {node_id: self._address(before.places[node_id], point.way) for node_id in used}
+        targets = {node_id: self._address(before.endpoints[node_id], point.way) for node_id in used}
         measured = measure(point, targets, self.processes(), seconds, clients, self.directory, self.cert)
-        self.wait_for_rest()
-        after = self.look()
+        self.wait_until_settled()
+        after = self.sample()
         entries = after.committed - before.committed
         return attrs.evolve(
             measured,
@@ -89,29 +90,31 @@ class Nodes:
             epochs=epochs.number_of(after.epoch) - epochs.number_of(before.epoch),
         )
 
-    def wait_for_rest(self) -> None:
-        """Let nodes of this machine get over what was before."""
+    def wait_until_settled(self) -> None:
+        """Wait until the cluster has recovered from the previous measurement. Does nothing for a remote cluster."""
 
     def processes(self) -> dict[str, int]:
-        """Those of this machine, by name."""
+        """Return the process IDs of the local nodes, by name."""
         return {}
 
-    def look(self) -> ClusterSample:
-        """The nodes by id, their master and its epoch.
+    def sample(self) -> ClusterSample:
+        """Query every node's status, and return a summary.
 
-        :raises CommandError: a node cannot be reached, or they do not agree on a master.
+        :raises CommandError: if a node is unreachable, or the nodes do not agree on a master.
         """
-        answers = [(place, place[0].get("/v1/status")) for place in self._places]
-        masters = {answer.to_json().get("master") for _, answer in answers}
+        responses = [(endpoint, endpoint[0].get("/v1/status")) for endpoint in self._endpoints]
+        masters = {response.to_json().get("master") for _, response in responses}
         master = masters.pop()
         if masters or not isinstance(master, int):
-            raise CommandError("no-quorum", "the nodes do not agree on a master; look at the status of each")
-        places = {answer.field("node_id", int): place for place, answer in answers}
-        epoch, committed = (max(answer.field(name, int) for _, answer in answers) for name in ("epoch", "committed"))
-        return ClusterSample(places, master, epoch, committed)
+            raise CommandError("no-quorum", "the nodes do not agree on a master; check each node's status")
+        endpoints = {response.field("node_id", int): endpoint for endpoint, response in responses}
+        epoch, committed = (
+            max(response.field(name, int) for _, response in responses) for name in ("epoch", "committed")
+        )
+        return ClusterSample(endpoints, master, epoch, committed)
 
-    def _address(self, place: tuple[Api, str], way: str) -> str:
-        api, address = place
+    def _address(self, endpoint: tuple[Api, str], way: str) -> str:
+        api, address = endpoint
         if way == "client":
             return address
         parts = urlsplit(api.url)
@@ -119,7 +122,7 @@ class Nodes:
 
 
 class LocalNodes(Nodes):
-    """Nodes of ours on this machine: the processor time of each is known, and the disk."""
+    """A txvbcast cluster on this machine, whose CPU time and disk can also be measured."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         nodes = cluster.nodes.values()
@@ -130,10 +133,10 @@ class LocalNodes(Nodes):
         self.directory = cluster.directory
         self.cert = str(cluster.admin) if cluster.credentials else ""
 
-    def wait_for_rest(self) -> None:
-        """Wait until all are normal and the preferred master is at work.
+    def wait_until_settled(self) -> None:
+        """Wait until all nodes are normal and the preferred master is in charge.
 
-        :raises TimeoutError: they do not come to that.
+        :raises TimeoutError: if the cluster does not settle.
         """
         cluster = self.cluster
         home = min(cluster.nodes)
@@ -143,24 +146,24 @@ class LocalNodes(Nodes):
         )
 
     def processes(self) -> dict[str, int]:
-        """Those of the nodes, by name."""
+        """Return the process IDs of the nodes, by name."""
         return {f"node {node_id}": node.pid for node_id, node in self.cluster.nodes.items()}
 
     def etcd_servers(self) -> dict[str, int]:
-        """Where each serves etcd's protocol, and the id of its process; the master comes first."""
-        master = self.look().master
+        """Map each node's etcd API address to its process ID, with the master first."""
+        master = self.sample().master
         nodes = sorted(self.cluster.nodes.values(), key=lambda node: node.node_id != master)
         return {self._etcd_addresses[node.api.url]: node.pid for node in nodes}
 
-    def _address(self, place: tuple[Api, str], way: str) -> str:
-        return self._etcd_addresses[place[0].url] if way == "etcd" else super()._address(place, way)
+    def _address(self, endpoint: tuple[Api, str], way: str) -> str:
+        return self._etcd_addresses[endpoint[0].url] if way == "etcd" else super()._address(endpoint, way)
 
     def traced_load(self, via: str, payload_bytes: int, outstanding: int, rate_per_s: float | None = None) -> LoadSpec:
-        """A load of broadcasts through client ports that notes when each answer came."""
-        seen = self.look()
+        """Return the spec of a broadcast load on the client port that records the time of each commit."""
+        status = self.sample()
         return LoadSpec(
             way="client",
-            targets=tuple(self._address(seen.places[node_id], "client") for node_id in seen.used(via)),
+            targets=tuple(self._address(status.endpoints[node_id], "client") for node_id in status.used(via)),
             number=0,
             outstanding=outstanding,
             mode="broadcast",
@@ -172,30 +175,35 @@ class LocalNodes(Nodes):
 
 @attrs.frozen
 class ClusterSample:
-    """What the nodes said of themselves: by id, where they are; the master; and the latest epoch and entry."""
+    """A summary of the nodes' status responses.
 
-    places: dict[int, tuple[Api, str]]
+    :ivar endpoints: each node's HTTP API and client port address, by node ID.
+    :ivar epoch: the highest epoch that any node reported.
+    :ivar committed: the highest committed seq that any node reported.
+    """
+
+    endpoints: dict[int, tuple[Api, str]]
     master: int
     epoch: int
     committed: int
 
     def used(self, via: str) -> tuple[int, ...]:
-        """The ids of the nodes that a load uses.
+        """Return the IDs of the nodes that ``via`` selects.
 
-        :raises CommandError: there is none of that kind.
+        :raises CommandError: if no node matches.
         """
-        ids = sorted(self.places)
+        ids = sorted(self.endpoints)
         if via == "all":
             return tuple(ids)
         found = [node_id for node_id in ids if (node_id == self.master) is (via == "master")]
         if not found:
-            wanted = f"node {self.master}, which is master" if via == "master" else "one that is not master"
+            wanted = f"node {self.master}, which is master" if via == "master" else "a follower"
             raise CommandError("bad-request", f"--via {via}: give the URL of {wanted} with --node")
         return (found[0],)
 
 
 class Baseline:
-    """A cluster of another system."""
+    """An etcd or NATS cluster under test."""
 
     def __init__(self, running: BaselineCluster) -> None:
         self._running = running
@@ -204,22 +212,22 @@ class Baseline:
 
     @property
     def addresses(self) -> list[str]:
-        """Of its servers."""
+        """The client addresses of the servers."""
         return [server.address for server in self._running.servers]
 
     def etcd_servers(self) -> dict[str, int]:
-        """Where each serves etcd's protocol, and the id of its process; the leader comes first.
+        """Map each server's client address to its process ID, with the leader first.
 
-        :raises CommandError: there is none.
+        :raises CommandError: if there is no leader.
         """
         leader = self._leader()
         servers = sorted(self._running.servers, key=lambda server: server.address != leader)
         return {server.address: server.process.pid for server in servers}
 
     def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
-        """Measure one point.
+        """Measure one point for ``seconds``, using ``clients`` load processes.
 
-        :raises CommandError: it cannot be.
+        :raises CommandError: if the measurement fails.
         """
         running = self._running
         leader = self._leader()
@@ -242,42 +250,42 @@ class Baseline:
     def _leader(self) -> str:
         leader = self._running.leader()
         if leader is None:
-            raise CommandError("unreachable", f"{self.name} has no leader any more")
+            raise CommandError("unreachable", f"{self.name} has lost its leader")
         return leader
 
 
 @contextlib.contextmanager
 def local_nodes(
-    count: int = NODES, program: Path | None = None, closed: bool = False, settings: str = ""
+    count: int = NODES, program: Path | None = None, tls: bool = False, settings: str = ""
 ) -> Iterator[LocalNodes]:
-    """The nodes of a cluster that lives as long as the block; its files stay only if something goes wrong.
+    """Run a local cluster for the duration of the ``with`` block. Its files are kept only after an error.
 
-    SIGTERM and SIGHUP end the block as Ctrl-C does, and the cluster with it.
+    SIGTERM and SIGHUP interrupt the block like Ctrl-C, and stop the cluster.
 
-    :param program: the directory that holds another version of the package txvbcast.
-    :param closed: the nodes demand certificates.
-    :param settings: lines that are added to the configuration of each.
-    :raises CommandError: it does not start, or what is done with it fails.
+    :param program: a directory with another version of the txvbcast package for the nodes to run.
+    :param tls: make the cluster TLS-only.
+    :param settings: YAML lines to append to each node's configuration.
+    :raises CommandError: if the cluster does not start, or the block fails.
     """
     try:
         with contextlib.ExitStack() as undo:
             directory = Path(tempfile.mkdtemp(prefix="vbcast-bench-"))
             undo.callback(shutil.rmtree, directory)
-            cluster = LocalCluster(directory, count, name="bench", program=program, closed=closed)
+            cluster = LocalCluster(directory, count, name="bench", program=program, closed=tls)
             for node in cluster.nodes.values():
                 node.config.write_text(node.config.read_text("utf-8") + settings, "utf-8")
             undo.pop_all()
     except OSError as error:
-        raise CommandError("unreachable", f"a cluster cannot be made on this machine: {error}") from error
-    went_wrong = False
+        raise CommandError("unreachable", f"cannot create a local cluster: {error}") from error
+    failed = False
     with signals_as_interrupt():
         try:
             cluster.start()
             yield LocalNodes(cluster)
         except (TimeoutError, RuntimeError, CommandError) as error:
-            went_wrong = True
-            raise CommandError("unreachable", f"{error}; the files of the nodes stay in {directory}") from error
+            failed = True
+            raise CommandError("unreachable", f"{error}; the nodes' files were kept in {directory}") from error
         finally:
             cluster.stop()
-            if not went_wrong:
+            if not failed:
                 shutil.rmtree(directory)

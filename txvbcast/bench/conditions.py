@@ -1,4 +1,4 @@
-"""Under which conditions clusters are measured: the same in every command, so that their figures can be compared."""
+"""Benchmark parameters that all commands share, so that their results are comparable."""
 
 from __future__ import annotations
 
@@ -10,20 +10,23 @@ from txvbcast.bench import host_info, runner
 NODES = 3
 PAYLOAD_BYTES = 128
 LARGE_PAYLOAD_BYTES = 65536
-#: Transactions under way: one alone, some, and about as many as bring a cluster to its limit.
+#: Numbers of outstanding transactions: one, a moderate load, and roughly enough to saturate a cluster.
 ALONE, SOME, MOST = 1, 64, 1024
-#: Transactions a second of a light open loop.
+#: Transactions per second in a light open loop.
 RATE_PER_S = 200.0
 #: How long an absent node is frozen.
 FREEZE_S = 5.0
 
 
 def on_this_machine(**more: object) -> dict[str, Any]:
-    """Those of a command that only measures nodes of its own, ready for JSON."""
+    """Return the report's ``conditions`` object for a command that measures only local txvbcast nodes."""
     return {**host_info.describe(), "nodes": NODES, **more}
 
 
-def beside_peers(node_urls: Sequence[str], seconds: float, **more: object) -> dict[str, Any]:
-    """Those of a command that measures other systems too, whose versions are put in as they are met."""
+def with_baselines(node_urls: Sequence[str], seconds: float, **more: object) -> dict[str, Any]:
+    """Return the report's ``conditions`` object for a command that also measures baselines.
+
+    The caller adds each baseline's version under ``peers``.
+    """
     timing = {"seconds": seconds, "warm_up_s": runner.WARM_UP_S}
     return {**host_info.describe(), "node_urls": list(node_urls), "peers": {}, **more, **timing}

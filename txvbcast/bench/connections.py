@@ -1,4 +1,4 @@
-"""What the loads over plain connections have in common: a closed loop of some slots on each."""
+"""Shared code for closed-loop loads over asyncio connections, each with a fixed number of transaction slots."""
 
 from __future__ import annotations
 
@@ -8,92 +8,96 @@ import itertools
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from txvbcast.bench.load import ANSWER_S, LoadCounter, LoadFailed, LoadResult, LoadSpec, perform, spread
+from txvbcast.bench.load import RESPONSE_TIMEOUT_S, LoadCounter, LoadFailed, LoadResult, LoadSpec, run_generator, spread
 
-#: Connections that are being made at the same time: fewer than a listening node lets wait.
+#: Maximum number of concurrent connection attempts. It is smaller than a node's listen backlog.
 CONNECTING_MAX = 32
-#: Of a load on another system, to each server that is used.
+#: Number of connections to each server in an etcd or NATS load.
 CONNECTIONS_PER_SERVER = 4
 
 
 class LoadConnection(asyncio.Protocol):
-    """A connection that has a transaction under way in each of its slots while the load runs.
+    """A connection that keeps one transaction outstanding in each of its slots while the load runs.
 
-    A subclass calls :meth:`opened` when transactions can be sent, and :meth:`answered` with what was committed.
+    A subclass calls :meth:`opened` once transactions can be sent, and :meth:`answered` when they complete.
 
-    :param slots: how many.
-    :ivar ready: fires when the connection can be used; the text of its failure says why it cannot.
+    :param slots: the number of slots.
+    :ivar ready: a future that completes when the connection is usable, or fails with :class:`LoadFailed`.
     """
 
     def __init__(self, slots: int) -> None:
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._slots = slots
         self._transport: asyncio.Transport | None = None
-        self._tally: LoadCounter | None = None
+        self._counter: LoadCounter | None = None
         self._sent_s: dict[int, float] = {}
         self._idle = asyncio.Event()
 
-    # --- what the load asks for ---
+    # --- called by the load ---
 
-    def begin(self, tally: LoadCounter) -> None:
-        """Put every slot to work."""
-        self._tally = tally
+    def begin(self, counter: LoadCounter) -> None:
+        """Send the first transaction of every slot."""
+        self._counter = counter
         if self.is_open:
             self._send(range(self._slots))
 
     async def idle(self) -> None:
-        """Wait until nothing is under way; too long, and what is has failed."""
+        """Wait until no transaction is outstanding. On timeout, count the remaining ones as failed."""
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._idle.wait()
         except TimeoutError:
-            self.give_up("no-answer", f"no answer within {ANSWER_S:.0f} s")
+            self.give_up("no-answer", f"no response within {RESPONSE_TIMEOUT_S:.0f} s")
 
     @property
     def is_open(self) -> bool:
-        """Whether it stands."""
+        """Whether the connection is established."""
         return self._transport is not None
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         if self._transport is not None:
             self._transport.close()
 
     def give_up(self, kind: str, detail: str) -> None:
-        """End the connection; what is under way has failed."""
+        """Abort the connection, and count its outstanding transactions as failed."""
         self._fail_all(kind, detail)
         if self._transport is not None:
             self._transport.abort()
 
-    # --- what a subclass does, and calls ---
+    # --- for subclasses ---
 
     def on_open(self) -> None:
-        """The connection stands: say what has to be said before the first transaction."""
+        """Send any handshake that must precede the first transaction."""
 
     def write_slots(self, slots: Iterable[int]) -> None:
         """Send the transactions of these slots."""
         raise NotImplementedError
 
     def write(self, data: bytes) -> None:
-        """Send bytes."""
+        """Send bytes, unless the connection is closed."""
         if self._transport is not None:
             self._transport.write(data)
 
     def opened(self) -> None:
-        """Transactions can be sent from now on."""
+        """Mark the connection as ready for transactions."""
         if not self.ready.done():
             self.ready.set_result(None)
 
     def answered(self, committed: Sequence[int], failed: Sequence[tuple[int, str, str]] = ()) -> None:
-        """Slots whose transactions are committed, and those that are not, each with kind and detail."""
-        tally, now_s = self._tally, time.monotonic()
-        if tally is None:
+        """Count completed transactions, and refill their slots until the measurement window ends.
+
+        :param committed: the slots whose transactions committed.
+        :param failed: the slot, error kind and detail of each transaction that failed.
+        """
+        counter, now_s = self._counter, time.monotonic()
+        if counter is None:
             return
         for slot in committed:
-            tally.committed(self._sent_s.pop(slot), now_s)
+            counter.committed(self._sent_s.pop(slot), now_s)
         for slot, kind, detail in failed:
-            tally.failed(self._sent_s.pop(slot), kind, detail)
-        if now_s < tally.window.end_s:
+            counter.failed(self._sent_s.pop(slot), kind, detail)
+        if now_s < counter.window.end_s:
             self._send([*committed, *(slot for slot, _, _ in failed)])
         elif not self._sent_s:
             self._idle.set()
@@ -103,24 +107,24 @@ class LoadConnection(asyncio.Protocol):
         self.write_slots(slots)
 
     def _fail_all(self, kind: str, detail: str) -> None:
-        if self._tally is not None:
+        if self._counter is not None:
             for sent_s in self._sent_s.values():
-                self._tally.failed(sent_s, kind, detail)
+                self._counter.failed(sent_s, kind, detail)
         self._sent_s.clear()
         self._idle.set()
         if not self.ready.done():
             self.ready.set_exception(LoadFailed(detail))
 
-    # --- asyncio's calls ---
+    # --- asyncio callbacks ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The connection stands."""
+        """Store the transport, and start the handshake."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self.on_open()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone; it is not opened anew: its end shows among the failures."""
+        """Count the outstanding transactions as failed. The connection is not reopened."""
         self._transport = None
         self._fail_all("connection-lost", str(exc or "the other side closed the connection"))
 
@@ -128,37 +132,37 @@ class LoadConnection(asyncio.Protocol):
 class LoadConnections:
     """A load over several connections.
 
-    :param places: for each, ``host:port`` and what makes its protocol.
+    :param endpoints: the ``host:port`` and the protocol factory of each connection.
     """
 
-    def __init__(self, places: Sequence[tuple[str, Callable[[], LoadConnection]]]) -> None:
-        self._places = places
+    def __init__(self, endpoints: Sequence[tuple[str, Callable[[], LoadConnection]]]) -> None:
+        self._endpoints = endpoints
         self._all: list[LoadConnection] = []
 
     async def connect(self) -> None:
-        """Make them, some at a time: what waits to be taken by a node is limited, and beyond that it takes seconds.
+        """Open the connections in batches, because overflowing a node's listen backlog causes delays of seconds.
 
-        :raises LoadFailed: one cannot be made.
+        :raises LoadFailed: if a connection cannot be opened.
         """
-        places = iter(self._places)
-        while batch := tuple(itertools.islice(places, CONNECTING_MAX)):
+        endpoints = iter(self._endpoints)
+        while batch := tuple(itertools.islice(endpoints, CONNECTING_MAX)):
             await asyncio.gather(*(self._connect(target, make()) for target, make in batch))
 
-    async def run(self, tally: LoadCounter) -> None:
-        """Keep every slot at work until the window ends, and wait for the last answers.
+    async def run(self, counter: LoadCounter) -> None:
+        """Keep every slot busy until the measurement window ends, then wait for the last responses.
 
-        :raises LoadFailed: connections were lost before the window began.
+        :raises LoadFailed: if connections were lost before the window began.
         """
         for connection in self._all:
-            connection.begin(tally)
-        await asyncio.sleep(tally.window.begin_s - time.monotonic())
+            connection.begin(counter)
+        await asyncio.sleep(counter.window.begin_s - time.monotonic())
         if lost := sum(not connection.is_open for connection in self._all):
             raise LoadFailed(f"{lost} of {len(self._all)} connections were lost before anything was measured")
-        await asyncio.sleep(tally.window.end_s - time.monotonic())
+        await asyncio.sleep(counter.window.end_s - time.monotonic())
         await asyncio.gather(*(connection.idle() for connection in self._all))
 
     async def close(self) -> None:
-        """End them."""
+        """Close all connections."""
         for connection in self._all:
             connection.close()
 
@@ -166,31 +170,33 @@ class LoadConnections:
         self._all.append(connection)
         host, _, port = target.rpartition(":")
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 loop = asyncio.get_running_loop()
                 await loop.create_connection(lambda: connection, host.strip("[]"), int(port))
                 await connection.ready
-        except OSError as error:  # TimeoutError is one
-            raise LoadFailed(f"node at {target}: {str(error) or f'no answer within {ANSWER_S:.0f} s'}") from error
+        except OSError as error:  # includes TimeoutError
+            raise LoadFailed(
+                f"node at {target}: {str(error) or f'no response within {RESPONSE_TIMEOUT_S:.0f} s'}"
+            ) from error
         except LoadFailed as error:
             raise LoadFailed(f"node at {target}: {error}") from error
 
 
-def perform_over(
+def run_over_connections(
     spec: LoadSpec, connections_per_target: int, make: Callable[[str, str, int], LoadConnection]
 ) -> LoadResult:
-    """Do what ``spec`` says over so many connections to each target.
+    """Run the load that ``spec`` describes over at most ``connections_per_target`` connections to each target.
 
-    :param make: makes a protocol for a target, a name that no other connection of the load has, and some slots.
-    :raises LoadFailed: it could not be done.
+    :param make: a protocol factory that takes the target, a unique connection name and the number of slots.
+    :raises LoadFailed: if the load cannot be generated.
     """
 
-    async def performing() -> LoadResult:
+    async def running() -> LoadResult:
         count = min(spec.outstanding, connections_per_target * len(spec.targets))
-        places = []
-        for place, slots in enumerate(spread(spec.outstanding, count)):
-            target, name = spec.targets[place % len(spec.targets)], f"{spec.number}-{place}"
-            places.append((target, functools.partial(make, target, name, slots)))
-        return await perform(LoadConnections(places), spec.is_traced)
+        endpoints = []
+        for index, slots in enumerate(spread(spec.outstanding, count)):
+            target, name = spec.targets[index % len(spec.targets)], f"{spec.number}-{index}"
+            endpoints.append((target, functools.partial(make, target, name, slots)))
+        return await run_generator(LoadConnections(endpoints), spec.is_traced)
 
-    return asyncio.run(performing())
+    return asyncio.run(running())

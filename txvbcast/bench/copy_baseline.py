@@ -1,4 +1,4 @@
-"""``vbcast bench copy``: large values through the cluster, against a plain copy of the same bytes to files."""
+"""``vbcast bench copy``: compare the throughput of large values with writing the same bytes directly to files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-#: Of a plain copy, at least and at most, to each of its files.
+#: Minimum and maximum number of bytes that the plain copy writes to each file.
 COPY_BYTES_MIN = 16 << 20
 COPY_BYTES_MAX = 512 << 20
 HEADINGS = (
@@ -39,9 +39,9 @@ HEADINGS = (
 
 @attrs.frozen
 class CopyComparison:
-    """A cluster's rate, and that of a plain copy in the same run.
+    """A cluster's throughput, and that of a plain file copy in the same run.
 
-    :ivar plain_bytes_per_s: of the content; as many files as there are nodes were written.
+    :ivar plain_bytes_per_s: the copy's throughput per file. It writes one file for each node.
     """
 
     measured: Measurement
@@ -49,11 +49,10 @@ class CopyComparison:
 
     @property
     def ratio(self) -> float:
-        """The cluster against the plain copy."""
+        """The cluster's throughput divided by the plain copy's."""
         return self.measured.bytes_per_s / self.plain_bytes_per_s
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         own = {
             "bytes_per_s": self.measured.bytes_per_s,
             "plain_bytes_per_s": self.plain_bytes_per_s,
@@ -62,17 +61,17 @@ class CopyComparison:
         return {**self.measured.to_json(), **own}
 
 
-@click.command(short_help="Measure large values against a plain copy to files.")
+@click.command(short_help="Compare large-value throughput with a plain file copy.")
 @outstanding_option((ALONE, SOME))
 @payload_option(LARGE_PAYLOAD_BYTES, least_bytes=1)
 @seconds_option(5.0)
 @clients_option
 @json_command
 def copy(outstanding: tuple[int, ...], payload_bytes: int, seconds: float, clients: int, as_json: bool) -> int:
-    """Measure how many bytes a second a cluster of three commits, and how many a plain copy does.
+    """Compare the bytes per second that a three-node cluster commits with a plain file copy.
 
-    The plain copy writes as many bytes to three new files on the same disk, all at the same time, and calls fsync
-    on each file whenever it has written as much as the cluster's clients have under way.
+    The plain copy writes the same number of bytes to three new files on the same disk, in parallel. It calls fsync on
+    each file after every --outstanding times --payload bytes.
     """
     conditions = on_this_machine()
     with local_nodes() as nodes:
@@ -82,14 +81,14 @@ def copy(outstanding: tuple[int, ...], payload_bytes: int, seconds: float, clien
 
 
 def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: float, clients: int) -> CopyComparison:
-    """Measure the cluster, then the plain copy of as many bytes, within bounds, on the same disk.
+    """Measure the cluster, then a plain copy of the same number of bytes (within limits) on the same disk.
 
-    :raises CommandError: the cluster cannot be measured, or nothing be copied.
+    :raises CommandError: if the measurement or the copy fails.
     """
     cluster = nodes.cluster
     point = Point(OURS, "client", len(cluster.nodes), "master", "broadcast", payload_bytes, outstanding)
     (measured,) = measure_all(nodes, [point], seconds, clients)
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     total_bytes = min(max(measured.total * payload_bytes, COPY_BYTES_MIN), COPY_BYTES_MAX)
     progress(f"copying {total_bytes >> 20} MiB to {len(cluster.nodes)} files")
     try:
@@ -100,11 +99,11 @@ def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: fl
 
 
 def copy_bytes_per_s(directory: Path, files: int, total_bytes: int, synced_bytes: int) -> float:
-    """How many bytes a second are written to each of some new files, all at once.
+    """Write several new files in parallel, and return the bytes per second written to each.
 
-    :param total_bytes: to each of them.
-    :param synced_bytes: so often is a file made durable.
-    :raises OSError: a file cannot be written.
+    :param total_bytes: the number of bytes to write to each file.
+    :param synced_bytes: the number of bytes between two fsync calls.
+    :raises OSError: if a file cannot be written.
     """
     block = os.urandom(min(synced_bytes, total_bytes))
     count = -(-total_bytes // len(block))

@@ -1,8 +1,8 @@
-"""When the disk of the nodes stood still by itself, so that they are not blamed for it.
+"""Detect disk stalls that the nodes did not cause, so that benchmarks can exclude them.
 
-A virtual disk does that for some milliseconds every few seconds, and now and then for a tenth of a second, also while
-nobody writes.  Then no node can commit.  A node that writes very much makes the others wait as well; what the disk
-writes meanwhile tells one from the other.
+A virtual disk stalls for a few milliseconds every few seconds, and occasionally for 100 ms, even when idle. No node can
+commit during a stall. A node that writes heavily also delays the others; the number of bytes that the disk writes
+during the delay distinguishes the two cases.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from types import TracebackType
 
 import attrs
 
-#: What is written again and again, and how long the watch rests between two writes.
-WATCH_BYTES = 512
-WATCH_S = 0.002
-#: The disk stood still when making that durable took so many times as long as it usually does ...
-STANDSTILL_TIMES = 10
-#: ... and by itself when it wrote less than this part of what it writes on average in such a time. Somebody who keeps
-#: it busy has it write more than that.
-STANDSTILL_SHARE = 0.5
+#: Size of the probe's write, and the pause between two writes.
+PROBE_BYTES = 512
+PROBE_INTERVAL_S = 0.002
+#: A sync counts as a stall if it takes this many times the median duration ...
+STALL_FACTOR = 10
+#: ... and the disk writes at less than this fraction of its average rate meanwhile. A disk that is merely busy writes
+#: more.
+STALL_RATE_FRACTION = 0.5
 
 _SECTOR_BYTES = 512
 
 
 @attrs.frozen
 class Sync:
-    """A small write that was made durable.
+    """One probe sample: a small write followed by fdatasync.
 
-    :ivar written_bytes: what the disk wrote meanwhile, for everybody; None if the system does not say.
+    :ivar written_bytes: the bytes that the disk wrote meanwhile for all processes, or None if unknown.
     """
 
     begun_s: float
@@ -46,9 +46,9 @@ class Sync:
 
 
 class DiskStallProbe:
-    """Writes a little again and again beside a load, and notes how long it takes until that is durable.
+    """A context manager that repeatedly syncs a small write in a thread, and records how long each sync takes.
 
-    :param directory: on that disk.
+    :param directory: a directory on the disk to probe.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -58,7 +58,7 @@ class DiskStallProbe:
         self._thread = ThreadPoolExecutor(1)
 
     def __enter__(self) -> DiskStallProbe:
-        self._watching = self._thread.submit(self._watch)
+        self._probing = self._thread.submit(self._probe)
         return self
 
     def __exit__(
@@ -68,18 +68,18 @@ class DiskStallProbe:
         self._thread.shutdown()
 
     def syncs(self) -> Sequence[Sync]:
-        """All of them, once the watch is over.
+        """Return all samples. Call this after the probe has stopped.
 
-        :raises OSError: the disk could not be written to.
+        :raises OSError: if the probe could not write to the disk.
         """
-        self._watching.result()
+        self._probing.result()
         return self._syncs
 
-    def _watch(self) -> None:
-        block = b"\xa5" * WATCH_BYTES
+    def _probe(self) -> None:
+        block = b"\xa5" * PROBE_BYTES
         with tempfile.TemporaryFile(dir=self._directory) as file:
             statistics_path = _statistics_path(file.fileno())
-            while not self._over.wait(WATCH_S):
+            while not self._over.wait(PROBE_INTERVAL_S):
                 before = _written_bytes(statistics_path)
                 begun_s = time.monotonic()
                 os.pwrite(file.fileno(), block, 0)
@@ -91,34 +91,34 @@ class DiskStallProbe:
 
 
 def _statistics_path(descriptor: int) -> Path:
-    """Where Linux says what became of the disk that a file is on; there is nothing if that is none."""
+    """Return the sysfs statistics path for a file's device. The path exists only for a block device."""
     device = os.fstat(descriptor).st_dev
     return Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
 
 
 def _written_bytes(path: Path) -> int | None:
-    """What the disk has written so far; None if the system does not say."""
+    """Return the total number of bytes that the disk has written, or None if statistics are unavailable."""
     try:
         return int(path.read_text().split()[6]) * _SECTOR_BYTES
     except FileNotFoundError:
         return None
 
 
-def standstills(syncs: Sequence[Sync]) -> list[Sync]:
-    """Those during which the disk stood still by itself."""
+def find_stalls(syncs: Sequence[Sync]) -> list[Sync]:
+    """Return the samples during which the disk stalled without being busy."""
     known = [(sync, sync.written_bytes) for sync in syncs if sync.written_bytes is not None]
     if not known:
         return []
-    least_s = STANDSTILL_TIMES * statistics.median(sync.took_s for sync, _ in known)
+    least_s = STALL_FACTOR * statistics.median(sync.took_s for sync, _ in known)
     bytes_per_s = sum(written_bytes for _, written_bytes in known) / sum(sync.took_s for sync, _ in known)
-    most_per_s = STANDSTILL_SHARE * bytes_per_s
+    most_per_s = STALL_RATE_FRACTION * bytes_per_s
     return [sync for sync, written_bytes in known if sync.took_s > least_s and written_bytes < most_per_s * sync.took_s]
 
 
 def stopped_clock(stops: Sequence[Sync]) -> Callable[[float], float]:
-    """A clock that stands still while the disk does: gives its time at a time of the monotonic clock.
+    """Return a function that maps monotonic time to a clock that stops during disk stalls.
 
-    :param stops: one after the other.
+    :param stops: the stalls, in chronological order.
     """
     begins_s = [stop.begun_s for stop in stops]
     lost_s = list(accumulate((stop.took_s for stop in stops), initial=0.0))

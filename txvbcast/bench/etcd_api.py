@@ -1,4 +1,4 @@
-"""``vbcast bench programs``: what programs that are written for etcd get from a cluster of ours, beside one of etcd."""
+"""``vbcast bench etcd-api``: compare txvbcast with etcd under the same etcd API load."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import click
 from txvbcast.api.etcd.proto.messages import RequestOp, TxnRequest
 from txvbcast.bench import baselines
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes, measure_all
-from txvbcast.bench.conditions import ALONE, NODES, PAYLOAD_BYTES, SOME, beside_peers
+from txvbcast.bench.conditions import ALONE, NODES, PAYLOAD_BYTES, SOME, with_baselines
 from txvbcast.bench.etcd_client import connected
 from txvbcast.bench.idle_cost import KINDS, IdleCost, measure_held
 from txvbcast.bench.load import LoadFailed
@@ -28,7 +28,7 @@ from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
 ETCD = "etcd"
-#: What is measured: a call, how many are under way, and which nodes get them.
+#: The loads to measure: the kind of call, the number outstanding, and the nodes that receive them.
 LOADS = (
     (PUT, ALONE, "master"),
     (PUT, SOME, "all"),
@@ -36,21 +36,21 @@ LOADS = (
     (READ, SOME, "all"),
     (SERIALIZABLE_READ, SOME, "all"),
 )
-#: How many times as many as etcd, at least, by the call, with 64 under way.
+#: Minimum throughput relative to etcd for each kind of call, with 64 outstanding.
 BOUNDS = {PUT: 1.0, READ: 0.5, SERIALIZABLE_READ: 0.5}
-#: How many times etcd's time it may take until all watchers have heard.
+#: Maximum time to notify all watchers, relative to etcd.
 WATCHERS_BOUND = 2.0
 GROUPS = ("rates", "watchers", "held")
-#: How much one transaction may write that fills a cluster: no server takes much more than 1 MiB.
+#: Limits for one transaction that preloads keys. Neither server accepts much more than 1 MiB.
 FILLING_BYTES, FILLING_KEYS = 500_000, 100
-#: What all keys and values may take together: the load has them ready.
-READY_BYTES_MAX = 1 << 30
+#: Maximum total size of keys and values, because the load builds all requests in memory first.
+PREBUILT_BYTES_MAX = 1 << 30
 RATE_HEADINGS = (
-    *("call", ">under way", "system", ">calls/s", ">p50 ms", ">p99 ms", ">max ms", ">failed"),
-    *(">us of all nodes a call", ">cores of the client"),
+    *("call", ">outstanding", "system", ">calls/s", ">p50 ms", ">p99 ms", ">max ms", ">failed"),
+    *(">node CPU us/call", ">client cores"),
 )
-HEARD_HEADINGS = ("system", ">watchers", ">median ms", ">worst ms", ">ms of all nodes a put", ">cores of the client")
-HELD_HEADINGS = ("one node holds", "system", ">MB more", ">KB each", ">% of a core", ">% when idle")
+WATCHER_HEADINGS = ("system", ">watchers", ">median ms", ">worst ms", ">node CPU ms/put", ">client cores")
+HELD_HEADINGS = ("held by one node", "system", ">extra MB", ">KB each", ">% of a core", ">% when idle")
 
 System = LocalNodes | Baseline
 Result = TypeVar("Result")
@@ -58,12 +58,12 @@ Result = TypeVar("Result")
 
 @attrs.frozen
 class Sizes:
-    """What is written, watched and held.
+    """The workload sizes given on the command line.
 
-    :ivar key_bytes: how long names of keys are, at least.
-    :ivar puts: of which watchers hear.
-    :ivar held: watches, and leases, that one node holds.
-    :ivar connections: that watchers and holders of leases share.
+    :ivar key_bytes: the minimum length of a key.
+    :ivar puts: the number of puts that watchers are notified of.
+    :ivar held: the number of watches or leases that one node holds.
+    :ivar connections: the number of connections that watchers or lease holders share.
     """
 
     keys: int
@@ -77,17 +77,16 @@ class Sizes:
 
 @attrs.define
 class EtcdApiResults:
-    """Everything that was measured."""
+    """All measurements of one ``etcd-api`` run."""
 
     rates: list[Measurement] = attrs.field(factory=list)
-    heard: list[WatchLatencies] = attrs.field(factory=list)
+    watched: list[WatchLatencies] = attrs.field(factory=list)
     held: list[IdleCost] = attrs.field(factory=list)
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         return {
             "rates": [measured.to_json() for measured in self.rates],
-            "watchers": [attrs.asdict(heard) for heard in self.heard],
+            "watchers": [attrs.asdict(watched) for watched in self.watched],
             "held": [attrs.asdict(held) for held in self.held],
         }
 
@@ -97,31 +96,31 @@ def _count_option(flag: str, default: int, most: int, help: str) -> Callable[[An
     return click.option(flag, type=kind, metavar="N", default=default, show_default=True, help=help)
 
 
-@click.command(short_help="Measure what programs that are written for etcd get.")
-@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Which figures to measure.")
-@_count_option("--rounds", 3, 99, "How often rates and watchers are measured; the median of the ratios counts.")
-@_count_option("--keys", 10_000, 1_000_000, "How many keys are written and read.")
-@_count_option("--key-bytes", 32, 120, "The length of a key.")
+@click.command(name="etcd-api", short_help="Compare the etcd API's performance with etcd's.")
+@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Groups of measurements to run.")
+@_count_option("--rounds", 3, 99, "Number of rounds for rates and watchers. The median ratio is used.")
+@_count_option("--keys", 10_000, 1_000_000, "Number of keys to write and read.")
+@_count_option("--key-bytes", 32, 120, "Size of each key, in bytes.")
 @payload_option(PAYLOAD_BYTES)
-@_count_option("--watchers", 1000, 100_000, "Watchers of the prefix of all keys.")
-@_count_option("--puts", 100, 100_000, "Puts of which they hear, one after the other.")
-@_count_option("--held", 10_000, 1_000_000, "Watches, and leases, that one node holds.")
-@_count_option("--connections", 50, 1000, "Connections that watchers, and holders of leases, share.")
+@_count_option("--watchers", 1000, 100_000, "Number of watchers on the keys' common prefix.")
+@_count_option("--puts", 100, 100_000, "Number of sequential puts that the watchers are notified of.")
+@_count_option("--held", 10_000, 1_000_000, "Number of watches or leases that one node holds.")
+@_count_option("--connections", 50, 1000, "Number of connections that watchers or lease holders share.")
 @seconds_option(3.0)
 @json_command
-def programs(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool, **sizes: int) -> int:
-    """Put the same load on three nodes and on three of etcd, in etcd's own protocol over gRPC.
+def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool, **sizes: int) -> int:
+    """Run the same etcd gRPC load against three txvbcast nodes and three etcd members.
 
-    rates: puts, transactions that compare and put, linearizable and serializable reads. watchers: the time from a put
-    until every watcher has heard of it. held: what a node takes for many watches, leases that are kept alive, and
-    leases that are not, above an idle one.
+    The rates group measures puts, compare-and-put transactions, and linearizable and serializable reads. The watchers
+    group measures the time from a put until every watcher is notified. The held group measures the extra memory and CPU
+    time that a node needs for many watches, renewed leases or idle leases.
 
-    The exit code is 1 if a bound is missed. Without etcd (Debian's package etcd-server) there are no ratios.
+    The exit code is 1 if a target is missed. Ratios require etcd (Debian's package etcd-server).
     """
     wanted = Sizes(**sizes)
-    if wanted.keys * (wanted.key_bytes + wanted.payload_bytes) > READY_BYTES_MAX:
-        raise click.BadParameter(f"keys and values are more than {READY_BYTES_MAX >> 20} MiB", param_hint="--keys")
-    conditions = {**beside_peers((), seconds), "rounds": rounds, **attrs.asdict(wanted)}
+    if wanted.keys * (wanted.key_bytes + wanted.payload_bytes) > PREBUILT_BYTES_MAX:
+        raise click.BadParameter(f"keys and values exceed {PREBUILT_BYTES_MAX >> 20} MiB", param_hint="--keys")
+    conditions = {**with_baselines((), seconds), "rounds": rounds, **attrs.asdict(wanted)}
     found = EtcdApiResults()
     for each in range(1, rounds + 1) if {"rates", "watchers"} & {*groups} else ():
         progress(f"round {each} of {rounds}")
@@ -140,32 +139,32 @@ def programs(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
 
 
 def _systems(versions: dict[str, str]) -> Iterator[AbstractContextManager[System]]:
-    """One after the other, so that none lacks what another takes; the versions of peers are put in."""
+    """Yield each system in turn, so that they do not compete for resources. Record etcd's version in ``versions``."""
     yield local_nodes()
     for name, program in baselines.found((ETCD,)).items():
-        yield _peer(name, program, versions)
+        yield _baseline(name, program, versions)
 
 
 @contextmanager
-def _peer(name: str, program: str, versions: dict[str, str]) -> Iterator[Baseline]:
+def _baseline(name: str, program: str, versions: dict[str, str]) -> Iterator[Baseline]:
     with baselines.running(name, program, NODES) as running:
         versions[name] = running.version
         yield Baseline(running)
 
 
 def _run(work: Coroutine[Any, Any, Result]) -> Result:
-    """Do what needs an event loop.
+    """Run a coroutine in a new asyncio event loop.
 
-    :raises CommandError: it could not be done.
+    :raises CommandError: if the coroutine raises :class:`LoadFailed`.
     """
     try:
         return asyncio.run(work)
     except LoadFailed as error:
-        raise CommandError("unreachable", f"the client: {error}") from error
+        raise CommandError("unreachable", f"load generator failed: {error}") from error
 
 
 def _measure(found: EtcdApiResults, system: System, groups: Sequence[str], sizes: Sizes, seconds: float) -> None:
-    """One round of a system."""
+    """Measure one round on one system, and add the results to ``found``."""
     servers = system.etcd_servers()
     keys, value = keys_of(sizes.keys, sizes.key_bytes), b"v" * sizes.payload_bytes
     _run(_fill(tuple(servers), keys, value))
@@ -179,7 +178,7 @@ def _measure(found: EtcdApiResults, system: System, groups: Sequence[str], sizes
         progress(f"measuring {system.name}, {sizes.watchers} watchers")
         put_keys = [keys[number % len(keys)] for number in range(sizes.puts)]
         work = measure_watchers(system.name, servers, sizes.watchers, sizes.connections, put_keys, value)
-        found.heard.append(_run(work))
+        found.watched.append(_run(work))
 
 
 async def _fill(addresses: Sequence[str], keys: Sequence[bytes], value: bytes) -> None:
@@ -192,47 +191,47 @@ async def _fill(addresses: Sequence[str], keys: Sequence[bytes], value: bytes) -
 
 
 def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Sizes, seconds: float) -> IdleCost:
-    """What one node takes for it, in a cluster of its own: memory that was used before would be used again."""
+    """Measure a node's idle cost in a fresh cluster, because a used one would reuse memory that it had freed."""
     with entered as system:
         progress(f"measuring {system.name}, {sizes.held} {what}")
         address, pid = next(iter(system.etcd_servers().items()))
         return _run(measure_held(system.name, address, pid, what, sizes.held, sizes.connections, seconds))
 
 
-# --- what has to hold --------------------------------------------------------------------
+# --- targets -----------------------------------------------------------------------------
 
 
 def targets_of(found: EtcdApiResults, groups: Sequence[str]) -> list[PerformanceTarget]:
-    """The targets of these groups."""
+    """Return the performance targets of the given groups, with their measured values."""
 
     def rates(system: str, call: str) -> list[float]:
         wanted = (system, call, SOME)
         points = [(each.point, each.committed_per_s) for each in found.rates]
         return [rate for point, rate in points if (point.system, point.mode, point.outstanding) == wanted]
 
-    def heard_ms(system: str) -> list[float]:
-        return [heard.median_ms for heard in found.heard if heard.system == system]
+    def notify_ms(system: str) -> list[float]:
+        return [watched.median_ms for watched in found.watched if watched.system == system]
 
     targets = []
     if "rates" in groups:
         targets += [
-            ratio_target(f"{call}s at {SOME} under way, times etcd", rates(OURS, call), rates(ETCD, call), bound)
+            ratio_target(f"{call}s at {SOME} outstanding, times etcd", rates(OURS, call), rates(ETCD, call), bound)
             for call, bound in BOUNDS.items()
         ]
     if "watchers" in groups:
-        figure = "from a put until all watchers have heard, times etcd"
-        targets.append(ratio_target(figure, heard_ms(OURS), heard_ms(ETCD), WATCHERS_BOUND, is_least=False))
+        figure = "time to notify all watchers of a put, times etcd"
+        targets.append(ratio_target(figure, notify_ms(OURS), notify_ms(ETCD), WATCHERS_BOUND, is_least=False))
     return targets
 
 
-# --- for people --------------------------------------------------------------------------
+# --- output ------------------------------------------------------------------------------
 
 
 def _show(conditions: Mapping[str, Any], found: EtcdApiResults, targets: Sequence[PerformanceTarget]) -> None:
     show_conditions(conditions)
     for headings, rows in (
         (RATE_HEADINGS, [_rate_row(measured) for measured in _by_case(found.rates)]),
-        (HEARD_HEADINGS, [_heard_row(heard) for heard in found.heard]),
+        (WATCHER_HEADINGS, [_watcher_row(watched) for watched in found.watched]),
         (HELD_HEADINGS, [_held_row(held) for held in found.held]),
     ):
         if rows:
@@ -244,7 +243,7 @@ def _show(conditions: Mapping[str, Any], found: EtcdApiResults, targets: Sequenc
 
 
 def _by_case(rates: Sequence[Measurement]) -> list[Measurement]:
-    """Those of one load below each other, and among them those of one system."""
+    """Sort measurements by load, then by system."""
     loads = [(call, count) for call, count, _ in LOADS]
     return sorted(rates, key=lambda each: (loads.index((each.point.mode, each.point.outstanding)), each.point.system))
 
@@ -262,9 +261,9 @@ def _rate_row(measured: Measurement) -> list[object]:
     ]
 
 
-def _heard_row(heard: WatchLatencies) -> list[object]:
-    times_ms = [number(time_ms, 1) for time_ms in (heard.median_ms, heard.worst_ms, heard.server_ms)]
-    return [heard.system, heard.watchers, *times_ms, number(heard.cores, 2)]
+def _watcher_row(watched: WatchLatencies) -> list[object]:
+    times_ms = [number(time_ms, 1) for time_ms in (watched.median_ms, watched.worst_ms, watched.server_ms)]
+    return [watched.system, watched.watchers, *times_ms, number(watched.cores, 2)]
 
 
 def _held_row(held: IdleCost) -> list[object]:

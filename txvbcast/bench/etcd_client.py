@@ -1,4 +1,4 @@
-"""Clients of etcd's protocol for what is no closed loop: single calls, and streams that stay open."""
+"""A minimal etcd gRPC client for unary calls and long-lived streams, used outside closed-loop loads."""
 
 from __future__ import annotations
 
@@ -10,106 +10,108 @@ from typing import Any
 from txvbcast.api.grpc.framing import PREFIX_BYTES, with_prefix
 from txvbcast.bench.connections import LoadConnections
 from txvbcast.bench.http2 import Http2ClientConnection, grpc_status, header_block
-from txvbcast.bench.load import ANSWER_S, LoadFailed
+from txvbcast.bench.load import RESPONSE_TIMEOUT_S, LoadFailed
 
-Hear = Callable[[bytes], None]
+MessageHandler = Callable[[bytes], None]
 
 
 class EtcdClient(Http2ClientConnection):
-    """A connection of some client programs.
+    """A gRPC connection that several simulated clients share.
 
-    :param authority: ``host:port`` of the server.
-    :ivar fault: why a call failed that nobody waits for; None: none did.
+    :param authority: the server's ``host:port``.
+    :ivar stream_error: the reason why a streaming call failed, or None if none has failed.
     """
 
     def __init__(self, authority: str) -> None:
         super().__init__(slots=0)
         self._authority = authority
-        self._hears: dict[int, Hear] = {}
+        self._handlers: dict[int, MessageHandler] = {}
         self._parts: dict[int, bytes] = {}
         self._ends: dict[int, asyncio.Future[None]] = {}
-        self.fault: str | None = None
+        self.stream_error: str | None = None
 
     async def call(self, path: str, request: Any) -> bytes:
-        """The answer to one request.
+        """Make a unary call, and return the serialized response.
 
-        :raises LoadFailed: it is refused, or does not come.
+        :raises LoadFailed: if the call fails or times out.
         """
-        answers: list[bytes] = []
+        responses: list[bytes] = []
         (stream,) = self.begin_calls(header_block(self._authority, path), [with_prefix(request.SerializeToString())])
-        self._hears[stream] = answers.append
+        self._handlers[stream] = responses.append
         self._ends[stream] = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._ends[stream]
         except TimeoutError:
-            raise LoadFailed(f"{path} at {self._authority}: no answer within {ANSWER_S:.0f} s") from None
-        return answers[0]
+            raise LoadFailed(f"{path} at {self._authority}: no response within {RESPONSE_TIMEOUT_S:.0f} s") from None
+        return responses[0]
 
-    def open_stream(self, path: str, request: Any, hear: Hear) -> int:
-        """Begin a call that goes on; its stream.
+    def open_stream(self, path: str, request: Any, on_message: MessageHandler) -> int:
+        """Start a streaming call, and return its stream ID.
 
-        :param hear: is told every message.
+        :param on_message: called with each response message.
         """
         message = with_prefix(request.SerializeToString())
         (stream,) = self.begin_calls(header_block(self._authority, path), [message], end=0)
-        self._hears[stream] = hear
+        self._handlers[stream] = on_message
         return stream
 
     def send_request(self, stream: int, request: Any) -> None:
-        """Send more in a stream that :meth:`open_stream` has begun."""
+        """Send another request on a stream opened with :meth:`open_stream`."""
         self.send_more(stream, with_prefix(request.SerializeToString()))
 
-    # --- what comes back ---
+    # --- responses ---
 
     def on_data(self, stream: int, body: bytes) -> None:
-        """Tell the messages that are complete."""
+        """Pass each complete message to the stream's handler, and buffer the rest."""
         if stream in self._parts:
             body = self._parts.pop(stream) + body
         while len(body) >= PREFIX_BYTES:
             end = PREFIX_BYTES + int.from_bytes(body[1:PREFIX_BYTES])
             if len(body) < end:
                 break
-            self._hears[stream](body[PREFIX_BYTES:end])
+            self._handlers[stream](body[PREFIX_BYTES:end])
             body = body[end:]
         if body:
             self._parts[stream] = body
 
     def on_end(self, stream: int, block: bytes) -> None:
-        """A call is over, as it should be or not."""
-        code, words = grpc_status(block)
-        self._end(stream, None if code == "0" and stream in self._ends else words or f"the call ended with code {code}")
+        """Finish a call according to the gRPC status in its trailers."""
+        code, detail = grpc_status(block)
+        self._end(
+            stream, None if code == "0" and stream in self._ends else detail or f"the call ended with code {code}"
+        )
 
-    def on_broken(self, stream: int) -> None:
-        """So it is."""
-        self._end(stream, "the server broke the call off")
+    def on_reset(self, stream: int) -> None:
+        """Fail a call whose stream the server reset."""
+        self._end(stream, "the server reset the stream")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Every call is over."""
+        """Fail all calls in progress."""
         super().connection_lost(exc)
-        for stream in tuple(self._hears):
+        for stream in tuple(self._handlers):
             self._end(stream, f"the connection was lost: {exc or 'the other side closed it'}")
 
-    def _end(self, stream: int, fault: str | None) -> None:
-        del self._hears[stream]
+    def _end(self, stream: int, error: str | None) -> None:
+        del self._handlers[stream]
         waiting = self._ends.pop(stream, None)
-        if fault is None and waiting is not None:
+        if error is None and waiting is not None:
             waiting.set_result(None)
         elif waiting is not None:
-            waiting.set_exception(LoadFailed(f"{self._authority}: {fault}"))
+            waiting.set_exception(LoadFailed(f"{self._authority}: {error}"))
         else:
-            self.fault = f"{self._authority}: {fault}"
+            self.stream_error = f"{self._authority}: {error}"
 
 
 @asynccontextmanager
 async def connected(targets: Sequence[str], count: int) -> AsyncIterator[list[EtcdClient]]:
-    """So many clients, spread over the servers, as long as the block lasts.
+    """Connect ``count`` clients, spread evenly over ``targets``, for the duration of the ``async with`` block.
 
-    :raises LoadFailed: a server cannot be reached.
+    :raises LoadFailed: if a server is unreachable.
     """
-    places = [targets[number % len(targets)] for number in range(count)]
-    clients = [EtcdClient(target) for target in places]
-    made = [(target, lambda client=client: client) for target, client in zip(places, clients, strict=True)]
+    addresses = [targets[number % len(targets)] for number in range(count)]
+    clients = [EtcdClient(target) for target in addresses]
+    made = [(target, lambda client=client: client) for target, client in zip(addresses, clients, strict=True)]
     connections = LoadConnections(made)
     try:
         await connections.connect()

@@ -1,4 +1,4 @@
-"""How long the clients of another node wait for a commit when the master's process is killed."""
+"""Measure how long a follower's client waits for the next commit after the master is killed."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from txvbcast.bench.runner import LoadProcesses
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.tables import console, table
 
-#: The load goes on for so long after the signal: longer than it takes to notice the master's silence.
+#: Seconds of load after the signal. This exceeds the time needed to detect a silent master.
 AFTER_S = 2.0
-HEADINGS = ("kill of the master", ">next commit, ms", ">failed")
+HEADINGS = ("master kill", ">next commit, ms", ">failed")
 
 
 @attrs.frozen
 class Kill:
-    """What became of the transactions of another node's client.
+    """The effect of killing the master on a follower's client.
 
-    :ivar next_commit_ms: from right before the signal until the client heard of the next commit.
-    :ivar failed: how many were not answered with "committed".
+    :ivar next_commit_ms: the time from just before the signal until the client saw the next commit.
+    :ivar failed: the number of transactions that were not reported as committed.
     """
 
     next_commit_ms: float
@@ -34,12 +34,12 @@ class Kill:
 
 
 def measure_kill(nodes: LocalNodes, payload_bytes: int) -> Kill:
-    """Kill the master while a client of another node always has one transaction under way, and start it again.
+    """Kill and restart the master while a follower's client keeps one transaction outstanding.
 
-    :raises CommandError: the load cannot be brought about, or nothing was committed any more.
-    :raises TimeoutError: the nodes do not come to rest, before or afterwards.
+    :raises CommandError: if the load cannot be generated, or nothing commits after the kill.
+    :raises TimeoutError: if the cluster does not settle before or after the kill.
     """
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     cluster = nodes.cluster
     master = cluster[min(cluster.nodes)]
     with LoadProcesses(nodes.traced_load("other", payload_bytes, ALONE)) as load:
@@ -49,17 +49,17 @@ def measure_kill(nodes: LocalNodes, payload_bytes: int) -> Kill:
         master.kill()
         result = load.result()
     master.start()
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     return kill_of(killed_s, result)
 
 
 def kill_of(killed_s: float, result: LoadResult) -> Kill:
-    """What the client saw.
+    """Compute the failover time from the client's commit times.
 
-    The first answer after the signal is of the transaction that was under way, which the killed master may have
-    committed. The second one is of a transaction that was begun later, so that only another master can have done it.
+    The first response after the signal belongs to the outstanding transaction, which the killed master may have
+    committed. The second belongs to a transaction submitted later, which only a new master can have committed.
 
-    :raises CommandError: there is none.
+    :raises CommandError: if there is no second commit.
     """
     later = [time_s for time_s, _ in result.commits if time_s > killed_s]
     if len(later) < 2:
@@ -68,6 +68,6 @@ def kill_of(killed_s: float, result: LoadResult) -> Kill:
 
 
 def show_kills(kills: Sequence[Kill]) -> None:
-    """Print them for people."""
-    rows = [[place, number(kill.next_commit_ms, 1), kill.failed] for place, kill in enumerate(kills, 1)]
+    """Print a table of failover times."""
+    rows = [[index, number(kill.next_commit_ms, 1), kill.failed] for index, kill in enumerate(kills, 1)]
     console().print(table(HEADINGS, rows))

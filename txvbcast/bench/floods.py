@@ -1,4 +1,4 @@
-"""``vbcast bench floods``: what becomes of latency and memory when more comes than a cluster can take."""
+"""``vbcast bench floods``: measure latency and memory use under overload."""
 
 from __future__ import annotations
 
@@ -16,30 +16,31 @@ from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-#: Of the rate that a closed loop sustains, what falls due in the open loops.
-SHARES = (0.5, 2.0)
+#: Arrival rates of the open loops, as multiples of the closed loop's throughput.
+RATE_FACTORS = (0.5, 2.0)
 HEADINGS = (
     "load",
-    ">due/s",
+    ">offered/s",
     ">committed/s",
     ">p50 ms",
     ">p99 ms",
     ">max ms",
     ">overloaded",
-    ">otherwise failed",
-    ">MB of a node, first half",
+    ">other failures",
+    ">node MB, first half",
     ">second half",
     ">cores",
-    ">of clients",
+    ">client cores",
 )
 
 
 @attrs.frozen
 class Floods:
-    """What was measured.
+    """The results of one overload benchmark.
 
-    :ivar sustainable: the closed loop.
-    :ivar half, twice: open loops at half and at twice its rate.
+    :ivar sustainable: the closed loop, which determines the sustainable rate.
+    :ivar half: the open loop at half that rate.
+    :ivar twice: the open loop at twice that rate.
     """
 
     sustainable: Measurement
@@ -48,31 +49,30 @@ class Floods:
 
     @property
     def p99_ratio(self) -> float | None:
-        """The 99th percentile of the latency at twice the sustainable load against that at half of it."""
+        """The p99 latency at twice the sustainable rate, divided by the p99 latency at half that rate."""
         return ratio(self.twice.p99_ms, self.half.p99_ms)
 
     @property
     def memory_ratio(self) -> float:
-        """What the largest node had in memory in the second half of the flood, against the first."""
+        """The largest node's memory use in the second half of the overload, divided by that in the first half."""
         first, second = self.twice.node_memory_bytes
         return second / first if first else 0.0
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         points = {name: getattr(self, name).to_json() for name in ("sustainable", "half", "twice")}
         return {**points, "p99_ratio": self.p99_ratio, "memory_ratio": self.memory_ratio}
 
 
-@click.command(short_help="Measure latency and memory under too much load.")
+@click.command(short_help="Measure latency and memory under overload.")
 @seconds_option(5.0)
 @payload_option()
 @clients_option
 @json_command
 def floods(seconds: float, payload_bytes: int, clients: int, as_json: bool) -> int:
-    """Measure what becomes of latency and memory when more comes than a cluster can take.
+    """Measure latency and memory use when the offered load exceeds the cluster's capacity.
 
-    First a closed loop finds the rate that three nodes sustain. Then transactions fall due at half of that rate, and at
-    twice, whatever becomes of those before them; the latency of a transaction counts from the moment it fell due.
+    A closed loop first finds the rate that three nodes sustain. Open loops then submit transactions at half and at
+    twice that rate, without waiting for responses. Latency is measured from each transaction's scheduled time.
     """
     conditions = on_this_machine(seconds=seconds)
     with local_nodes() as nodes:
@@ -82,27 +82,27 @@ def floods(seconds: float, payload_bytes: int, clients: int, as_json: bool) -> i
 
 
 def measure_floods(nodes: LocalNodes, payload_bytes: int, seconds: float, clients: int) -> Floods:
-    """Find the sustainable rate, then let half of it and twice as much fall due.
+    """Find the sustainable rate, then run open loops at half and at twice that rate.
 
-    :raises Failed: it cannot be measured.
+    :raises CommandError: if a measurement fails.
     """
     closed = Point(OURS, "client", len(nodes.cluster.nodes), "master", "broadcast", payload_bytes, MOST)
     (sustainable,) = measure_all(nodes, [closed], seconds, clients)
     rate_per_s = max(1.0, sustainable.committed_per_s)
-    open_loops = [attrs.evolve(closed, rate_per_s=share * rate_per_s) for share in SHARES]
+    open_loops = [attrs.evolve(closed, rate_per_s=factor * rate_per_s) for factor in RATE_FACTORS]
     half, twice = measure_all(nodes, open_loops, seconds, clients)
     return Floods(sustainable, half, twice)
 
 
 def show_floods(found: Floods) -> None:
-    """Print them for people."""
+    """Print the results of an overload benchmark."""
     rows = [
         _row(f"{MOST} outstanding", found.sustainable),
-        _row("half of that", found.half),
-        _row("twice that", found.twice),
+        _row("half that rate", found.half),
+        _row("twice that rate", found.twice),
     ]
     console().print(table(HEADINGS, rows))
-    click.echo(f"p99 at twice the sustainable rate: {number(found.p99_ratio, 1)} times that at half of it")
+    click.echo(f"p99 at twice the sustainable rate: {number(found.p99_ratio, 1)} times the p99 at half that rate")
     show_remarks((found.sustainable, found.half))
 
 

@@ -1,4 +1,4 @@
-"""``vbcast bench growth``: what a cluster takes of disk, memory and time as its log goes on and on."""
+"""``vbcast bench growth``: measure disk use, memory use and startup time as the log grows."""
 
 from __future__ import annotations
 
@@ -23,20 +23,21 @@ from txvbcast.cli.tables import console, table
 
 TRANSACTIONS = 10_000_000
 KEYS = 100_000
-#: From these on nothing may grow: every key is there, and states were made.
+#: Number of transactions after which resource use must be stable: every key exists, and snapshots have been taken.
 SETTLED = 1_000_000
-#: How often it is looked what the nodes take on disk.
+#: Interval between samples of the nodes' disk use.
 POLL_INTERVAL_S = 0.2
 HEADINGS = (">transactions", ">committed/s", ">p99 ms", ">disk MB", ">memory MB", ">start s", ">longest step ms")
 
 
 @attrs.frozen
 class GrowthStage:
-    """A cluster after so many transactions.
+    """A cluster's resource use after a number of transactions.
 
-    :ivar disk_bytes: the most that a node took meanwhile; memory_bytes: what one takes at the end.
-    :ivar start_s: from the start of a node's process until it is normal; None: none was started.
-    :ivar longest_step_ms: for which making states has held up a node, in one piece; None: it does not say.
+    :ivar disk_bytes: the peak disk use of any node during the stage.
+    :ivar memory_bytes: the largest node's resident memory at the end of the stage.
+    :ivar start_s: the time from starting a node's process until it is normal, or None if no node was restarted.
+    :ivar longest_step_ms: the longest time that one snapshot step blocked a node, or None if not reported.
     """
 
     transactions: int
@@ -48,31 +49,43 @@ class GrowthStage:
     longest_step_ms: float | None
 
 
-@click.command(short_help="Measure what a long log costs.")
+@click.command(short_help="Measure resource use as the log grows.")
 @click.option(
-    "--transactions", type=click.IntRange(1), metavar="N", default=TRANSACTIONS, show_default=True, help="So many."
+    "--transactions",
+    type=click.IntRange(1),
+    metavar="N",
+    default=TRANSACTIONS,
+    show_default=True,
+    help="Number of transactions to commit.",
 )
-@click.option("--keys", type=click.IntRange(1), metavar="N", default=KEYS, show_default=True, help="Which they write.")
+@click.option(
+    "--keys",
+    type=click.IntRange(1),
+    metavar="N",
+    default=KEYS,
+    show_default=True,
+    help="Number of distinct keys to write.",
+)
 @payload_option(PAYLOAD_BYTES)
-@beside_option("Nodes of another version")
+@beside_option("Run the nodes with another txvbcast version")
 @seconds_option(3.0)
 @json_command
 def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, seconds: float, as_json: bool) -> int:
-    """Keep a cluster of three at full load, and see whether it takes more and more.
+    """Keep a three-node cluster at full load, and check that its resource use stays bounded.
 
-    After every --seconds of load a row says how much disk and memory the node takes that takes most. From a million
-    transactions on, a node is started anew then: with the state that it has on disk, and the log behind that.
+    Each --seconds of load adds a row with the highest disk and memory use of any node. After the first million
+    transactions, each row also times the restart of a node, which loads its snapshot and replays the later entries.
 
-    The exit code is 1 if disk, memory or the time to start have grown by more than a fifth since the first million. A
-    start takes longer the further the log is behind its last state, so the later half of them is held against the
-    earlier one.
+    The exit code is 1 if disk use, memory use or startup time has grown by more than 20% since the first million.
+    Startup time varies with the number of entries after the latest snapshot, so the later half of the restarts is
+    compared with the earlier half.
     """
     conditions = {**on_this_machine(), "payload_bytes": payload_bytes, "keys": keys, "outstanding": MOST}
     stages: list[GrowthStage] = []
     with local_nodes(program=beside) as nodes:
         while not stages or stages[-1].transactions < transactions:
             before = stages[-1].transactions if stages else 0
-            progress(f"{before} of {transactions} transactions are done")
+            progress(f"committed {before} of {transactions} transactions")
             stages.append(_measure(nodes, before, keys, payload_bytes, seconds, min(SETTLED, transactions)))
     grown = grown_by(stages)
     document = {"stages": [attrs.asdict(stage) for stage in stages], "grown": grown}
@@ -83,9 +96,9 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
 def _measure(
     nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int
 ) -> GrowthStage:
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
-    with _MostOnDisk(nodes) as most, LoadProcesses(spec) as load:
+    with _PeakDiskUse(nodes) as peak, LoadProcesses(spec) as load:
         load.begin(seconds, WARM_UP_S)
         result = load.result()
     done = before + result.total
@@ -94,23 +107,23 @@ def _measure(
         transactions=done,
         committed_per_s=result.answered / seconds,
         p99_ms=result.quantile_ms(0.99),
-        disk_bytes=most.size_bytes,
+        disk_bytes=peak.size_bytes,
         memory_bytes=max(memory),
         longest_step_ms=longest_step_ms(nodes),
-        start_s=_start_anew(nodes) if done >= settled else None,
+        start_s=_restart(nodes) if done >= settled else None,
     )
 
 
-class _MostOnDisk:
-    """Looks again and again what the nodes take on disk: states come and go."""
+class _PeakDiskUse:
+    """A context manager that samples the nodes' peak disk use, which varies as snapshots are written and deleted."""
 
     def __init__(self, nodes: LocalNodes) -> None:
         self._directories = [node.data_dir for node in nodes.cluster.nodes.values()]
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
         self.size_bytes = 0
 
-    def __enter__(self) -> _MostOnDisk:
+    def __enter__(self) -> _PeakDiskUse:
         self._thread.start()
         return self
 
@@ -118,19 +131,19 @@ class _MostOnDisk:
         self._over.set()
         self._thread.join()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while not self._over.wait(POLL_INTERVAL_S):
             self.size_bytes = max(self.size_bytes, *map(_size_of, self._directories))
 
 
 def longest_step_ms(nodes: LocalNodes) -> float | None:
-    """For which states have held up one of them, in one piece; None: they do not say."""
-    states = [(node.status() or {}).get("state_on_disk") or {} for node in nodes.cluster.nodes.values()]
-    return max([state["longest_step_ms"] for state in states if "longest_step_ms" in state], default=None)
+    """Return the longest time that one snapshot step blocked any node, or None if the nodes do not report it."""
+    snapshots = [(node.status() or {}).get("state_on_disk") or {} for node in nodes.cluster.nodes.values()]
+    return max([snapshot["longest_step_ms"] for snapshot in snapshots if "longest_step_ms" in snapshot], default=None)
 
 
 def _size_of(directory: Path) -> int:
-    """What all files below take; one may go meanwhile."""
+    """Return the disk use of all files below ``directory``, ignoring files that are deleted meanwhile."""
     size = 0
     for path in directory.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
@@ -139,21 +152,25 @@ def _size_of(directory: Path) -> int:
     return size
 
 
-def _start_anew(nodes: LocalNodes) -> float:
-    """How long the last node takes from the start of its process until it is normal."""
-    nodes.wait_for_rest()
+def _restart(nodes: LocalNodes) -> float:
+    """Restart the last node, and return the time from starting its process until it is normal."""
+    nodes.wait_until_settled()
     node = nodes.cluster.nodes[max(nodes.cluster.nodes)]
     node.stop()
     began_s = time.monotonic()
     node.start()
     nodes.cluster.wait("the node is normal", lambda: (node.status() or {}).get("standing") == "normal")
     took_s = time.monotonic() - began_s
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     return took_s
 
 
 def grown_by(stages: list[GrowthStage]) -> dict[str, float | None]:
-    """The most that was taken, by what was taken at the first million; and the later starts by the earlier ones."""
+    """Return the growth factors of disk use, memory use and startup time.
+
+    Disk and memory compare the peak with the first settled stage. Startup time compares the later half of the restarts
+    with the earlier half.
+    """
     settled = [stage for stage in stages if stage.start_s is not None]
     starts_s, half = [stage.start_s or 0.0 for stage in settled], (len(settled) + 1) // 2
     return {
@@ -177,5 +194,5 @@ def _show(stages: list[GrowthStage], grown: dict[str, float | None]) -> None:
         for stage in stages
     ]
     console().print(table(HEADINGS, rows))
-    told = ", ".join(f"{name.split('_')[0]} {number(value, 2)}" for name, value in grown.items())
-    click.echo(f"from the first million to the end, times: {told}")
+    factors = ", ".join(f"{name.split('_')[0]} {number(value, 2)}" for name, value in grown.items())
+    click.echo(f"growth factors since the first million transactions: {factors}")

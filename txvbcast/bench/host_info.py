@@ -1,4 +1,4 @@
-"""What a benchmark ran on, for whoever compares its figures with others."""
+"""Information about the machine that runs a benchmark, and about its processes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import time
 from importlib.metadata import version
 from pathlib import Path
 
-#: What one measurement of the disk writes at a time, and for how long.
+#: Write size and duration of the fsync measurement.
 FSYNC_BYTES = 512
 FSYNC_S = 0.5
 
 
 def describe() -> dict[str, object]:
-    """Programs, kernel, processor, and how busy the machine is, ready for JSON."""
+    """Return the software versions, kernel, CPU model and load average as a JSON object."""
     return {
         "txvbcast": version("txvbcast"),
         "python": platform.python_version(),
@@ -38,27 +38,27 @@ def _processor() -> str:
 
 
 def cpu_s(pid: int) -> float | None:
-    """The processor time, user and system, that a process has had so far; None if the system does not say."""
+    """Return a process's total CPU time (user and system) in seconds, or None if it is unavailable."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):  # the second when it ends just now
+    except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
         return None
-    fields = stat.rpartition(")")[2].split()  # from the third on; the second is a name that may hold anything
+    fields = stat.rpartition(")")[2].split()  # skip the PID and the name, which may contain any character
     user, system = int(fields[11]), int(fields[12])
     return (user + system) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_bytes(pid: int) -> int | None:
-    """What a process has in memory (resident) now; None if the system does not say."""
+    """Return a process's resident memory in bytes, or None if it is unavailable."""
     try:
         pages = Path(f"/proc/{pid}/statm").read_text().split()[1]
-    except (FileNotFoundError, ProcessLookupError):  # the second when it ends just now
+    except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
         return None
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
 def fsyncs_per_s(directory: Path) -> float:
-    """How often a second 512 bytes more are written to a file in ``directory`` and made durable (pwrite, fsync)."""
+    """Measure how many 512-byte appends with fsync per second a file in ``directory`` sustains."""
     block = b"\xa5" * FSYNC_BYTES
     with tempfile.TemporaryFile(dir=directory) as file:
         count, began_s = 0, time.perf_counter()
@@ -70,13 +70,13 @@ def fsyncs_per_s(directory: Path) -> float:
 
 
 def allow_open_files(needed: int) -> None:
-    """Let this process, and those that it starts, have so many open files.
+    """Raise the open file limit of this process and its children to at least ``needed``.
 
-    :raises ValueError: the system does not allow it.
+    :raises ValueError: if the hard limit is too low.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return
     if hard != resource.RLIM_INFINITY and hard < needed:
-        raise ValueError(f"{needed} open files are needed and {hard} allowed: raise the limit (ulimit -n)")
+        raise ValueError(f"{needed} open files are needed but the limit is {hard}; raise it with ulimit -n")
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))

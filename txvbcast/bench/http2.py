@@ -1,6 +1,6 @@
-"""The client's side of HTTP/2 (RFC 9113), as far as gRPC's calls need it.
+"""A minimal HTTP/2 client (RFC 9113) for gRPC calls.
 
-It speaks just enough: whatever a general library would spend on a call, the servers on the same machine would lack.
+A general-purpose library would take CPU time away from the servers on the same machine.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from txvbcast.api.http2.frames import frame
 from txvbcast.bench.connections import LoadConnection
 
 _FRAME_HEADER = struct.Struct(">HBBBI")
-_SETTINGS_OF_OURS = {
-    frames.HEADER_TABLE_SIZE: 0,  # so that every block of header fields can be read by itself, or left unread
+_CLIENT_SETTINGS = {
+    frames.HEADER_TABLE_SIZE: 0,  # lets each header block be decoded on its own, or skipped
     frames.ENABLE_PUSH: 0,
     frames.INITIAL_WINDOW_SIZE: frames.WINDOW_BYTES_MAX,
 }
-#: The server may send more on a connection when it has sent so much.
+#: Number of received bytes after which the connection's flow-control window is replenished.
 _TAKEN_BYTES_MAX = 1 << 29
 
 
@@ -30,7 +30,7 @@ def _text(text: str) -> bytes:
 
 
 def header_block(authority: str, path: str) -> bytes:
-    """The header fields of a call, in HPACK (RFC 7541) without any state."""
+    """Encode a gRPC call's request headers in HPACK (RFC 7541), without the dynamic table."""
     return b"".join(
         (
             b"\x83\x86",  # :method POST, :scheme http
@@ -43,15 +43,15 @@ def header_block(authority: str, path: str) -> bytes:
 
 
 def grpc_status(block: bytes) -> tuple[str, str]:
-    """What the last header fields of a call say: the code, ``0`` if it was performed, and the message."""
+    """Return the gRPC status code (``"0"`` for success) and the message from a call's trailers."""
     fields = {bytes(name): bytes(value).decode() for name, value in hpack.Decoder().decode(block, raw=True)}
     return fields.get(b"grpc-status", "unknown"), fields.get(b"grpc-message", "")
 
 
 class Http2ClientConnection(LoadConnection):
-    """A connection whose calls have a stream each.
+    """An HTTP/2 connection with one stream per call.
 
-    A subclass begins them with :meth:`begin_calls`, and is told what comes back by the methods ``on_...``.
+    A subclass starts calls with :meth:`begin_calls`, and receives responses through the ``on_...`` methods.
     """
 
     def __init__(self, slots: int) -> None:
@@ -59,40 +59,40 @@ class Http2ClientConnection(LoadConnection):
         self._received = b""
         self._stream = 1
         self._taken_bytes = 0
-        # flow control: what may be sent on the connection, on a new stream, and on those that may have more to send
+        # Flow-control windows: the connection's, the initial one for streams, and those of streams still sending.
         self._window_bytes = self._stream_window_bytes = frames.WINDOW_BYTES
         self._frame_bytes_max = frames.FRAME_BYTES_MAX
         self._waiting: deque[tuple[int, bytes, int]] = deque()
         self._windows_bytes: dict[int, int] = {}
 
     def on_open(self) -> None:
-        """Speak HTTP/2; the server agrees by its settings."""
+        """Send the connection preface. The connection is ready once the server's SETTINGS frame arrives."""
         grown = frames.window_update(0, frames.WINDOW_BYTES_MAX - frames.WINDOW_BYTES)
-        self.write(frames.PREFACE + frames.settings(_SETTINGS_OF_OURS) + grown)
+        self.write(frames.PREFACE + frames.settings(_CLIENT_SETTINGS) + grown)
 
-    # --- what a subclass hears ---
+    # --- callbacks for subclasses ---
 
     def on_data(self, stream: int, body: bytes) -> None:
-        """Bytes of an answer."""
+        """Handle the payload of a DATA frame."""
         raise NotImplementedError
 
     def on_end(self, stream: int, block: bytes) -> None:
-        """A call is over; these are its last header fields, see :func:`grpc_status`."""
+        """Handle the end of a call. ``block`` holds its trailers; see :func:`grpc_status`."""
         raise NotImplementedError
 
-    def on_broken(self, stream: int) -> None:
-        """The server broke a call off."""
+    def on_reset(self, stream: int) -> None:
+        """Handle a stream that the server reset."""
         raise NotImplementedError
 
-    def on_turn(self) -> None:
-        """All that came together has been told."""
+    def on_read_done(self) -> None:
+        """Called after all frames of one read have been dispatched."""
 
-    # --- out ---
+    # --- sending ---
 
     def begin_calls(self, headers: bytes, messages: Iterable[bytes], end: int = frames.END_STREAM) -> list[int]:
-        """Begin a call with each of the messages; their streams.
+        """Start one call for each message, and return the stream IDs.
 
-        :param end: 0: more messages may follow, see :meth:`send_more`.
+        :param end: the flags of the last DATA frame. Pass 0 to keep the streams open for :meth:`send_more`.
         """
         parts, streams = [], []
         for message in messages:
@@ -111,12 +111,12 @@ class Http2ClientConnection(LoadConnection):
         return streams
 
     def send_more(self, stream: int, message: bytes) -> None:
-        """Send another message of a call that was begun without an end."""
+        """Send another message on a stream that was left open."""
         self._waiting.append((stream, message, 0))
         self._write_waiting()
 
     def _write_waiting(self) -> None:
-        """Send as much of the messages that wait as the windows allow."""
+        """Send as much of the queued messages as the flow-control windows allow."""
         for _ in range(len(self._waiting)):
             stream, message, end = self._waiting.popleft()
             rest = self._write_part(stream, message, end)
@@ -126,7 +126,7 @@ class Http2ClientConnection(LoadConnection):
                 del self._windows_bytes[stream]
 
     def _write_part(self, stream: int, message: bytes, end: int) -> bytes:
-        """Send of one message what the windows allow; the rest of it."""
+        """Send as much of a message as the flow-control windows allow, and return the remainder."""
         while message:
             length = min(len(message), self._frame_bytes_max, self._window_bytes, self._windows_bytes[stream])
             if length <= 0:
@@ -137,10 +137,10 @@ class Http2ClientConnection(LoadConnection):
             self.write(frame(frames.DATA, 0 if message else end, stream, part))
         return message
 
-    # --- in ---
+    # --- receiving ---
 
     def data_received(self, data: bytes) -> None:
-        """Bytes, cut anyhow."""
+        """Dispatch all complete frames, and buffer the rest."""
         received, position = self._received + data, 0
         while len(received) - position >= _FRAME_HEADER.size:
             high, low, kind, flags, stream = _FRAME_HEADER.unpack_from(received, position)
@@ -162,7 +162,7 @@ class Http2ClientConnection(LoadConnection):
         if self._taken_bytes > _TAKEN_BYTES_MAX:
             self.write(frames.window_update(0, self._taken_bytes))
             self._taken_bytes = 0
-        self.on_turn()
+        self.on_read_done()
 
     def _on_other(self, kind: int, flags: int, stream: int, body: bytes) -> None:
         if kind == frames.SETTINGS and not flags & frames.ACK:
@@ -173,12 +173,12 @@ class Http2ClientConnection(LoadConnection):
             self._on_window(stream, int.from_bytes(body))
         elif kind == frames.RST_STREAM:
             self._forget(stream)
-            self.on_broken(stream)
+            self.on_reset(stream)
         elif kind == frames.GOAWAY:
-            self.give_up("refused", f"the server ends the connection: {body[8:].decode(errors='replace')}")
+            self.give_up("refused", f"the server sent GOAWAY: {body[8:].decode(errors='replace')}")
 
     def _forget(self, stream: int) -> None:
-        """Send nothing more of a call that is over."""
+        """Discard the unsent data of a finished call."""
         if self._windows_bytes.pop(stream, None) is not None:
             self._waiting = deque(waiting for waiting in self._waiting if waiting[0] != stream)
 

@@ -1,4 +1,4 @@
-"""What it costs a node to hold many watches and leases while nothing changes."""
+"""Measure the memory and CPU time that a node needs to hold many watches or leases while no keys change."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from txvbcast.bench.watchers import open_watches, watch
 
 GRANT_PATH = "/etcdserverpb.Lease/LeaseGrant"
 KEEP_ALIVE_PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
-#: Of leases that are kept alive; clients do so every third of it.
+#: TTL of the leases that are kept alive. Clients renew them every third of the TTL.
 TTL_S = 60
-#: Of leases that only have to last.
+#: TTL of idle leases, which must outlast the measurement.
 LONG_TTL_S = 3600
 
 
 @attrs.frozen
 class ResourceUsage:
-    """What a process takes.
+    """The memory and CPU use of a process.
 
-    :ivar cores: part of a core.
+    :ivar cores: CPU use, as a fraction of one core.
     """
 
     memory_bytes: int
@@ -39,9 +39,9 @@ class ResourceUsage:
 
 @attrs.frozen
 class IdleCost:
-    """What a node takes before it holds anything, and then.
+    """A node's resource use before and while it holds watches or leases.
 
-    :ivar what: a key of :data:`KINDS`.
+    :ivar what: the kind of object held; a key of :data:`KINDS`.
     """
 
     system: str
@@ -52,7 +52,7 @@ class IdleCost:
 
     @property
     def more_bytes(self) -> int:
-        """Memory above that of the idle node."""
+        """The additional memory use compared with the idle node."""
         return self.holding.memory_bytes - self.idle.memory_bytes
 
 
@@ -69,25 +69,25 @@ async def _idle_leases(clients: Sequence[EtcdClient], count: int) -> AsyncIterat
 
 
 @asynccontextmanager
-async def _kept_leases(clients: Sequence[EtcdClient], count: int) -> AsyncIterator[None]:
+async def _renewed_leases(clients: Sequence[EtcdClient], count: int) -> AsyncIterator[None]:
     await _grant(clients, count, TTL_S)
-    keeping = asyncio.ensure_future(_keep(clients, count))
+    renewing = asyncio.ensure_future(_keep_alive(clients, count))
     try:
         yield
     finally:
-        keeping.cancel()
+        renewing.cancel()
 
 
-#: What a node can be made to hold: for as long as the block lasts, by these clients, so many.
+#: For each kind of object, a context manager that makes a node hold a given number of them.
 KINDS: dict[str, Callable[[Sequence[EtcdClient], int], AbstractAsyncContextManager[None]]] = {
     "watches": _watches,
-    "leases kept alive": _kept_leases,
+    "leases kept alive": _renewed_leases,
     "idle leases": _idle_leases,
 }
 
 
 async def _grant(clients: Sequence[EtcdClient], count: int, ttl_s: int) -> None:
-    """Begin the leases 1 to ``count``; each client has one under way."""
+    """Grant leases 1 to ``count``, with one outstanding request per client."""
 
     async def grant(client: EtcdClient, first: int) -> None:
         for lease in range(first, count + 1, len(clients)):
@@ -96,8 +96,8 @@ async def _grant(clients: Sequence[EtcdClient], count: int, ttl_s: int) -> None:
     await asyncio.gather(*(grant(client, first) for first, client in enumerate(clients, start=1)))
 
 
-async def _keep(clients: Sequence[EtcdClient], count: int) -> None:
-    """Keep the leases alive, evenly spread over the time; each client does so in one stream."""
+async def _keep_alive(clients: Sequence[EtcdClient], count: int) -> None:
+    """Renew the leases at evenly spaced times, using one stream per client."""
     streams: dict[EtcdClient, int] = {}
     began_s, pause_s = time.monotonic(), TTL_S / 3 / count
     for number, lease in zip(counted(), cycle(range(1, count + 1))):
@@ -112,29 +112,29 @@ async def _keep(clients: Sequence[EtcdClient], count: int) -> None:
 async def measure_held(
     system: str, address: str, pid: int, what: str, count: int, connections: int, seconds: float
 ) -> IdleCost:
-    """Let a node hold something, and see what its process takes.
+    """Make a node hold ``count`` watches or leases, and measure its resource use.
 
     :param what: a key of :data:`KINDS`.
-    :param seconds: how long its processor time is counted, before and then.
-    :raises LoadFailed: the node does not take it, or does not keep it.
+    :param seconds: the duration of each of the two CPU measurements.
+    :raises LoadFailed: if the node rejects a request or ends a stream.
     """
-    idle = await _use(pid, seconds)
+    idle = await _measure_usage(pid, seconds)
     async with connected([address], connections) as clients, KINDS[what](clients, count):
-        await asyncio.sleep(seconds)  # so that nothing counts which only beginning them takes
-        holding = await _use(pid, seconds)
-        if faults := [client.fault for client in clients if client.fault]:
-            raise LoadFailed(f"{count} {what}: {faults[0]}")
+        await asyncio.sleep(seconds)  # exclude the cost of creating them
+        holding = await _measure_usage(pid, seconds)
+        if errors := [client.stream_error for client in clients if client.stream_error]:
+            raise LoadFailed(f"{count} {what}: {errors[0]}")
     return IdleCost(system, what, count, idle, holding)
 
 
-async def _use(pid: int, seconds: float) -> ResourceUsage:
-    """What a process takes in this time.
+async def _measure_usage(pid: int, seconds: float) -> ResourceUsage:
+    """Measure a process's resource use over ``seconds``.
 
-    :raises LoadFailed: it has ended.
+    :raises LoadFailed: if the process has exited.
     """
     before_s = host_info.cpu_s(pid)
     await asyncio.sleep(seconds)
     after_s, memory_bytes = host_info.cpu_s(pid), host_info.memory_bytes(pid)
     if before_s is None or after_s is None or memory_bytes is None:
-        raise LoadFailed(f"the system does not say what process {pid} takes; it may have ended")
+        raise LoadFailed(f"cannot read the resource use of process {pid}; it may have exited")
     return ResourceUsage(memory_bytes, (after_s - before_s) / seconds)

@@ -1,4 +1,4 @@
-"""``vbcast bench joining``: what it costs the others, and a member itself, that it has missed more than is kept."""
+"""``vbcast bench joining``: measure the cost of catching up a member from a snapshot after a long absence."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from txvbcast.cli.tables import console, table
 MISSED_BYTES = 2 << 30
 KEYS = 100_000
 PAYLOAD_BYTES = 4096
-#: How often it is looked how much memory the member takes.
+#: Interval between samples of the member's memory use.
 POLL_INTERVAL_S = 0.1
-#: What the others have to keep of their rate, and how much more memory the member may take than once it is done.
+#: Targets: the minimum fraction of throughput that the cluster retains, and the maximum extra memory that the member
+#: may use while catching up.
 RATE_KEPT = 0.7
 MORE_BYTES = 150 << 20
 HEADINGS = ("", ">committed/s", ">MB/s")
@@ -33,11 +34,14 @@ HEADINGS = ("", ">committed/s", ">MB/s")
 
 @attrs.frozen
 class JoinResult:
-    """What was measured.
+    """The results of one ``joining`` run.
 
-    :ivar before_per_s: commits a second with all members; away_per_s: without the one; meanwhile_per_s: while it joins.
-    :ivar took_s: from the start of its process until it is normal.
-    :ivar most_bytes: of memory that it takes meanwhile; after_bytes: that it takes once it is done.
+    :ivar before_per_s: the commit rate with all members.
+    :ivar away_per_s: the commit rate while the member is stopped.
+    :ivar meanwhile_per_s: the commit rate while the member catches up.
+    :ivar took_s: the time from starting the member's process until it is normal.
+    :ivar most_bytes: the member's peak memory use while catching up.
+    :ivar after_bytes: the member's memory use afterwards.
     """
 
     missed_bytes: int
@@ -49,7 +53,7 @@ class JoinResult:
     after_bytes: int
 
 
-@click.command(short_help="Measure what it costs that a member was away for long.")
+@click.command(short_help="Measure catch-up from a snapshot after a long absence.")
 @click.option(
     "--missed",
     "missed_bytes",
@@ -57,19 +61,26 @@ class JoinResult:
     metavar="BYTES",
     default=MISSED_BYTES,
     show_default=True,
-    help="What is committed while it is away.",
+    help="Number of bytes to commit while the member is stopped.",
 )
-@click.option("--keys", type=click.IntRange(1), metavar="N", default=KEYS, show_default=True, help="Which are written.")
+@click.option(
+    "--keys",
+    type=click.IntRange(1),
+    metavar="N",
+    default=KEYS,
+    show_default=True,
+    help="Number of distinct keys to write.",
+)
 @payload_option(PAYLOAD_BYTES, least_bytes=1)
 @seconds_option(5.0)
 @json_command
 def joining(missed_bytes: int, keys: int, payload_bytes: int, seconds: float, as_json: bool) -> int:
-    """Stop a member of three, commit more than is kept for it, and start it again: the others send it their state.
+    """Stop one of three members, commit more than the log retains for it, and restart it so that it needs a snapshot.
 
-    The load goes on meanwhile, 64 transactions under way.
+    The load continues throughout, with 64 outstanding transactions.
 
-    The exit code is 1 if the others keep less than 70 % of the rate from before, or if it takes 150 MiB more memory
-    meanwhile than once it is done.
+    The exit code is 1 if throughput during catch-up falls below 70% of the initial rate, or if the member's peak memory
+    use exceeds its final use by more than 150 MiB.
     """
     conditions = {**on_this_machine(), "payload_bytes": payload_bytes, "keys": keys, "outstanding": SOME}
     with local_nodes() as nodes:
@@ -81,11 +92,11 @@ def joining(missed_bytes: int, keys: int, payload_bytes: int, seconds: float, as
 
 
 def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int, seconds: float) -> JoinResult:
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, SOME), is_traced=False, keys=keys)
 
     def window() -> tuple[int, float]:
-        """How many transactions were committed in all, and how many a second of the window."""
+        """Run the load once. Return the total number of commits, and the commit rate in the measurement window."""
         with LoadProcesses(spec) as load:
             load.begin(seconds, WARM_UP_S)
             result = load.result()
@@ -97,17 +108,17 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
     member.stop()
     missed, rates = 0, list[float]()
     while missed * payload_bytes < missed_bytes:
-        progress(f"node {member.node_id} is away, and has missed {missed * payload_bytes} of {missed_bytes} bytes")
+        progress(f"node {member.node_id} is stopped and has missed {missed * payload_bytes} of {missed_bytes} bytes")
         total, per_s = window()
         missed, rates = missed + total, [*rates, per_s]
     began_s = time.monotonic()
     member.start()
     joined = []
-    with _Memory(member) as memory:
+    with _PeakMemory(member) as memory:
         while memory.normal_s is None:
-            progress(f"node {member.node_id} joins, for {time.monotonic() - began_s:.0f} s")
+            progress(f"node {member.node_id} has been catching up for {time.monotonic() - began_s:.0f} s")
             joined.append(window()[1])
-    nodes.wait_for_rest()
+    nodes.wait_until_settled()
     return JoinResult(
         missed_bytes=missed * payload_bytes,
         before_per_s=before_per_s,
@@ -119,17 +130,17 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
     )
 
 
-class _Memory:
-    """Looks again and again how much memory a member takes, until it is normal."""
+class _PeakMemory:
+    """A context manager that samples a member's peak memory use until the member is normal."""
 
     def __init__(self, member: LocalNode) -> None:
         self._member, self._pid = member, member.pid
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
         self.most_bytes = 0
         self.normal_s: float | None = None
 
-    def __enter__(self) -> _Memory:
+    def __enter__(self) -> _PeakMemory:
         self._thread.start()
         return self
 
@@ -137,7 +148,7 @@ class _Memory:
         self._over.set()
         self._thread.join()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while self.normal_s is None and not self._over.wait(POLL_INTERVAL_S):
             self.most_bytes = max(self.most_bytes, host_info.memory_bytes(self._pid) or 0)
             if (self._member.status() or {}).get("standing") == "normal":
@@ -147,12 +158,12 @@ class _Memory:
 def _show(found: JoinResult, payload_bytes: int) -> None:
     rates = {
         "with all members": found.before_per_s,
-        "without the one": found.away_per_s,
-        "while it joins": found.meanwhile_per_s,
+        "with one member stopped": found.away_per_s,
+        "during catch-up": found.meanwhile_per_s,
     }
     rows = [[name, number(rate, 0), number(rate * payload_bytes / 1e6, 1)] for name, rate in rates.items()]
     console().print(table(HEADINGS, rows))
     click.echo(
-        f"it was normal {found.took_s:.0f} s after its start; it took {found.most_bytes / 1e6:.0f} MB of memory until "
-        f"then, and takes {found.after_bytes / 1e6:.0f} MB now"
+        f"the member was normal {found.took_s:.0f} s after starting; its memory use peaked at "
+        f"{found.most_bytes / 1e6:.0f} MB and is now {found.after_bytes / 1e6:.0f} MB"
     )

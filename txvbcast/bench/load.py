@@ -1,7 +1,7 @@
-"""What a load is told, what it counts, and how it goes on.
+"""The specification, counters and life cycle of a load generator.
 
-The load is made by processes of their own, and cheap ones: on a machine that they share with the
-nodes, these lack what the load takes.  See :mod:`txvbcast.bench.process`.
+Load generators run in separate processes (see :mod:`txvbcast.bench.process`). They must be cheap, because they compete
+with the nodes for CPU time.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ import attrs
 import click
 import msgspec
 
-#: A system answers within the 5 s that a transaction has if it does not say otherwise, and a grace.
-ANSWER_S = 10.0
+#: Response timeout: the default transaction timeout of 5 s, plus a margin.
+RESPONSE_TIMEOUT_S = 10.0
 READY = "ready"
-#: A load on our nodes writes so many keys in turn for each transaction under way: in the voted modes a node holds a key
-#: until it has applied the transaction, which may be after its client has heard of it.
+#: Number of keys that a load cycles through per outstanding transaction. In 2PC and 3PC, a node locks a key until it
+#: has applied the transaction, which may be after the client has received the result.
 KEYS_PER_SLOT = 16
 
 
 @attrs.frozen
 class LoadSpec:
-    """What to do.
+    """The parameters of a load.
 
-    :ivar way: a key of :data:`txvbcast.bench.process.WAYS`.
-    :ivar targets: ``host:port`` of the nodes that are used; the load is spread over them evenly.
-    :ivar number: of this process among those that share the load.
-    :ivar outstanding: transactions under way at any time, if there is no rate.
-    :ivar rate_per_s: transactions that fall due, whatever becomes of those before; None: as fast as they are answered.
-    :ivar is_traced: note when each answer came.
-    :ivar keys: how many each client writes in turn; None: some for each transaction under way.
-    :ivar key_bytes: how long their names are at least; only loads in etcd's protocol heed it.
-    :ivar cert: the file with the certificate that the client shows; empty: it speaks without TLS.
+    :ivar way: the protocol to use; a key of :data:`txvbcast.bench.process.WAYS`.
+    :ivar targets: the ``host:port`` of each node to connect to. The load is spread evenly over them.
+    :ivar number: the index of this process among those that share the load.
+    :ivar outstanding: the number of outstanding transactions in a closed loop.
+    :ivar rate_per_s: the arrival rate of an open loop, or None for a closed loop.
+    :ivar is_traced: whether to record the time of each commit.
+    :ivar keys: the number of keys that each client cycles through, or None for a few per outstanding transaction.
+    :ivar key_bytes: the minimum key length. Only etcd loads use it.
+    :ivar cert: the path of the client certificate, or empty to connect without TLS.
     """
 
     way: str
@@ -53,7 +53,7 @@ class LoadSpec:
 
 @attrs.frozen
 class MeasurementWindow:
-    """What is measured, in seconds of the system's monotonic clock; the load begins when this is told."""
+    """The interval to measure, on the system's monotonic clock. A load starts as soon as it receives its window."""
 
     begin_s: float
     end_s: float
@@ -61,7 +61,7 @@ class MeasurementWindow:
 
 @attrs.frozen
 class LoadFailure:
-    """How many transactions came to the same bad end, and what the first of them was told."""
+    """The number of transactions that failed with one kind of error, and the first error message."""
 
     count: int
     example: str
@@ -69,14 +69,13 @@ class LoadFailure:
 
 @attrs.frozen
 class LoadResult:
-    """What came of it.
+    """The counts and latencies that a load collected.
 
-    :ivar total: how many answers "committed" came at all.
-    :ivar answered: how many of them in the window.
-    :ivar latencies_us: how often each latency occurred, of the transactions that were begun in the window and
-        are committed, in microseconds.
-    :ivar failures: of those begun in the window, by kind: that of the error, or what became of the connection.
-    :ivar commits: if traced, all moments at which answers "committed" came, and how many.
+    :ivar total: the number of commits, including those outside the measurement window.
+    :ivar answered: the number of commit responses that arrived in the window.
+    :ivar latencies_us: a histogram of the latencies, in microseconds, of committed transactions sent in the window.
+    :ivar failures: the failures of transactions sent in the window, by kind of error.
+    :ivar commits: the arrival time and number of all commit responses, if the load is traced.
     """
 
     total: int
@@ -87,17 +86,17 @@ class LoadResult:
 
     @property
     def committed(self) -> int:
-        """How many of the transactions that were begun in the window are committed."""
+        """The number of transactions sent in the measurement window that committed."""
         return sum(self.latencies_us.values())
 
     @property
     def failed(self) -> int:
-        """How many of them are not, or nobody knows."""
+        """The number of transactions sent in the measurement window that failed or whose outcome is unknown."""
         return sum(failure.count for failure in self.failures.values())
 
-    def quantile_ms(self, share: float) -> float | None:
-        """The smallest latency that at least ``share`` of them do not exceed, in ms; None without any."""
-        wanted, seen = math.ceil(share * self.committed), 0
+    def quantile_ms(self, fraction: float) -> float | None:
+        """Return the latency quantile ``fraction`` in milliseconds, or None if nothing committed."""
+        wanted, seen = math.ceil(fraction * self.committed), 0
         for latency_us, count in sorted(self.latencies_us.items()):
             seen += count
             if seen >= wanted:
@@ -106,7 +105,7 @@ class LoadResult:
 
 
 def merged(results: Iterable[LoadResult]) -> LoadResult:
-    """What several processes found together."""
+    """Combine the results of several load processes."""
     total, answered, latencies_us, commits = 0, 0, dict[int, int](), list[tuple[float, int]]()
     failures: dict[str, LoadFailure] = {}
     for result in results:
@@ -126,11 +125,11 @@ def _add_failure(failures: dict[str, LoadFailure], kind: str, count: int, exampl
 
 
 class LoadFailed(Exception):
-    """The load could not be brought about; the text says why."""
+    """The load could not be generated."""
 
 
 class LoadCounter:
-    """Counts what belongs to the window, and nothing else."""
+    """A collector of the commits, latencies and failures in a measurement window."""
 
     def __init__(self, window: MeasurementWindow, is_traced: bool = False) -> None:
         self.window = window
@@ -141,7 +140,7 @@ class LoadCounter:
         self._commits: list[tuple[float, int]] = []
 
     def committed(self, sent_s: float, now_s: float, count: int = 1) -> None:
-        """Transactions that were sent at ``sent_s`` are committed."""
+        """Record the commit of ``count`` transactions that were sent at ``sent_s``."""
         window = self.window
         self._total += count
         if window.begin_s <= now_s < window.end_s:
@@ -153,55 +152,55 @@ class LoadCounter:
             self._commits.append((now_s, count))
 
     def failed(self, sent_s: float, kind: str, detail: str, count: int = 1) -> None:
-        """Transactions that were sent at ``sent_s`` are not committed, or nobody knows."""
+        """Record that ``count`` transactions sent at ``sent_s`` failed, or that their outcome is unknown."""
         if self.window.begin_s <= sent_s < self.window.end_s:
             _add_failure(self._failures, kind, count, detail)
 
     def result(self) -> LoadResult:
-        """What was counted."""
+        """Return the counts collected so far."""
         return LoadResult(self._total, self._answered, self._latencies_us, self._failures, tuple(self._commits))
 
 
 class Generator(Protocol):
-    """A load of one kind."""
+    """A load generator for one protocol."""
 
     async def connect(self) -> None:
-        """Make the connections.
+        """Open the connections.
 
-        :raises LoadFailed: a node cannot be reached, or does not answer.
+        :raises LoadFailed: if a node is unreachable or does not respond.
         """
 
-    async def run(self, tally: LoadCounter) -> None:
-        """Keep the system at work until the window ends, and wait for the last answers.
+    async def run(self, counter: LoadCounter) -> None:
+        """Generate load until the measurement window ends, then wait for the last responses.
 
-        :raises LoadFailed: connections were lost before the window began.
+        :raises LoadFailed: if connections were lost before the window began.
         """
 
     async def close(self) -> None:
-        """End the connections."""
+        """Close the connections."""
 
 
-async def perform(generator: Generator, is_traced: bool) -> LoadResult:
-    """Connect, say so, wait for the window to be told, and do the work.
+async def run_generator(generator: Generator, is_traced: bool) -> LoadResult:
+    """Connect, print ``ready``, read the measurement window from stdin, and run the load.
 
-    :raises LoadFailed: it could not be done.
+    :raises LoadFailed: if the load cannot be generated.
     """
     try:
         await generator.connect()
         click.echo(READY)
         sys.stdout.flush()
-        tally = LoadCounter(msgspec.json.decode(sys.stdin.buffer.readline(), type=MeasurementWindow), is_traced)
-        await generator.run(tally)
-        return tally.result()
+        counter = LoadCounter(msgspec.json.decode(sys.stdin.buffer.readline(), type=MeasurementWindow), is_traced)
+        await generator.run(counter)
+        return counter.result()
     finally:
         await generator.close()
 
 
 def spread(total: int, parts: int) -> list[int]:
-    """``total`` in ``parts`` whole parts that differ by one at most, the larger ones first."""
-    return [total // parts + (place < total % parts) for place in range(parts)]
+    """Split ``total`` into ``parts`` integers that differ by at most one, largest first."""
+    return [total // parts + (index < total % parts) for index in range(parts)]
 
 
 def values_of(spec: LoadSpec) -> bytes:
-    """The value that every transaction writes."""
+    """Return the value that every transaction writes."""
     return b"v" * spec.payload_bytes

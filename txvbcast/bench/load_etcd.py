@@ -1,7 +1,7 @@
-"""A load on whatever serves etcd's protocol: one kind of call, pipelined over HTTP/2.
+"""A load generator for the etcd API: one kind of call, pipelined over HTTP/2.
 
-The same header fields go with every call, and what comes back is told apart by its frames: a call that was performed is
-answered with a message before the trailer, a refused one with a trailer alone.
+Every call sends the same headers. Responses are classified by their frames alone: a successful call has a message
+before its trailers, and a rejected call has only trailers.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from typing import Any
 from txvbcast.api.etcd.proto.enums import CompareTarget
 from txvbcast.api.etcd.proto.messages import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from txvbcast.api.grpc.framing import with_prefix
-from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, perform_over
+from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, run_over_connections
 from txvbcast.bench.http2 import Http2ClientConnection, grpc_status, header_block
 from txvbcast.bench.load import LoadResult, LoadSpec, values_of
 
-#: How many keys there are for each call under way, if nothing is said of that.
+#: Default number of keys per outstanding call.
 KEYS_PER_SLOT = 4
-#: What all keys begin with, and the first name behind those.
+#: The common prefix of all keys, and the exclusive end of that key range.
 PREFIX, PREFIX_END = b"bench/", b"bench0"
 
 
 def keys_of(count: int, length: int = 0) -> list[bytes]:
-    """The names of so many keys, which are filled up to ``length`` bytes."""
+    """Return ``count`` keys, zero-padded to at least ``length`` bytes."""
     return [PREFIX + str(number).encode().zfill(length - len(PREFIX)) for number in range(count)]
 
 
 def put(key: bytes, value: bytes) -> Any:
-    """A request that writes one key."""
+    """Return a request that writes one key."""
     return PutRequest(key=key, value=value)
 
 
 def _transaction(key: bytes, value: bytes) -> Any:
-    """A request that compares a key's value, and writes the key whatever comes of that."""
+    """Return a request that compares a key's value, and writes the key in both branches."""
     compare = Compare(key=key, target=CompareTarget.VALUE, value=value)
     write = RequestOp(request_put=put(key, value))
     return TxnRequest(compare=[compare], success=[write], failure=[write])
@@ -50,7 +50,7 @@ def _serializable_read(key: bytes, value: bytes) -> Any:
 
 
 PUT, TRANSACTION, READ, SERIALIZABLE_READ = "put", "transaction", "read", "serializable read"
-#: The path of each kind of call, and what makes its request.
+#: The gRPC path and the request factory of each kind of call.
 CALLS: dict[str, tuple[str, Callable[[bytes, bytes], Any]]] = {
     PUT: ("/etcdserverpb.KV/Put", put),
     TRANSACTION: ("/etcdserverpb.KV/Txn", _transaction),
@@ -60,9 +60,9 @@ CALLS: dict[str, tuple[str, Callable[[bytes, bytes], Any]]] = {
 
 
 class EtcdLoad(Http2ClientConnection):
-    """Calls of one kind.
+    """A connection that repeats one kind of etcd call.
 
-    :param messages: sent in turn, again and again.
+    :param messages: the request messages to cycle through.
     """
 
     def __init__(self, slots: int, headers: bytes, messages: Sequence[bytes]) -> None:
@@ -70,46 +70,46 @@ class EtcdLoad(Http2ClientConnection):
         self._headers = headers
         self._messages = cycle(messages)
         self._slot_of: dict[int, int] = {}
-        self._performed: set[int] = set()
+        self._succeeded: set[int] = set()
         self._committed: list[int] = []
         self._failed: list[tuple[int, str, str]] = []
 
     def write_slots(self, slots: Iterable[int]) -> None:
-        """Begin a call in each."""
+        """Start a call in each slot."""
         slots = tuple(slots)
         streams = self.begin_calls(self._headers, islice(self._messages, len(slots)))
         self._slot_of.update(zip(streams, slots, strict=True))
 
     def on_data(self, stream: int, body: bytes) -> None:
-        """It was performed."""
-        self._performed.add(stream)
+        """Mark the call as successful, since a response message has arrived."""
+        self._succeeded.add(stream)
 
     def on_end(self, stream: int, block: bytes) -> None:
-        """It is done, if there was an answer before."""
+        """Record the call as committed if a response message preceded its trailers, and as failed otherwise."""
         slot = self._slot_of.pop(stream)
-        if stream in self._performed:
-            self._performed.remove(stream)
+        if stream in self._succeeded:
+            self._succeeded.remove(stream)
             self._committed.append(slot)
         else:
             self._failed.append((slot, "refused", grpc_status(block)[1]))
 
-    def on_broken(self, stream: int) -> None:
-        """It has failed."""
+    def on_reset(self, stream: int) -> None:
+        """Record the call as failed."""
         if stream in self._slot_of:
-            self._failed.append((self._slot_of.pop(stream), "refused", "the server broke the call off"))
+            self._failed.append((self._slot_of.pop(stream), "refused", "the server reset the stream"))
 
-    def on_turn(self) -> None:
-        """Count what is done, and begin as many calls."""
+    def on_read_done(self) -> None:
+        """Count the finished calls, and refill their slots."""
         if self._committed or self._failed:
             committed, self._committed = self._committed, []
             failed, self._failed = self._failed, []
             self.answered(committed, failed)
 
 
-def perform_load(spec: LoadSpec) -> LoadResult:
-    """Do what ``spec`` says.
+def run_load(spec: LoadSpec) -> LoadResult:
+    """Run the etcd load that ``spec`` describes.
 
-    :raises LoadFailed: it could not be done.
+    :raises LoadFailed: if the load cannot be generated.
     """
     path, request = CALLS[spec.mode or PUT]
     value = values_of(spec)
@@ -117,7 +117,7 @@ def perform_load(spec: LoadSpec) -> LoadResult:
     messages = [with_prefix(request(key, value).SerializeToString()) for key in keys]
 
     def make(target: str, name: str, slots: int) -> EtcdLoad:
-        in_disorder = random.Random(name).sample(messages, len(messages))  # or all would write the same keys at a time
-        return EtcdLoad(slots, header_block(target, path), in_disorder)
+        shuffled = random.Random(name).sample(messages, len(messages))  # so that connections write different keys
+        return EtcdLoad(slots, header_block(target, path), shuffled)
 
-    return perform_over(spec, CONNECTIONS_PER_SERVER, make)
+    return run_over_connections(spec, CONNECTIONS_PER_SERVER, make)

@@ -1,4 +1,4 @@
-"""A load through the client port of the nodes, with :mod:`txvbcast.client`: many transactions at a time."""
+"""A load generator for the client port, which submits batches through :mod:`txvbcast.client`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,16 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from txvbcast.bench.load import KEYS_PER_SLOT, LoadCounter, LoadFailed, LoadResult, LoadSpec, perform, spread, values_of
+from txvbcast.bench.load import (
+    KEYS_PER_SLOT,
+    LoadCounter,
+    LoadFailed,
+    LoadResult,
+    LoadSpec,
+    run_generator,
+    spread,
+    values_of,
+)
 from txvbcast.client import Client, Outcomes, connect
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, VbcastError
 from txvbcast.security.client_credentials import ClientCredentials
@@ -21,92 +30,92 @@ from txvbcast.wire.kv import put_payload
 
 RM = "kv"
 TIMEOUT_S = 5.0
-#: What the nodes are told.
+#: The client name that is reported to the nodes.
 PROGRAM = "vbcast bench"
-#: Of transactions that are made beforehand; of large ones there are fewer.
-READY_BYTES_MAX = 64 << 20
-#: In so many batches the slots are put to work at first: what is answered at once is replaced at once.
+#: Memory limit for prebuilt payloads. Fewer are built if they are large.
+PREBUILT_BYTES_MAX = 64 << 20
+#: Number of batches in which the slots are first filled. Transactions that complete together are replaced together.
 BATCHES = 8
-#: How often an open loop looks what has fallen due.
+#: Interval at which an open loop submits the transactions that are due.
 TICK_S = 0.001
-#: Transactions that an open loop has in mind when it makes its payloads.
+#: Number of outstanding transactions that an open loop assumes when it builds its payloads.
 OPEN_SLOTS = 1024
 
 _KINDS = {Aborted: "aborted", OutcomeUnknown: "outcome-unknown", Overloaded: "overloaded", NoQuorum: "no-quorum"}
 
 
 class LoadSubmitter:
-    """The transactions of one client.
+    """A submitter of one client's transactions.
 
-    :param ready: payloads, each with a key of its own, that are handed in in turn.
+    :param ready: the payloads to cycle through, each with a different key.
     """
 
     def __init__(
-        self, client: Client, mode: str, ready: Sequence[bytes], tally: LoadCounter, clock: IReactorTime
+        self, client: Client, mode: str, ready: Sequence[bytes], counter: LoadCounter, clock: IReactorTime
     ) -> None:
         self._client = client
         self._mode = mode
         self._ready = itertools.cycle(ready)
-        self._tally = tally
+        self._counter = counter
         self._clock = clock
         self._in_progress = 0
         self._free = 0
         self._idle: Deferred[None] | None = None
 
-    def keep(self, slots: int) -> None:
-        """Have so many under way from now on; each that is answered is replaced while the window lasts."""
+    def keep_outstanding(self, slots: int) -> None:
+        """Keep ``slots`` transactions outstanding, replacing each completed one until the measurement window ends."""
         for size in spread(slots, min(slots, BATCHES)):
             self._replace(time.monotonic(), size)
 
     def submit(self, sent_s: float, count: int) -> None:
-        """Hand in so many more, which fell due at ``sent_s``; they are not replaced."""
-        self._submit_validated(count).addCallback(self._count, sent_s)
+        """Submit ``count`` transactions that were due at ``sent_s``, without replacing them when they complete."""
+        self._submit_batch(count).addCallback(self._count, sent_s)
 
     async def idle(self) -> None:
-        """Wait until nothing is under way."""
+        """Wait until no transaction is outstanding."""
         if self._in_progress:
             self._idle = Deferred()
             await self._idle
 
     def _replace(self, sent_s: float, count: int) -> None:
-        self._submit_validated(count).addCallback(self._count_and_replace, sent_s)
+        self._submit_batch(count).addCallback(self._count_and_replace, sent_s)
 
-    def _submit_validated(self, count: int) -> Deferred[Outcomes]:
+    def _submit_batch(self, count: int) -> Deferred[Outcomes]:
         self._in_progress += count
         payloads = list(itertools.islice(self._ready, count))
         return self._client.submit_many(RM, payloads, mode=self._mode, timeout=TIMEOUT_S)
 
     def _count(self, outcomes: Outcomes, sent_s: float) -> int:
-        """Count what is answered; how many they were."""
+        """Record the outcomes of a batch, and return its size."""
         now_s = time.monotonic()
         if outcomes.committed:
-            self._tally.committed(sent_s, now_s, outcomes.committed)
+            self._counter.committed(sent_s, now_s, outcomes.committed)
         if outcomes.committed < len(outcomes):
             for error, count in Counter(outcomes.failures.values()).items():
-                self._tally.failed(sent_s, _KINDS.get(type(error), "refused"), str(error), count)
+                self._counter.failed(sent_s, _KINDS.get(type(error), "refused"), str(error), count)
         self._in_progress -= len(outcomes)
         if not self._in_progress and self._idle is not None:
             self._idle.callback(None)
         return len(outcomes)
 
     def _count_and_replace(self, outcomes: Outcomes, sent_s: float) -> None:
-        """Replace what was answered, together with what else is answered in this turn."""
+        """Record a batch's outcomes, and replace it together with other batches that complete in this reactor turn."""
         count = self._count(outcomes, sent_s)
         self._free += count
         if not self._in_progress:
-            self._fill()  # there is nothing else
+            self._fill()  # no other batch can complete
         elif self._free == count:
             self._clock.callLater(0, self._fill)
 
     def _fill(self) -> None:
         now_s = time.monotonic()
         count, self._free = self._free, 0
-        if count and now_s < self._tally.window.end_s:
+        if count and now_s < self._counter.window.end_s:
             self._replace(now_s, count)
 
 
 class ClientLoad:
-    """A client for each target, and what it has under way."""
+    """A load on the client port, with one client per target."""
 
     def __init__(self, spec: LoadSpec, clock: IReactorTime) -> None:
         self._spec = spec
@@ -114,9 +123,9 @@ class ClientLoad:
         self._clients: list[Client] = []
 
     async def connect(self) -> None:
-        """Make the connections.
+        """Open the connections.
 
-        :raises LoadFailed: a node cannot be reached, or refuses.
+        :raises LoadFailed: if a node is unreachable or rejects the client.
         """
         tls = ClientCredentials(cert=self._spec.cert) if self._spec.cert else None
         for target in self._spec.targets:
@@ -127,39 +136,39 @@ class ClientLoad:
             except VbcastError as error:
                 raise LoadFailed(f"node at {target}: {error}") from error
 
-    async def run(self, tally: LoadCounter) -> None:
-        """Keep the nodes at work until the window ends, and wait for the last answers.
+    async def run(self, counter: LoadCounter) -> None:
+        """Generate load until the measurement window ends, then wait for the last responses.
 
-        :raises LoadFailed: the nodes take no such transactions.
+        :raises LoadFailed: if the transactions are invalid.
         """
         try:
-            await self._run(tally)
-        except ValueError as error:  # such as a value that is too long; before anything is submitted
+            await self._run(counter)
+        except ValueError as error:  # for example, an oversized value; raised before anything is submitted
             raise LoadFailed(str(error)) from error
 
-    async def _run(self, tally: LoadCounter) -> None:
+    async def _run(self, counter: LoadCounter) -> None:
         spec = self._spec
         slots = spread(spec.outstanding if spec.rate_per_s is None else OPEN_SLOTS, len(self._clients))
         submitters = [
-            LoadSubmitter(client, spec.mode, payloads(spec, place, share), tally, self._clock)
-            for place, (client, share) in enumerate(zip(self._clients, slots, strict=True))
+            LoadSubmitter(client, spec.mode, payloads(spec, index, client_slots), counter, self._clock)
+            for index, (client, client_slots) in enumerate(zip(self._clients, slots, strict=True))
         ]
         if spec.rate_per_s is None:
-            for submitter, share in zip(submitters, slots, strict=True):
-                submitter.keep(share)
-            await deferLater(self._clock, max(0.0, tally.window.end_s - time.monotonic()))
+            for submitter, client_slots in zip(submitters, slots, strict=True):
+                submitter.keep_outstanding(client_slots)
+            await deferLater(self._clock, max(0.0, counter.window.end_s - time.monotonic()))
         else:
-            await self._submit_at(spec.rate_per_s, submitters, tally.window.end_s)
+            await self._submit_at(spec.rate_per_s, submitters, counter.window.end_s)
         for submitter in submitters:
             await submitter.idle()
 
     async def close(self) -> None:
-        """End the connections."""
+        """Close the connections."""
         for client in self._clients:
             await client.close()
 
     async def _submit_at(self, rate_per_s: float, submitters: Sequence[LoadSubmitter], end_s: float) -> None:
-        """Hand in what falls due, to the clients in turn, whatever becomes of what was handed in before."""
+        """Submit transactions at a fixed rate through each client in turn, without waiting for responses."""
         begun_s, submitted = time.monotonic(), 0
         turns = itertools.cycle(submitters)
         while (now_s := time.monotonic()) < end_s:
@@ -170,17 +179,17 @@ class ClientLoad:
             await deferLater(self._clock, TICK_S)
 
 
-def payloads(spec: LoadSpec, place: int, slots: int) -> list[bytes]:
-    """The transactions of one client: values of keys that no other client writes."""
-    count = spec.keys or max(2 * slots, min(KEYS_PER_SLOT * slots, READY_BYTES_MAX // max(1, spec.payload_bytes)))
+def payloads(spec: LoadSpec, index: int, slots: int) -> list[bytes]:
+    """Return one client's payloads, which write keys that no other client uses."""
+    count = spec.keys or max(2 * slots, min(KEYS_PER_SLOT * slots, PREBUILT_BYTES_MAX // max(1, spec.payload_bytes)))
     value = values_of(spec)
-    return [put_payload(f"bench/{spec.number}/{place}/{key}", value) for key in range(count)]
+    return [put_payload(f"bench/{spec.number}/{index}/{key}", value) for key in range(count)]
 
 
-def perform_load(spec: LoadSpec) -> LoadResult:
-    """Do what ``spec`` says.
+def run_load(spec: LoadSpec) -> LoadResult:
+    """Run the client port load that ``spec`` describes.
 
-    :raises LoadFailed: it could not be done.
+    :raises LoadFailed: if the load cannot be generated.
     """
     from twisted.internet import reactor
 
@@ -188,9 +197,9 @@ def perform_load(spec: LoadSpec) -> LoadResult:
     found: list[LoadResult | Failure] = []
 
     def begin() -> None:
-        performing = Deferred.fromCoroutine(perform(ClientLoad(spec, clock), spec.is_traced))
-        performing.addBoth(found.append)
-        performing.addBoth(lambda _: clock.stop())
+        running = Deferred.fromCoroutine(run_generator(ClientLoad(spec, clock), spec.is_traced))
+        running.addBoth(found.append)
+        running.addBoth(lambda _: clock.stop())
 
     clock.callWhenRunning(begin)
     clock.run()

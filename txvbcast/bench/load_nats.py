@@ -1,7 +1,7 @@
-"""A load on NATS JetStream: messages published to a stream, each acknowledged by the stream.
+"""A load generator for NATS JetStream, which publishes messages to a stream and waits for acknowledgements.
 
-The protocol is text, see https://docs.nats.io/reference/reference-protocols/nats-protocol; a publication that
-names a reply subject is answered there, once the stream has stored it, with a JSON document.
+The protocol is text; see https://docs.nats.io/reference/reference-protocols/nats-protocol. Once the stream has stored a
+message, the server sends a JSON acknowledgement to the message's reply subject.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 import secrets
 from collections.abc import Iterable
 
-from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, LoadConnection, perform_over
+from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, LoadConnection, run_over_connections
 from txvbcast.bench.load import LoadResult, LoadSpec, values_of
 
 STREAM = "bench"
@@ -24,12 +24,12 @@ _GREETING = {
     "version": "1",
     "protocol": 1,
 }
-_ANSWER = re.compile(rb"MSG _INBOX\.[0-9a-f]+\.([0-9]+) 1 ([0-9]+)\r\n([^\r]*)\r\n")
+_ACK = re.compile(rb"MSG _INBOX\.[0-9a-f]+\.([0-9]+) 1 ([0-9]+)\r\n([^\r]*)\r\n")
 _OTHER = re.compile(rb"(INFO|PING|PONG|\+OK|-ERR)([^\r]*)\r\n")
 
 
 class NatsConnection(LoadConnection):
-    """Publishes; a slot is the last token of the subject that the answer comes to."""
+    """A connection that publishes messages. The last token of each reply subject is the slot number."""
 
     def __init__(self, slots: int, name: str, value: bytes) -> None:
         super().__init__(slots)
@@ -42,20 +42,20 @@ class NatsConnection(LoadConnection):
         self._received = b""
 
     def write_slots(self, slots: Iterable[int]) -> None:
-        """Publish."""
+        """Publish one message for each slot."""
         self.write(b"".join([self._requests[slot] for slot in slots]))
 
     def data_received(self, data: bytes) -> None:
-        """Bytes, cut anyhow."""
+        """Handle all complete acknowledgements and control lines, and buffer the rest."""
         self._received += data
         committed: list[int] = []
         failed: list[tuple[int, str, str]] = []
         position = 0
-        while found := _ANSWER.match(self._received, position):
+        while found := _ACK.match(self._received, position):
             position = found.end()
-            slot, answer = int(found[1]), found[3]
-            if b'"error"' in answer:
-                failed.append((slot, "refused", answer.decode(errors="replace")))
+            slot, ack = int(found[1]), found[3]
+            if b'"error"' in ack:
+                failed.append((slot, "refused", ack.decode(errors="replace")))
             else:
                 committed.append(slot)
         self._received = self._received[position:]
@@ -77,10 +77,10 @@ class NatsConnection(LoadConnection):
             self.give_up("refused", rest.decode(errors="replace").strip())
 
 
-def perform_load(spec: LoadSpec) -> LoadResult:
-    """Do what ``spec`` says.
+def run_load(spec: LoadSpec) -> LoadResult:
+    """Run the NATS load that ``spec`` describes.
 
-    :raises LoadFailed: it could not be done.
+    :raises LoadFailed: if the load cannot be generated.
     """
     value = values_of(spec)
-    return perform_over(spec, CONNECTIONS_PER_SERVER, lambda _, name, slots: NatsConnection(slots, name, value))
+    return run_over_connections(spec, CONNECTIONS_PER_SERVER, lambda _, name, slots: NatsConnection(slots, name, value))

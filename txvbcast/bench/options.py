@@ -1,4 +1,4 @@
-"""The options that several commands of ``vbcast bench`` have, and their values with commas between them."""
+"""Options that several ``vbcast bench`` commands share, and a type for comma-separated values."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from txvbcast.bench.conditions import PAYLOAD_BYTES
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-PAYLOAD_HELP = "The length of a value."
+PAYLOAD_HELP = "Size of each value, in bytes."
 
 
 class CommaSeparated(click.ParamType):  # type: ignore[type-arg]
-    """Values of one type, with commas between them."""
+    """A comma-separated list of values of one type."""
 
     def __init__(self, each: click.ParamType) -> None:  # type: ignore[type-arg]
         self.each = each
         self.name = each.name
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[Any, ...]:
-        """The values that the text names."""
+        """Split the string at commas, and convert each part."""
         return tuple(self.each.convert(part.strip(), param, ctx) for part in value.split(","))
 
 
@@ -35,13 +35,16 @@ def several_option(
     metavar: str,
     default: Sequence[object] | None,
     help: str,
+    aliases: Sequence[str] = (),
 ) -> Callable[[Command], Command]:
-    """An option that takes :class:`CommaSeparated` values.
+    """Return an option that takes :class:`CommaSeparated` values.
 
-    :param metavar: of one value.
+    :param metavar: the placeholder for a single value.
+    :param aliases: other flags for the same option.
     """
     return click.option(
         flag,
+        *aliases,
         name,
         type=CommaSeparated(each),
         metavar=f"{metavar}[,{metavar}...]",
@@ -52,30 +55,30 @@ def several_option(
 
 
 def outstanding_option(default: Sequence[int]) -> Callable[[Command], Command]:
-    """``--outstanding`` of the commands that measure one number after the other."""
-    text = "Transactions that the clients have under way at any time, together."
+    """Return the ``--outstanding`` option for commands that measure several values in turn."""
+    text = "Number of outstanding transactions, summed over all clients."
     return several_option("--outstanding", "outstanding", click.IntRange(1, OUTSTANDING_MAX), "N", default, text)
 
 
 def beside_option(what: str) -> Callable[[Command], Command]:
-    """``--beside``: another version of the program."""
+    """Return the ``--beside`` option, which names a directory with another version of txvbcast."""
     return click.option(
         "--beside",
         type=click.Path(exists=True, file_okay=False, path_type=Path),
         callback=_with_package,
         metavar="DIR",
-        help=f"{what}: a checkout of it, or a wheel that was unpacked there.",
+        help=f"{what}. DIR is a checkout or an unpacked wheel.",
     )
 
 
 def _with_package(context: click.Context, parameter: click.Parameter, beside: Path | None) -> Path | None:
     if beside is not None and not (beside / "txvbcast" / "__init__.py").is_file():
-        raise click.BadParameter(f"{beside} holds no package txvbcast")
+        raise click.BadParameter(f"{beside} does not contain a txvbcast package")
     return beside
 
 
 def payload_option(default_bytes: int = PAYLOAD_BYTES, least_bytes: int = 0) -> Callable[[Command], Command]:
-    """``--payload`` of the commands that measure one length."""
+    """Return the ``--payload`` option for commands that measure a single value size."""
     return click.option(
         "--payload",
         "payload_bytes",
@@ -88,14 +91,14 @@ def payload_option(default_bytes: int = PAYLOAD_BYTES, least_bytes: int = 0) -> 
 
 
 def seconds_option(default_s: float) -> Callable[[Command], Command]:
-    """``--seconds``."""
+    """Return the ``--seconds`` option."""
     return click.option(
         "--seconds",
         type=click.FloatRange(0.1, 3600),
         metavar="S",
         default=default_s,
         show_default=True,
-        help="How long each point is measured.",
+        help="Duration of each measurement, in seconds.",
     )
 
 
@@ -105,5 +108,5 @@ clients_option = click.option(
     metavar="N",
     default=1,
     show_default=True,
-    help="Processes that share the load.",
+    help="Number of processes that generate the load.",
 )

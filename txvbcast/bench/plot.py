@@ -1,4 +1,4 @@
-"""The figures of a run as a picture: one panel for each setting, one line for each way of submitting."""
+"""Plot throughput as an SVG chart, with one panel per setting and one line per protocol."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import attrs
 from txvbcast.bench.report import WAY_TITLES, Case, by_way, cases
 from txvbcast.bench.runner import Measurement
 
-#: Distinct also for the colour-blind (the palette of Okabe and Ito), and each with a mark of its own.
+#: Okabe and Ito's palette, which colour-blind readers can distinguish.
 COLOURS = {"client": "#0072b2", "HTTP": "#56b4e9", "etcd": "#d55e00", "nats": "#009e73"}
 _PANEL_WIDTH, _PANEL_HEIGHT = 440.0, 300.0
 _LEFT, _RIGHT, _TOP, _BOTTOM = 86.0, 100.0, 44.0, 46.0
 _COLUMNS = 2
 _HEAD, _FOOT = 76.0, 30.0
-#: Between the names at the ends of the lines.
+#: Minimum vertical distance between line labels.
 _LABEL_STEP = 14.0
 _STYLE = """
 text { font: 12px sans-serif; fill: #222 }
@@ -31,23 +31,23 @@ polyline { fill: none; stroke-width: 2 }
 
 @attrs.frozen
 class Axis:
-    """A logarithmic scale: ``low`` to ``high``, drawn from ``start`` to ``end``."""
+    """A logarithmic axis that maps values from ``low`` to ``high`` onto coordinates from ``start`` to ``end``."""
 
     low: float
     high: float
     start: float
     end: float
 
-    def place(self, value: float) -> float:
-        """Where a value is drawn."""
+    def position(self, value: float) -> float:
+        """Return the coordinate of ``value``."""
         if self.high == self.low:
             return (self.start + self.end) / 2
-        share = math.log(value / self.low) / math.log(self.high / self.low)
-        return self.start + share * (self.end - self.start)
+        fraction = math.log(value / self.low) / math.log(self.high / self.low)
+        return self.start + fraction * (self.end - self.start)
 
 
-def rates_picture(found: Sequence[Measurement], conditions: Mapping[str, Any]) -> str:
-    """An SVG of committed transactions per second against transactions under way, both on logarithmic scales."""
+def rates_chart(found: Sequence[Measurement], conditions: Mapping[str, Any]) -> str:
+    """Return an SVG chart of throughput against outstanding transactions, on logarithmic axes."""
     panels: dict[Case, list[Case]] = {}
     for case in cases(found):
         panels.setdefault(attrs.evolve(case, outstanding=0), []).append(case)
@@ -60,22 +60,22 @@ def rates_picture(found: Sequence[Measurement], conditions: Mapping[str, Any]) -
         "<title>Committed transactions per second</title>",
         f"<style>{_STYLE}</style>",
         f'<rect {size} fill="#fff"/>',
-        _text(16, 26, "Committed transactions per second, by transactions under way", "title"),
-        *(_text(16, 46 + 16 * place, line, "small") for place, line in enumerate(_subtitles(conditions))),
+        _text(16, 26, "Committed transactions per second, by outstanding transactions", "title"),
+        *(_text(16, 46 + 16 * index, line, "small") for index, line in enumerate(_subtitles(conditions))),
     ]
-    for place, (setting, panel_cases) in enumerate(panels.items()):
-        x, y = place % columns * _PANEL_WIDTH, _HEAD + place // columns * _PANEL_HEIGHT
+    for index, (setting, panel_cases) in enumerate(panels.items()):
+        x, y = index % columns * _PANEL_WIDTH, _HEAD + index // columns * _PANEL_HEIGHT
         parts.append(f'<g transform="translate({x:.0f} {y:.0f})">')
         parts += _panel(setting, {case: by_way(found, case) for case in panel_cases})
         parts.append("</g>")
-    foot = "Logarithmic scales. Point at a mark for its figures."
+    foot = "Logarithmic scales. Hover over a point to see its values."
     return "\n".join([*parts, _text(16, height - 12, foot, "small"), "</svg>", ""])
 
 
 def _subtitles(conditions: Mapping[str, Any]) -> list[str]:
     machine = "{cores} cores ({processor}), {kernel}, Python {python}; nodes and clients on one machine"
-    peers = "; ".join(conditions["peers"].values())
-    return [machine.format(**conditions), f"txvbcast {conditions['txvbcast']}{f'; {peers}' if peers else ''}"]
+    baselines = "; ".join(conditions["peers"].values())
+    return [machine.format(**conditions), f"txvbcast {conditions['txvbcast']}{f'; {baselines}' if baselines else ''}"]
 
 
 def _panel(setting: Case, measured: Mapping[Case, Mapping[str, Measurement]]) -> list[str]:
@@ -93,7 +93,7 @@ def _panel(setting: Case, measured: Mapping[Case, Mapping[str, Measurement]]) ->
     ends: list[tuple[float, str]] = []
     for way in dict.fromkeys(way for ways in measured.values() for way in ways):
         points = [
-            (x.place(case.outstanding), y.place(ways[way].committed_per_s), ways[way])
+            (x.position(case.outstanding), y.position(ways[way].committed_per_s), ways[way])
             for case, ways in measured.items()
             if way in ways and ways[way].committed_per_s > 0
         ]
@@ -107,15 +107,15 @@ def _axes(x: Axis, y: Axis, outstanding: Sequence[int]) -> list[str]:
     parts = []
     rate = y.low
     while rate <= y.high * 1.001:
-        height = y.place(rate)
+        height = y.position(rate)
         parts.append(_ruler("grid", x.start, height, x.end, height))
         parts.append(_text(x.start - 8, height + 4, f"{rate:,.0f}", "end"))
         rate *= 10
     for number in sorted(set(outstanding)):
-        parts.append(_ruler("grid", x.place(number), y.start, x.place(number), y.end))
-        parts.append(_text(x.place(number), y.start + 18, f"{number:,}", "middle"))
+        parts.append(_ruler("grid", x.position(number), y.start, x.position(number), y.end))
+        parts.append(_text(x.position(number), y.start + 18, f"{number:,}", "middle"))
     parts.append(_ruler("axis", x.start, y.start, x.end, y.start))
-    parts.append(_text((x.start + x.end) / 2, y.start + 36, "transactions under way", "small middle"))
+    parts.append(_text((x.start + x.end) / 2, y.start + 36, "outstanding transactions", "small middle"))
     return parts
 
 
@@ -124,16 +124,18 @@ def _line(way: str, points: Sequence[tuple[float, float, Measurement]]) -> list[
     path = " ".join(f"{x:.1f},{y:.1f}" for x, y, _ in points)
     parts = [f'<polyline points="{path}" stroke="{colour}"/>']
     for x, y, measured in points:
-        told = (
-            f"{WAY_TITLES[way]}: {measured.committed_per_s:,.0f}/s with {measured.point.outstanding} under way; "
+        tooltip = (
+            f"{WAY_TITLES[way]}: {measured.committed_per_s:,.0f}/s with {measured.point.outstanding} outstanding; "
             f"p50 {measured.p50_ms} ms, p99 {measured.p99_ms} ms; {measured.cores_used:.2f} cores"
         )
-        parts.append(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="4" fill="{colour}"><title>{escape(told)}</title></circle>')
+        parts.append(
+            f'<circle cx="{x:.1f}" cy="{y:.1f}" r="4" fill="{colour}"><title>{escape(tooltip)}</title></circle>'
+        )
     return parts
 
 
 def _labels(ends: Sequence[tuple[float, str]]) -> list[str]:
-    """The names of the lines, at their ends, pushed apart where they would cover each other."""
+    """Return the labels at the ends of the lines, moved apart where they would overlap."""
     parts, last = [], -math.inf
     for height, way in sorted(ends):
         last = max(height, last + _LABEL_STEP)

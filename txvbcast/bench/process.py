@@ -1,7 +1,8 @@
-"""A process that keeps a system at work and counts what comes of it: ``python -m txvbcast.bench.process``.
+"""The load generator process: ``python -m txvbcast.bench.process``.
 
-It reads a :class:`~txvbcast.bench.load.LoadSpec` (a line of JSON) from stdin, connects, says ``ready``, reads
-the :class:`~txvbcast.bench.load.MeasurementWindow`, and writes a :class:`~txvbcast.bench.load.LoadResult`.
+It reads a :class:`~txvbcast.bench.load.LoadSpec` from stdin as one line of JSON, connects, and prints ``ready``. It
+then reads a :class:`~txvbcast.bench.load.MeasurementWindow`, runs the load, and prints a
+:class:`~txvbcast.bench.load.LoadResult`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import msgspec
 
 from txvbcast.bench.load import LoadFailed, LoadResult, LoadSpec
 
-#: How a load reaches the system: the module with ``perform_load``, imported when it is needed.
+#: The module that provides ``run_load`` for each protocol. It is imported on demand.
 WAYS = {
     "client": "txvbcast.bench.load_native",
     "HTTP": "txvbcast.bench.load_http",
@@ -25,12 +26,12 @@ WAYS = {
 
 
 def main() -> int:
-    """Do what the :class:`LoadSpec` on stdin says; the exit code."""
+    """Run the load specified on stdin, and return the exit code."""
     spec = msgspec.json.decode(sys.stdin.buffer.readline(), type=LoadSpec)
-    # A collection of the client's garbage lasts tens of milliseconds, and would be counted as a gap of the cluster.
+    # A garbage collection takes tens of milliseconds, and would be mistaken for a gap between commits.
     gc.disable()
     try:
-        result: LoadResult = import_module(WAYS[spec.way]).perform_load(spec)
+        result: LoadResult = import_module(WAYS[spec.way]).run_load(spec)
     except LoadFailed as failed:
         click.echo(str(failed), err=True)
         return 1

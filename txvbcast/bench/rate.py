@@ -1,4 +1,4 @@
-"""``vbcast bench rate``: how many transactions a cluster commits, and how long each takes."""
+"""``vbcast bench rate``: measure throughput and latency."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import click
 
 from txvbcast.bench import baselines, host_info
 from txvbcast.bench.clusters import VIAS, Baseline, Nodes, System, local_nodes, measure_all
-from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, beside_peers
+from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, with_baselines
 from txvbcast.bench.options import (
     PAYLOAD_HELP,
     clients_option,
@@ -21,7 +21,7 @@ from txvbcast.bench.options import (
     seconds_option,
     several_option,
 )
-from txvbcast.bench.plot import rates_picture
+from txvbcast.bench.plot import rates_chart
 from txvbcast.bench.report import ratios, show_conditions, show_details, show_rates, show_remarks, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
 from txvbcast.cli.exit_codes import ExitCode
@@ -30,14 +30,14 @@ from txvbcast.cli.http_client import DEFAULT_PORT
 from txvbcast.cli.session import json_command
 from txvbcast.cli.submit import MODES
 
-#: What a process of the load, or a node, has open besides the connections between them.
+#: Allowance for the files that a load process or a node has open besides the load's connections.
 OTHER_FILES = 128
 OUR_WAYS = ("client", "HTTP")
 
 
-@click.command(short_help="Measure how many transactions a cluster commits.")
+@click.command(short_help="Measure throughput and latency.")
 @outstanding_option((ALONE, SOME, MOST))
-@several_option("--mode", "modes", click.Choice(MODES), "MODE", ("broadcast",), f"Any of {', '.join(MODES)}.")
+@several_option("--mode", "modes", click.Choice(MODES), "MODE", ("broadcast",), f"Commit modes: {', '.join(MODES)}.")
 @several_option("--payload", "payloads_bytes", click.IntRange(0), "BYTES", (PAYLOAD_BYTES,), PAYLOAD_HELP)
 @several_option(
     "--via",
@@ -45,7 +45,7 @@ OUR_WAYS = ("client", "HTTP")
     click.Choice(VIAS),
     "VIA",
     ("master",),
-    "Which nodes the clients talk to: the master, one other that is not, or all.",
+    "Nodes that the clients connect to: master, other (one follower) or all.",
 )
 @several_option(
     "--way",
@@ -53,17 +53,20 @@ OUR_WAYS = ("client", "HTTP")
     click.Choice(OUR_WAYS),
     "WAY",
     OUR_WAYS,
-    "How the clients talk to the nodes: through the client port, or HTTP.",
+    "Protocol that the clients use: client (the client port) or HTTP.",
 )
 @seconds_option(5.0)
-@several_option("--nodes", "counts", click.IntRange(2, 7), "N", None, f"Nodes to start, 2 to 7.  [default: {NODES}]")
 @several_option(
-    "--peers",
-    "peer_names",
+    "--nodes", "counts", click.IntRange(2, 7), "N", None, f"Number of nodes to start, 2 to 7.  [default: {NODES}]"
+)
+@several_option(
+    "--baselines",
+    "baseline_names",
     click.Choice((*baselines.NAMES, "none")),
     "NAME",
     None,
-    "Other systems to measure beside: etcd, nats, or none.  [default: those that are installed]",
+    "Other systems to measure for comparison: etcd, nats or none.  [default: those that are installed]",
+    aliases=("--peers",),
 )
 @clients_option
 @click.option(
@@ -71,14 +74,14 @@ OUR_WAYS = ("client", "HTTP")
     "urls",
     metavar="URL",
     multiple=True,
-    help="Measure a running cluster: the HTTP address of one of its nodes, whose client port is one below. May be "
-    "given several times.",
+    help="Measure a running cluster through the node with this HTTP address. The node's client port must be its HTTP "
+    "port minus one. May be repeated.",
 )
 @click.option(
     "--svg",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Draw the figures into FILE.",
+    help="Write a chart of the results to FILE.",
 )
 @json_command
 @click.pass_context
@@ -91,29 +94,29 @@ def rate(
     ways: tuple[str, ...],
     seconds: float,
     counts: tuple[int, ...] | None,
-    peer_names: tuple[str, ...] | None,
+    baseline_names: tuple[str, ...] | None,
     clients: int,
     urls: tuple[str, ...],
     svg: Path | None,
     as_json: bool,
 ) -> int:
-    """Measure how many transactions a cluster commits, and how long each takes.
+    """Measure a cluster's throughput and latency.
 
-    Client processes put keys; through HTTP each transaction that they have under way uses a connection of its own.
-    Beside it, in the same run, the same for etcd (its program etcd) and NATS JetStream (nats-server, which syncs every
-    write to the disk before its answer), where they are installed.
+    Client processes put keys. Over HTTP, each outstanding transaction uses its own connection. If etcd or NATS
+    JetStream (nats-server) is installed, it is measured in the same run under the same load. NATS is configured to sync
+    every write to disk before acknowledging it.
 
-    A running cluster that is measured instead keeps the keys; they begin with bench/.
+    With --node, the keys remain in the cluster afterwards, under the prefix bench/.
     """
     root_node, _ = context.find_object(tuple) or (None, False)
     urls = urls or ((root_node,) if root_node else ())
-    if urls and (counts or peer_names):
-        raise click.UsageError("--nodes and --peers say what to start; with --node nothing is started")
+    if urls and (counts or baseline_names):
+        raise click.UsageError("--nodes and --baselines cannot be used with --node, which starts no cluster")
     _allow_open_files(max(outstanding))
-    programs = {} if urls else _programs(peer_names)
+    programs = {} if urls else _programs(baseline_names)
     node_counts: tuple[int | None, ...] = (None,) if urls else (counts or (NODES,))
     found: list[Measurement] = []
-    conditions = beside_peers(urls, seconds, clients=clients)
+    conditions = with_baselines(urls, seconds, clients=clients)
     for count in node_counts:
         for entered in _systems(count, urls, programs):
             with entered as system:
@@ -122,19 +125,19 @@ def rate(
                 points = _points(system, count, vias, modes, payloads_bytes, outstanding, ways)
                 found += measure_all(system, points, seconds, clients)
     if svg is not None:
-        _write_picture(svg, rates_picture(found, conditions))
+        _write_chart(svg, rates_chart(found, conditions))
     documents = {"points": [measured.to_json() for measured in found], "ratios": ratios(found)}
     write_report(as_json, conditions, documents, lambda: _show(conditions, found))
     return ExitCode.DONE if all(measured.committed for measured in found) else ExitCode.REFUSED
 
 
-def _write_picture(path: Path, picture: str) -> None:
-    """Write an SVG.
+def _write_chart(path: Path, chart: str) -> None:
+    """Write an SVG chart to ``path``.
 
-    :raises click.BadParameter: it cannot be written.
+    :raises click.BadParameter: if the file cannot be written.
     """
     try:
-        path.write_text(picture, encoding="utf-8")
+        path.write_text(chart, encoding="utf-8")
     except OSError as error:
         raise click.BadParameter(f"{path}: {error.strerror}", param_hint="--svg") from error
 
@@ -147,33 +150,33 @@ def _allow_open_files(connections: int) -> None:
 
 
 def _programs(names: Sequence[str] | None) -> dict[str, str]:
-    """The peers to measure, and their programs.
+    """Return the executable of each baseline to measure.
 
-    :raises click.BadParameter: one that was asked for is not installed.
+    :raises click.BadParameter: if a requested baseline is not installed.
     """
     wanted = [name for name in names or baselines.NAMES if name != "none"]
     programs = {} if names is not None and "none" in names else baselines.found(wanted)
     missing = [name for name in wanted if names is not None and name not in programs]
     if missing and "none" not in (names or ()):
         where = ", ".join(f"{name} is in {baselines.WHERE[name]}" for name in missing)
-        raise click.BadParameter(f"not installed: {where}", param_hint="--peers")
+        raise click.BadParameter(f"not installed: {where}", param_hint="--baselines")
     return programs
 
 
 def _systems(
     count: int | None, urls: Sequence[str], programs: dict[str, str]
 ) -> Iterator[contextlib.AbstractContextManager[System]]:
-    """One after the other, so that none lacks what another takes."""
+    """Yield each system in turn, so that they do not compete for resources."""
     if count is None:
         yield contextlib.nullcontext(_running_nodes(urls))
         return
     yield local_nodes(count)
     for name, program in programs.items():
-        yield _peer(name, program, count)
+        yield _baseline(name, program, count)
 
 
 @contextlib.contextmanager
-def _peer(name: str, program: str, count: int) -> Iterator[Baseline]:
+def _baseline(name: str, program: str, count: int) -> Iterator[Baseline]:
     with baselines.running(name, program, count) as running:
         yield Baseline(running)
 
@@ -187,7 +190,7 @@ def _running_nodes(urls: Sequence[str]) -> Nodes:
 
 
 def _client_address(url: str) -> str:
-    """Where a node serves clients, as ``vbcast init`` has it."""
+    """Derive a node's client port address from its HTTP URL, assuming the port layout of ``vbcast init``."""
     parts = urlsplit(url)
     host = parts.hostname or ""
     return f"{f'[{host}]' if ':' in host else host}:{(parts.port or DEFAULT_PORT) - 1}"
@@ -202,7 +205,7 @@ def _points(
     outstanding: Sequence[int],
     ways: Sequence[str],
 ) -> list[Point]:
-    """What is measured of a system: all combinations; a peer has one way and one mode, and no --node."""
+    """Return every combination of the options for one system. A baseline has only one protocol and no modes."""
     ways = ways if system.name == OURS else (system.name,)
     modes = modes if system.name == OURS else modes[:1]
     return [
@@ -212,7 +215,6 @@ def _points(
 
 
 def _show(conditions: dict[str, Any], found: Sequence[Measurement]) -> None:
-    """Print what was found for people."""
     show_conditions(conditions)
     show_rates(found)
     show_details(found)

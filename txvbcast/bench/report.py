@@ -1,4 +1,4 @@
-"""What was measured, for people: tables, and the lines around them; or JSON."""
+"""Print benchmark results as tables or JSON."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from txvbcast.bench.runner import OURS, Measurement
 from txvbcast.cli.session import printable
 from txvbcast.cli.tables import console, table
 
-#: How the columns of rates are headed.
+#: The column heading for each protocol.
 WAY_TITLES = {"client": "client port", "HTTP": "HTTP", "etcd": "etcd", "nats": "NATS, synced"}
 
 
 @attrs.frozen(order=True)
 class Case:
-    """What systems are compared under.
+    """A combination of parameters under which systems are compared.
 
-    :ivar nodes: how many; 0: somebody else's cluster.
+    :ivar nodes: the number of nodes, or 0 for an existing cluster given with ``--node``.
     """
 
     nodes: int
@@ -33,24 +33,24 @@ class Case:
 
 
 def cases(found: Sequence[Measurement]) -> list[Case]:
-    """Every case of ours, in the order in which they were measured."""
+    """Return the cases in which txvbcast was measured, in order of measurement."""
     ours = [measured for measured in found if measured.point.system == OURS]
     return list(dict.fromkeys(_case(measured, measured.point.mode) for measured in ours))
 
 
 def by_way(found: Sequence[Measurement], case: Case) -> dict[str, Measurement]:
-    """What was found for a case, by the way of the load; a peer has no modes, so it stands beside each of ours."""
+    """Return a case's measurements by protocol. A baseline has no modes, so it matches the case in every mode."""
     return {measured.point.way: measured for measured in found if _case(measured, case.mode) == case}
 
 
-def _case(measured: Measurement, peers_mode: str) -> Case:
+def _case(measured: Measurement, baseline_mode: str) -> Case:
     point = measured.point
-    mode = point.mode if point.system == OURS else peers_mode
+    mode = point.mode if point.system == OURS else baseline_mode
     return Case(point.nodes or 0, mode, point.payload_bytes, point.via, point.outstanding)
 
 
 def ratios(found: Sequence[Measurement]) -> list[dict[str, Any]]:
-    """For every case, what the client port commits against what each other way does; ready for JSON."""
+    """Return a JSON object for each case, with the client port's throughput relative to every other protocol."""
     documents = []
     for case in cases(found):
         ways = by_way(found, case)
@@ -62,24 +62,24 @@ def ratios(found: Sequence[Measurement]) -> list[dict[str, Any]]:
 
 
 def _against(ours: Measurement | None, other: Measurement | None) -> float | None:
-    """The rate of ours, times that of another."""
+    """Return the ratio of two throughputs, or None if it is undefined."""
     return None if ours is None or other is None else ratio(ours.committed_per_s, other.committed_per_s)
 
 
 def ratio(one: float | None, other: float | None) -> float | None:
-    """One figure against another; None if it cannot be said."""
+    """Return ``one / other``, or None if either is missing or ``other`` is zero."""
     return None if one is None or not other else one / other
 
 
 def progress(text: str) -> None:
-    """Tell people who wait what is being done."""
+    """Print a progress message to stderr."""
     click.echo(f"{text} ...", err=True)
 
 
 def write_report(
     as_json: bool, conditions: Mapping[str, Any], documents: Mapping[str, Any], show: Callable[[], None]
 ) -> None:
-    """Print what was found: one document of JSON, or what ``show`` prints for people."""
+    """Print the results as one JSON object if ``as_json`` is set, and call ``show`` otherwise."""
     if as_json:
         click.echo(json.dumps({"conditions": conditions, **documents}))
     else:
@@ -87,21 +87,21 @@ def write_report(
 
 
 def show_conditions(conditions: Mapping[str, Any]) -> None:
-    """Print what it ran on."""
+    """Print the machine, the software versions and the timing of a run."""
     machine = (
         "Python {python}, Twisted {twisted}, txvbcast {txvbcast}; {kernel}, {cores} cores ({processor}), "
-        "load average {load_average_1m} before".format(**conditions)
+        "load average {load_average_1m} at the start".format(**conditions)
     )
     where = ", ".join(conditions["node_urls"]) or "all nodes and clients on this machine"
     lines = [machine, f"{where}; {conditions['seconds']:g} s per point after {conditions['warm_up_s']:g} s of warm-up"]
     if conditions["peers"]:
-        lines.append(f"beside it: {', '.join(conditions['peers'].values())}")
+        lines.append(f"baselines: {', '.join(conditions['peers'].values())}")
     for line in lines:
         click.echo(printable(line))
 
 
 def show_rates(found: Sequence[Measurement]) -> None:
-    """Print committed transactions per second: a row for each case, and a column for each way and its ratio."""
+    """Print a throughput table, with a row per case and columns for each protocol's rate and ratio."""
     ways = list(dict.fromkeys(measured.point.way for measured in found))
     headings = ["nodes", "mode", ">payload", "via", ">outstanding"]
     for way in ways:
@@ -139,14 +139,14 @@ DETAIL_HEADINGS = (
     ">per entry",
     ">fsync/s",
     ">cores",
-    ">of clients",
-    ">of the busiest node",
-    ">MB of the largest node",
+    ">client cores",
+    ">busiest node cores",
+    ">largest node MB",
 )
 
 
 def show_details(found: Sequence[Measurement]) -> None:
-    """Print everything else: latencies, failures, the disk and the processors."""
+    """Print a table of latencies, failures, and disk, CPU and memory use."""
     _show_below(table(DETAIL_HEADINGS, [_detail_row(measured) for measured in found]))
 
 
@@ -179,25 +179,25 @@ def _detail_row(measured: Measurement) -> list[object]:
 
 
 def show_remarks(found: Sequence[Measurement]) -> None:
-    """Print what should not have happened."""
+    """Print any failures and master changes that occurred during the measurements."""
     for measured in found:
         title = measured.point.title()
         show_failures(title, measured.failures)
         if measured.epochs:
-            click.echo(f"{title}: the master changed meanwhile, {measured.epochs} new epochs")
+            click.echo(f"{title}: the master changed during the measurement (new epochs: {measured.epochs})")
 
 
 def show_failures(title: str, failures: Mapping[str, Mapping[str, Any]]) -> None:
     """Print how many transactions failed, by kind, with an example of each."""
     for kind, failure in failures.items():
-        click.echo(printable(f"{title}: {failure['count']} {kind}; the first: {failure['example']}"))
+        click.echo(printable(f"{title}: {failure['count']} {kind}; first error: {failure['example']}"))
 
 
 def latencies(measured: Measurement) -> list[str]:
-    """Median, 99th percentile and maximum in ms, as cells of a table."""
+    """Format the median, p99 and maximum latency in milliseconds as table cells."""
     return [number(time_ms, 1) for time_ms in (measured.p50_ms, measured.p99_ms, measured.max_ms)]
 
 
 def number(value: float | None, places: int) -> str:
-    """A figure; nothing if there is none."""
+    """Format a number with ``places`` decimals, or return an empty string for None."""
     return "" if value is None else f"{value:.{places}f}"

@@ -1,4 +1,4 @@
-"""Measures one point after the other: a load on a system, and what its processes spent meanwhile."""
+"""Measure one point: run load processes against a system, and record CPU and memory use."""
 
 from __future__ import annotations
 
@@ -18,26 +18,30 @@ from txvbcast.bench.load import READY, LoadResult, LoadSpec, MeasurementWindow, 
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.session import printable
 
-#: Before every window there is as much of the same load, so that what is measured is not its beginning.
+#: Seconds of the same load before each measurement window, to exclude startup effects.
 WARM_UP_S = 1.0
-#: How often the memory of processes is looked at.
+#: Interval between samples of the processes' memory use.
 POLL_INTERVAL_S = 0.1
-#: What is measured here, beside which there are peers.
+#: System names, as they appear in JSON reports: txvbcast itself, and its variants.
 OURS = "txvbcast"
+TLS_ONLY = f"{OURS}, closed"
+WITHOUT_SNAPSHOTS = f"{OURS} without states"
+_SYSTEM_TITLES = {TLS_ONLY: f"{OURS}, TLS-only", WITHOUT_SNAPSHOTS: f"{OURS} without snapshots"}
 
 
 @attrs.frozen
 class Point:
-    """What is measured.
+    """The parameters of one measurement.
 
-    :ivar system: ``txvbcast``, or the name of a peer.
-    :ivar way: how the load reaches it, see :data:`txvbcast.bench.process.WAYS`.
-    :ivar nodes: how many there are; None: it is somebody else's cluster.
-    :ivar via: which of them the load uses: ``master``, ``other`` or ``all``.
-    :ivar mode: of the transactions; in etcd's protocol a key of :data:`txvbcast.bench.load_etcd.CALLS`.
-    :ivar outstanding: transactions under way at any time, if there is no rate.
-    :ivar rate_per_s: transactions that fall due each second, whatever becomes of those before.
-    :ivar keys: how many there are, and how long their names; see :class:`~txvbcast.bench.load.LoadSpec`.
+    :ivar system: ``txvbcast``, one of its variants, or the name of a baseline.
+    :ivar way: the protocol; a key of :data:`txvbcast.bench.process.WAYS`.
+    :ivar nodes: the number of nodes, or None for an existing cluster.
+    :ivar via: the nodes that the load connects to: ``master``, ``other`` or ``all``.
+    :ivar mode: the commit mode or, for an etcd load, a key of :data:`txvbcast.bench.load_etcd.CALLS`.
+    :ivar outstanding: the number of outstanding transactions in a closed loop.
+    :ivar rate_per_s: the arrival rate of an open loop, or None for a closed loop.
+    :ivar keys: the number of keys; see :class:`~txvbcast.bench.load.LoadSpec`.
+    :ivar key_bytes: the minimum key length.
     """
 
     system: str
@@ -51,9 +55,14 @@ class Point:
     keys: int | None = None
     key_bytes: int = 0
 
+    @property
+    def system_title(self) -> str:
+        """The system's name for display."""
+        return _SYSTEM_TITLES.get(self.system, self.system)
+
     def title(self) -> str:
-        """For people who wait."""
-        what = f"{self.system} by {self.way}" if self.system == OURS else self.system
+        """Return a one-line description of the point, for progress and error messages."""
+        what = f"{self.system} by {self.way}" if self.system == OURS else self.system_title
         what = f"{what}, {self.mode}" if self.mode else what
         load = f"{self.outstanding} outstanding" if self.rate_per_s is None else f"{self.rate_per_s:.0f}/s"
         return f"{what}, {self.payload_bytes} bytes, {load}, via {self.via}"
@@ -61,18 +70,18 @@ class Point:
 
 @attrs.frozen
 class Measurement:
-    """A point and what came of it.
+    """The results of measuring one point.
 
-    :ivar total: how many transactions were committed, those of the warm-up too.
-    :ivar committed: how many of those that were begun in the window are committed.
-    :ivar committed_per_s: answers "committed" that came in the window, by its length.
-    :ivar per_entry: transactions of an entry of the log, on average; None where that is not known.
-    :ivar failures: of the transactions begun in the window: how many by kind, and an example.
-    :ivar fsyncs_per_s: of the disk, right before; None if it is not this machine's.
-    :ivar cores: used in the window, by process (None: unknown); ``client`` is the load itself.
-    :ivar memory_bytes: the most that each process had resident in the first and in the second half of the window.
-    :ivar used: the ids or names of the nodes that had the load's connections.
-    :ivar epochs: how many epochs began meanwhile; with more than none the figures are those of a change of master.
+    :ivar total: the number of committed transactions, including the warm-up.
+    :ivar committed: the number of transactions sent in the measurement window that committed.
+    :ivar committed_per_s: the commit responses that arrived in the window, divided by its length.
+    :ivar per_entry: the average number of transactions per log entry, or None if unknown.
+    :ivar failures: the count and an example of each kind of failure, for transactions sent in the window.
+    :ivar fsyncs_per_s: the disk's fsync rate just before the measurement, or None for a remote cluster.
+    :ivar cores: each process's CPU use in the window, or None if unknown. ``client`` is the load generator.
+    :ivar memory_bytes: each process's peak resident memory in the first and the second half of the window.
+    :ivar used: the IDs or names of the nodes that the load connected to.
+    :ivar epochs: the number of new epochs. If it is not zero, the results include a change of master.
     """
 
     point: Point
@@ -93,41 +102,40 @@ class Measurement:
 
     @property
     def failed(self) -> int:
-        """How many transactions of the window are not committed, or nobody knows."""
+        """The number of transactions sent in the measurement window that failed or whose outcome is unknown."""
         return sum(failure["count"] for failure in self.failures.values())
 
     @property
     def node_memory_bytes(self) -> tuple[int, int]:
-        """Of the node that had most, in the first and in the second half of the window."""
+        """The largest node's peak memory use in the first and the second half of the measurement window."""
         of_nodes = [memory for name, memory in self.memory_bytes.items() if not name.startswith("client")]
         return max(of_nodes, key=max, default=(0, 0))
 
     @property
     def bytes_per_s(self) -> float:
-        """What was committed, without names of keys."""
+        """The throughput in bytes of values per second, excluding keys."""
         return self.committed_per_s * self.point.payload_bytes
 
     @property
     def cores_used(self) -> float:
-        """By all processes that are known."""
+        """The total CPU use of all measured processes, in cores."""
         return sum(cores for cores in self.cores.values() if cores is not None)
 
     @property
     def cores_of_clients(self) -> float:
-        """By those that are known."""
+        """The CPU use of the load processes, in cores."""
         return sum(cores or 0.0 for name, cores in self.cores.items() if name.startswith("client"))
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         own = attrs.asdict(self)
         return {**own.pop("point"), **own}
 
 
 class LoadProcesses:
-    """The processes that make a load, between being connected and having counted.
+    """A context manager that starts the load processes, waits until they are connected, and kills them on exit.
 
-    :param spec: of all of them together.
-    :param clients: how many they are.
+    :param spec: the total load, which is divided among the processes.
+    :param clients: the number of processes.
     """
 
     def __init__(self, spec: LoadSpec, clients: int = 1) -> None:
@@ -136,7 +144,7 @@ class LoadProcesses:
 
     @property
     def pids(self) -> dict[str, int]:
-        """Of the processes, by name."""
+        """The process IDs, by name."""
         names = ["client", *(f"client {number}" for number in range(2, len(self._processes) + 1))]
         return {name: process.pid for name, process in zip(names, self._processes, strict=True)}
 
@@ -144,34 +152,34 @@ class LoadProcesses:
         command = [sys.executable, "-m", "txvbcast.bench.process"]
         try:
             for part in self._parts:
-                # what they write to stderr is short: it fits into the pipe
+                # Their stderr output is short enough to fit in the pipe.
                 process = subprocess.Popen(
                     command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
                 )
                 self._processes.append(process)
-                self._tell(process, part)
+                self._send(process, part)
             for process in self._processes:
                 self._wait_until_ready(process)
         except BaseException:
-            self._end()
+            self._kill_all()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._end()
+        self._kill_all()
 
     def begin(self, seconds: float, warm_up_s: float) -> MeasurementWindow:
-        """Let the load begin now; what is counted begins ``warm_up_s`` later, and takes ``seconds``."""
+        """Start the load, and return the measurement window, which begins after ``warm_up_s`` and lasts ``seconds``."""
         begin_s = time.monotonic() + warm_up_s
         window = MeasurementWindow(begin_s, begin_s + seconds)
         for process in self._processes:
-            self._tell(process, window)
+            self._send(process, window)
         return window
 
     def result(self) -> LoadResult:
-        """What came of it; waits until every process has ended.
+        """Wait for all processes to exit, and return their combined result.
 
-        :raises CommandError: one could not do it.
+        :raises CommandError: if a process failed.
         """
         found = []
         for process in self._processes:
@@ -181,9 +189,9 @@ class LoadProcesses:
             found.append(msgspec.json.decode(out, type=LoadResult))
         return merged(found)
 
-    def _tell(self, process: subprocess.Popen[bytes], what: LoadSpec | MeasurementWindow) -> None:
+    def _send(self, process: subprocess.Popen[bytes], what: LoadSpec | MeasurementWindow) -> None:
         assert process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has ended; what it said is read later
+        with contextlib.suppress(BrokenPipeError):  # the process has exited; its error is read later
             process.stdin.write(msgspec.json.encode(what) + b"\n")
             process.stdin.flush()
 
@@ -193,7 +201,7 @@ class LoadProcesses:
             _, err = process.communicate()
             raise _failed(err)
 
-    def _end(self) -> None:
+    def _kill_all(self) -> None:
         for process in self._processes:
             if process.poll() is None:
                 process.kill()
@@ -205,21 +213,21 @@ class LoadProcesses:
 
 
 def _parts(spec: LoadSpec, clients: int) -> list[LoadSpec]:
-    """What each of the processes has to do."""
+    """Divide a load among at most ``clients`` processes."""
     rate_per_s = None if spec.rate_per_s is None else spec.rate_per_s / clients
-    shares = [share for share in spread(spec.outstanding, clients) if share]
+    counts = [count for count in spread(spec.outstanding, clients) if count]
     return [
-        attrs.evolve(spec, number=number, outstanding=share, rate_per_s=rate_per_s)
-        for number, share in enumerate(shares)
+        attrs.evolve(spec, number=number, outstanding=count, rate_per_s=rate_per_s)
+        for number, count in enumerate(counts)
     ]
 
 
 def _failed(err: bytes) -> CommandError:
-    return CommandError("unreachable", f"the client: {printable(err.decode(errors='replace').strip())}")
+    return CommandError("unreachable", f"load generator failed: {printable(err.decode(errors='replace').strip())}")
 
 
 def sleep_until(time_s: float) -> None:
-    """Wait for a time of the monotonic clock."""
+    """Sleep until the monotonic clock reaches ``time_s``."""
     time.sleep(max(0.0, time_s - time.monotonic()))
 
 
@@ -232,13 +240,13 @@ def measure(
     directory: Path | None = None,
     cert: str = "",
 ) -> Measurement:
-    """Have ``clients`` processes put the load of ``point`` on some nodes.
+    """Run the load of ``point`` from ``clients`` processes, and return the measurement.
 
-    :param targets: their addresses, by what they are called.
-    :param processes: whose processor time counts: name and process id.
-    :param directory: where the nodes keep their files, if on this machine.
-    :param cert: as in :class:`~txvbcast.bench.load.LoadSpec`.
-    :raises CommandError: the load cannot be brought about.
+    :param targets: the addresses of the nodes to connect to, by ID or name.
+    :param processes: the IDs of the processes whose CPU and memory use is measured, by name.
+    :param directory: the nodes' directory, or None for a remote cluster.
+    :param cert: the path of the client certificate, or empty to connect without TLS.
+    :raises CommandError: if the load cannot be generated.
     """
     fsyncs_per_s = None if directory is None else host_info.fsyncs_per_s(directory)
     spec = LoadSpec(
@@ -280,13 +288,13 @@ def measure(
 
 
 def _memory_bytes(pids: Mapping[str, int], end_s: float) -> dict[str, int]:
-    """The most that each process has resident until ``end_s``, as far as it is looked at."""
-    most = dict.fromkeys(pids, 0)
+    """Sample each process's resident memory until ``end_s``, and return the peaks."""
+    peaks = dict.fromkeys(pids, 0)
     while True:
         for name, pid in pids.items():
-            most[name] = max(most[name], host_info.memory_bytes(pid) or 0)
+            peaks[name] = max(peaks[name], host_info.memory_bytes(pid) or 0)
         if time.monotonic() >= end_s:
-            return most
+            return peaks
         sleep_until(min(end_s, time.monotonic() + POLL_INTERVAL_S))
 
 

@@ -1,4 +1,4 @@
-"""``vbcast bench states``: what it costs clients at full load that nodes put their state on disk."""
+"""``vbcast bench snapshots``: measure how writing snapshots affects clients at full load."""
 
 from __future__ import annotations
 
@@ -13,40 +13,44 @@ from txvbcast.bench.conditions import MOST, NODES, PAYLOAD_BYTES, on_this_machin
 from txvbcast.bench.growth import KEYS, longest_step_ms
 from txvbcast.bench.options import seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.bench.runner import OURS, WITHOUT_SNAPSHOTS, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-WITHOUT: Final = f"{OURS} without states"
-#: In the configuration of a node that never comes to make one.
-NO_STATES: Final = "state_every: 1024TiB\n"
-#: Of what a cluster without states commits, at least.
+#: A configuration line that effectively disables snapshots.
+NO_SNAPSHOTS: Final = "snapshot_every: 1024TiB\n"
+#: Minimum throughput, relative to a cluster without snapshots.
 RATE_BOUND: Final = 0.85
-#: With as many under way, that rate has each of them wait so many times as long: the slowest are to fare no worse.
+#: Maximum relative p99 latency. In a closed loop, the minimum throughput raises the mean latency by this factor.
 LATENCY_BOUND: Final = round(1 / RATE_BOUND, 2)
 STEP_MS_MAX: Final = 2.0
 HEADINGS = ("cluster", ">committed/s", ">p50 ms", ">p99 ms", ">max ms")
 
 
-@click.command(short_help="Measure what it costs to put states on disk.")
+@click.command(short_help="Measure the cost of writing snapshots.")
 @click.option(
-    "--rounds", type=click.IntRange(1, 99), metavar="N", default=5, show_default=True, help="The median counts."
+    "--rounds",
+    type=click.IntRange(1, 99),
+    metavar="N",
+    default=5,
+    show_default=True,
+    help="Number of rounds. The median is used.",
 )
 @seconds_option(6.0)
 @json_command
-def states(rounds: int, seconds: float, as_json: bool) -> int:
-    """Put the load of "bench growth" on a cluster as it is, and on one that makes no states, in turn.
+def snapshots(rounds: int, seconds: float, as_json: bool) -> int:
+    """Run the load of "bench growth" alternately on a default cluster and on one that takes no snapshots.
 
-    The exit code is 1 if a bound is missed.
+    The exit code is 1 if a target is missed.
     """
     conditions = on_this_machine(rounds=rounds, seconds=seconds, payload_bytes=PAYLOAD_BYTES, keys=KEYS)
     found: list[Measurement] = []
     with ExitStack() as running:
         clusters = {
             OURS: running.enter_context(local_nodes()),
-            WITHOUT: running.enter_context(local_nodes(settings=NO_STATES)),
+            WITHOUT_SNAPSHOTS: running.enter_context(local_nodes(settings=NO_SNAPSHOTS)),
         }
         for each in range(1, rounds + 1):
             progress(f"round {each} of {rounds}")
@@ -69,7 +73,7 @@ def _measure(clusters: Mapping[str, LocalNodes], seconds: float, backwards: bool
 
 
 def targets_of(found: Sequence[Measurement], step_ms: float | None) -> list[PerformanceTarget]:
-    """What has to hold."""
+    """Return the snapshot performance targets, with their measured values."""
 
     def rates(system: str) -> list[float]:
         return [each.committed_per_s for each in found if each.point.system == system]
@@ -77,19 +81,19 @@ def targets_of(found: Sequence[Measurement], step_ms: float | None) -> list[Perf
     def slowest_ms(system: str) -> list[float]:
         return [each.p99_ms or 0.0 for each in found if each.point.system == system]
 
-    slowest = "99th percentile, times that without states"
+    slowest = "p99 latency, relative to no snapshots"
     return [
-        ratio_target("commits, times those without states", rates(OURS), rates(WITHOUT), RATE_BOUND),
-        ratio_target(slowest, slowest_ms(OURS), slowest_ms(WITHOUT), LATENCY_BOUND, aim=1, is_least=False),
+        ratio_target("throughput, relative to no snapshots", rates(OURS), rates(WITHOUT_SNAPSHOTS), RATE_BOUND),
+        ratio_target(slowest, slowest_ms(OURS), slowest_ms(WITHOUT_SNAPSHOTS), LATENCY_BOUND, aim=1, is_least=False),
         PerformanceTarget(
-            "longest step of a state, as the nodes count it", step_ms, STEP_MS_MAX, is_least=False, unit=" ms"
+            "longest snapshot step reported by the nodes", step_ms, STEP_MS_MAX, is_least=False, unit=" ms"
         ),
     ]
 
 
 def _show(found: Sequence[Measurement], targets: Sequence[PerformanceTarget]) -> None:
     ordered = sorted(found, key=lambda each: each.point.system)
-    rows = [[each.point.system, number(each.committed_per_s, 0), *latencies(each)] for each in ordered]
+    rows = [[each.point.system_title, number(each.committed_per_s, 0), *latencies(each)] for each in ordered]
     console().print(table(HEADINGS, rows))
     show_remarks(found)
     show_targets(targets)

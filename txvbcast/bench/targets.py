@@ -1,4 +1,4 @@
-"""``vbcast bench targets``: whether everything holds that was set as a target, all of it in one run."""
+"""``vbcast bench targets``: check the performance targets in a single run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from txvbcast.bench.conditions import (
     PAYLOAD_BYTES,
     RATE_PER_S,
     SOME,
-    beside_peers,
+    with_baselines,
 )
 from txvbcast.bench.copy_baseline import CopyComparison, compare
 from txvbcast.bench.failover import Kill, measure_kill, show_kills
@@ -42,29 +42,30 @@ from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
 OUTSTANDING = (ALONE, SOME, MOST)
-#: What the nodes of another version are called among the figures.
+#: The system name under which the version given with ``--beside`` is reported.
 OTHER = "other version"
-#: What a version has to commit, times the one that commit 639538e released, by the transactions under way.
+#: Minimum throughput relative to the release at commit 639538e, by number of outstanding transactions.
 GAINS = {ALONE: 1.4, SOME: 1.3, MOST: 1.0}
 LOADS: tuple[float | None, ...] = (None, RATE_PER_S)
 ABSENCES = (("announced", "master"), ("announced", "follower"), ("unannounced", "master"))
-#: How often a master is killed, and a follower away, at least. One gap is as long as chance has it: when the processes
-#: get the processors, and the disk syncs.
+#: Number of master kills, and minimum number of follower absences. A single gap depends heavily on process scheduling
+#: and disk timing.
 KILLS = 10
 FOLLOWER_ABSENCES = 10
 GROUPS = ("rates", "copy", "absence", "kills", "floods")
-HEADINGS = ("figure", ">measured", ">rounds", ">must hold", ">aim", "verdict")
+HEADINGS = ("target", ">measured", ">rounds", ">required", ">goal", "verdict")
 
 
 @attrs.frozen
 class PerformanceTarget:
-    """A figure, and what it has to be.
+    """A performance target and its measured value.
 
-    :ivar measured: None: it could not be measured here.
-    :ivar bound: what must hold.
-    :ivar aim: what would be better; None if nothing is said of that.
-    :ivar is_least: the bound is the least that is enough; otherwise the most that may be.
-    :ivar rounds: what single rounds gave, where the figure is their median.
+    :ivar figure: a description of the measured quantity.
+    :ivar measured: the measured value, or None if it could not be measured on this machine.
+    :ivar bound: the limit that the value must meet.
+    :ivar aim: a more ambitious goal, if there is one.
+    :ivar is_least: True if ``bound`` is a minimum, False if it is a maximum.
+    :ivar rounds: the values of the individual rounds, if ``measured`` is their median.
     """
 
     figure: str
@@ -77,20 +78,19 @@ class PerformanceTarget:
 
     @property
     def verdict(self) -> str:
-        """``PASS``, ``FAIL``, or why there is none."""
+        """``PASS``, ``FAIL`` or ``not measured``."""
         if self.measured is None:
             return "not measured"
         holds = self.measured >= self.bound if self.is_least else self.measured <= self.bound
         return "PASS" if holds else "FAIL"
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         return {**attrs.asdict(self), "verdict": self.verdict}
 
 
 @attrs.define
 class TargetResults:
-    """Everything that was measured."""
+    """All measurements of one ``targets`` run."""
 
     rates: list[Measurement] = attrs.field(factory=list)
     copies: list[CopyComparison] = attrs.field(factory=list)
@@ -99,7 +99,6 @@ class TargetResults:
     floods: list[Floods] = attrs.field(factory=list)
 
     def to_json(self) -> dict[str, Any]:
-        """Ready for JSON."""
         return {
             "rates": [measured.to_json() for measured in self.rates],
             "copies": [compared.to_json() for compared in self.copies],
@@ -109,31 +108,31 @@ class TargetResults:
         }
 
 
-@click.command(short_help="Say which of the targets are met.")
-@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Which figures to measure.")
+@click.command(short_help="Check the performance targets.")
+@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Groups of measurements to run.")
 @click.option(
     "--rounds",
     type=click.IntRange(1, 99),
     metavar="N",
     default=5,
     show_default=True,
-    help="How often the rates of all systems, the absences and the floods are measured. The median counts, but of "
-    "the master's gaps, memory and failures the worst. The master is killed ten times in any case, and a follower is "
-    "away at least ten times.",
+    help="Number of rounds for rates, absences and floods. The median is used, except for the master's gaps and "
+    "memory (the worst round) and failures (the total). The master is always killed ten times, and a follower is "
+    "absent at least ten times.",
 )
-@beside_option("Measure the rates of another version too")
+@beside_option("Also measure the throughput of another txvbcast version")
 @seconds_option(3.0)
 @json_command
 def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: float, as_json: bool) -> int:
-    """Measure every figure that has a target, and say which are met.
+    """Measure the performance targets, and report which are met.
 
-    Three nodes, durable, the key-value store, through the client port. What is a ratio is one of figures of this run;
-    against the other systems the better of talking to their leader and talking to all of their nodes counts.
+    The load writes to the key-value store of three durable nodes through the client port. Ratios compare results of the
+    same run. Each baseline is measured through its leader and through all its nodes, and the better result is used.
 
-    The exit code is 1 if a target is not met.
+    The exit code is 1 if a target is missed.
     """
     programs = baselines.found(baselines.NAMES)
-    conditions = {**beside_peers((), seconds), "rounds": rounds}
+    conditions = {**with_baselines((), seconds), "rounds": rounds}
     found = TargetResults()
     if "rates" in groups:
         for each in range(1, rounds + 1):
@@ -152,7 +151,7 @@ def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: 
 def _measure_rates(
     programs: Mapping[str, str], beside: Path | None, seconds: float, versions: dict[str, str]
 ) -> list[Measurement]:
-    """One round of all systems, one after the other."""
+    """Measure one round of throughput on each system in turn."""
     ours = [("master", "broadcast", count) for count in OUTSTANDING]
     ours += [("other", "broadcast", MOST), ("master", "2pc", MOST), ("master", "3pc", MOST)]
     points = [Point(OURS, "client", NODES, via, mode, PAYLOAD_BYTES, count) for via, mode, count in ours]
@@ -171,7 +170,7 @@ def _measure_rates(
 
 
 def _measure_others(found: TargetResults, groups: Sequence[str], seconds: float, rounds: int) -> None:
-    """What is measured of our own nodes alone: each in a cluster of its own."""
+    """Run the groups that need no baseline, each on a fresh cluster."""
     if "copy" in groups:
         with local_nodes() as nodes:
             found.copies.append(compare(nodes, SOME, LARGE_PAYLOAD_BYTES, seconds, clients=1))
@@ -187,7 +186,7 @@ def _measure_others(found: TargetResults, groups: Sequence[str], seconds: float,
     if "kills" in groups:
         with local_nodes() as nodes:
             for each in range(1, KILLS + 1):
-                progress(f"kill of the master, {each} of {KILLS}")
+                progress(f"killing the master, round {each} of {KILLS}")
                 found.kills.append(measure_kill(nodes, PAYLOAD_BYTES))
     if "floods" in groups:
         for each in range(1, rounds + 1):
@@ -196,11 +195,11 @@ def _measure_others(found: TargetResults, groups: Sequence[str], seconds: float,
                 found.floods.append(measure_floods(nodes, PAYLOAD_BYTES, seconds, clients=1))
 
 
-# --- what has to hold --------------------------------------------------------------------
+# --- targets -----------------------------------------------------------------------------
 
 
 def targets_of(found: TargetResults, groups: Sequence[str]) -> list[PerformanceTarget]:
-    """The targets of these groups."""
+    """Return the performance targets of the given groups, with their measured values."""
     made: dict[str, Callable[[TargetResults], list[PerformanceTarget]]] = {
         "rates": _rate_targets,
         "copy": _copy_targets,
@@ -243,7 +242,7 @@ def _rate_targets(found: TargetResults) -> list[PerformanceTarget]:
 
 
 def _case(point: Point) -> tuple[str, str, str, int]:
-    """What tells one figure of the rates from the others."""
+    """Return the key that identifies a throughput measurement across rounds."""
     return point.system, point.via, point.mode, point.outstanding
 
 
@@ -255,7 +254,7 @@ def ratio_target(
     aim: float | None = None,
     is_least: bool = True,
 ) -> PerformanceTarget:
-    """One figure against another, each by round."""
+    """Return a target whose measured value is the median of the per-round ratios of ``ours`` to ``theirs``."""
     ratios = tuple(one / other for one, other in zip(ours, theirs, strict=False) if other)
     return PerformanceTarget(figure, statistics.median(ratios) if ratios else None, bound, aim, is_least, rounds=ratios)
 
@@ -291,7 +290,7 @@ def _absence_targets(found: TargetResults) -> list[PerformanceTarget]:
 
 
 def _median(ratios: Sequence[float | None]) -> float | None:
-    """Of all rounds; None if one has no such ratio."""
+    """Return the median of the rounds' ratios, or None if any ratio is missing."""
     known = [ratio for ratio in ratios if ratio is not None]
     return statistics.median(known) if len(known) == len(ratios) else None
 
@@ -315,7 +314,7 @@ def _flood_targets(found: TargetResults) -> list[PerformanceTarget]:
     ]
 
 
-# --- for people --------------------------------------------------------------------------
+# --- output ------------------------------------------------------------------------------
 
 
 def _show(conditions: Mapping[str, Any], found: TargetResults, wanted: Sequence[PerformanceTarget]) -> None:
@@ -336,7 +335,7 @@ def _show(conditions: Mapping[str, Any], found: TargetResults, wanted: Sequence[
 
 
 def show_targets(wanted: Sequence[PerformanceTarget]) -> None:
-    """Print which are met."""
+    """Print a table of targets and their verdicts."""
     click.echo()
     console().print(table(HEADINGS, [_row(target) for target in wanted]))
 

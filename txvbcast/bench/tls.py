@@ -1,9 +1,8 @@
-"""``vbcast bench closed``: what certificates and encryption cost."""
+"""``vbcast bench tls``: measure the overhead of TLS."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 import click
 
@@ -11,41 +10,45 @@ from txvbcast.bench.clusters import local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, on_this_machine
 from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.bench.runner import OURS, TLS_ONLY, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-CLOSED: Final = f"{OURS}, closed"
-#: Of what an open cluster commits a closed one commits at least so much; and one transaction alone takes at most so
-#: many times as long.
+#: Targets for a TLS-only cluster, relative to an insecure one: the minimum throughput, and the maximum latency with
+#: one outstanding transaction.
 RATE_BOUND, LATENCY_BOUND = 0.85, 1.15
 HEADINGS = (
-    *(">under way", "cluster", ">committed/s", ">p50 ms", ">p99 ms", ">max ms"),
-    *(">us of all nodes each", ">us of the client each"),
+    *(">outstanding", "cluster", ">committed/s", ">p50 ms", ">p99 ms", ">max ms"),
+    *(">node CPU us/tx", ">client CPU us/tx"),
 )
 
 
-@click.command(short_help="Measure what certificates and encryption cost.")
+@click.command(short_help="Measure the overhead of TLS.")
 @click.option(
-    "--rounds", type=click.IntRange(1, 99), metavar="N", default=5, show_default=True, help="The median counts."
+    "--rounds",
+    type=click.IntRange(1, 99),
+    metavar="N",
+    default=5,
+    show_default=True,
+    help="Number of rounds. The median is used.",
 )
 @payload_option(PAYLOAD_BYTES)
 @seconds_option(3.0)
 @json_command
-def closed(rounds: int, payload_bytes: int, seconds: float, as_json: bool) -> int:
-    """Put the same load on an open cluster and on a closed one, in turn.
+def tls(rounds: int, payload_bytes: int, seconds: float, as_json: bool) -> int:
+    """Run the same load alternately on an insecure cluster and on a TLS-only one.
 
-    In the closed one the nodes and the client show certificates, and all that they say is encrypted.
+    In the TLS-only cluster, the nodes and the client present certificates, and all traffic is encrypted.
 
-    The exit code is 1 if a bound is missed.
+    The exit code is 1 if a target is missed.
     """
     conditions = on_this_machine(rounds=rounds, seconds=seconds, payload_bytes=payload_bytes)
     found: list[Measurement] = []
     for each in range(1, rounds + 1):
         progress(f"round {each} of {rounds}")
-        for system in (OURS, CLOSED) if each % 2 else (CLOSED, OURS):
+        for system in (OURS, TLS_ONLY) if each % 2 else (TLS_ONLY, OURS):
             found += _measure(system, payload_bytes, seconds)
     targets = targets_of(found)
     documents = {
@@ -60,23 +63,25 @@ def _measure(system: str, payload_bytes: int, seconds: float) -> list[Measuremen
     points = [
         Point(system, "client", NODES, "master", "broadcast", payload_bytes, count) for count in (ALONE, SOME, MOST)
     ]
-    with local_nodes(closed=system == CLOSED) as nodes:
+    with local_nodes(tls=system == TLS_ONLY) as nodes:
         return measure_all(nodes, points, seconds, clients=1)
 
 
 def targets_of(found: Sequence[Measurement]) -> list[PerformanceTarget]:
-    """What has to hold."""
+    """Return the TLS performance targets, with their measured values."""
 
     def of(system: str, outstanding: int) -> list[Measurement]:
         return [each for each in found if (each.point.system, each.point.outstanding) == (system, outstanding)]
 
-    closed_ms, open_ms = ([each.p50_ms or 0.0 for each in of(system, ALONE)] for system in (CLOSED, OURS))
-    latency = "latency of one alone, times that of an open cluster"
-    targets = [ratio_target(latency, closed_ms, open_ms, LATENCY_BOUND, is_least=False)]
+    tls_ms, insecure_ms = ([each.p50_ms or 0.0 for each in of(system, ALONE)] for system in (TLS_ONLY, OURS))
+    latency = "latency at 1 outstanding, relative to an insecure cluster"
+    targets = [ratio_target(latency, tls_ms, insecure_ms, LATENCY_BOUND, is_least=False)]
     for count in (SOME, MOST):
-        closed_per_s, open_per_s = ([each.committed_per_s for each in of(system, count)] for system in (CLOSED, OURS))
-        rate = f"commits at {count} under way, times those of an open cluster"
-        targets.append(ratio_target(rate, closed_per_s, open_per_s, RATE_BOUND))
+        tls_per_s, insecure_per_s = (
+            [each.committed_per_s for each in of(system, count)] for system in (TLS_ONLY, OURS)
+        )
+        rate = f"throughput at {count} outstanding, relative to an insecure cluster"
+        targets.append(ratio_target(rate, tls_per_s, insecure_per_s, RATE_BOUND))
     return targets
 
 
@@ -91,7 +96,11 @@ def _row(measured: Measurement) -> list[object]:
     of_clients, per_s = measured.cores_of_clients, measured.committed_per_s
     costs = [cores * 1e6 / per_s if per_s else None for cores in (measured.cores_used - of_clients, of_clients)]
     return [
-        *(measured.point.outstanding, "closed" if measured.point.system == CLOSED else "open", number(per_s, 0)),
+        *(
+            measured.point.outstanding,
+            "TLS-only" if measured.point.system == TLS_ONLY else "insecure",
+            number(per_s, 0),
+        ),
         *latencies(measured),
         *(number(cost, 1) for cost in costs),
     ]

@@ -1,4 +1,4 @@
-"""How long it takes until every watcher of a prefix has heard of a put."""
+"""Measure the time from a put until every watcher of a prefix is notified."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import attrs
 from txvbcast.api.etcd.proto.messages import WatchCreateRequest, WatchRequest
 from txvbcast.bench import host_info
 from txvbcast.bench.etcd_client import EtcdClient, connected
-from txvbcast.bench.load import ANSWER_S, LoadFailed
+from txvbcast.bench.load import RESPONSE_TIMEOUT_S, LoadFailed
 from txvbcast.bench.load_etcd import PREFIX, PREFIX_END, put
 
 PUT_PATH = "/etcdserverpb.KV/Put"
@@ -22,12 +22,12 @@ WATCH_PATH = "/etcdserverpb.Watch/Watch"
 
 @attrs.frozen
 class WatchLatencies:
-    """What came of some puts, one after the other.
+    """The watch notification latencies of a series of sequential puts.
 
-    :ivar system: ``txvbcast``, or the name of a peer.
-    :ivar times_ms: of each, until the last watcher had heard of it.
-    :ivar server_ms: processor time of all servers for each put, as far as the system says it.
-    :ivar cores: that this process, which holds all watchers, used meanwhile.
+    :ivar system: ``txvbcast`` or the name of a baseline.
+    :ivar times_ms: for each put, the time until the last watcher was notified.
+    :ivar server_ms: the total CPU time of all servers per put, where available.
+    :ivar cores: the CPU use of this process, which runs all the watchers.
     """
 
     system: str
@@ -38,17 +38,17 @@ class WatchLatencies:
 
     @property
     def median_ms(self) -> float:
-        """Of the puts."""
+        """The median time to notify all watchers of a put."""
         return statistics.median(self.times_ms)
 
     @property
     def worst_ms(self) -> float:
-        """Of the puts."""
+        """The longest time to notify all watchers of a put."""
         return max(self.times_ms)
 
 
 class WatcherGroup:
-    """Waits until so many messages have come."""
+    """A group of watchers that waits for a given total number of messages."""
 
     def __init__(self, clients: Sequence[EtcdClient]) -> None:
         self._clients = clients
@@ -57,73 +57,74 @@ class WatcherGroup:
         self._complete_s = 0.0
 
     def expect(self, count: int) -> None:
-        """Count anew."""
+        """Reset the counter to wait for ``count`` messages."""
         self._missing = count
         self._complete.clear()
 
-    def hear(self, message: bytes) -> None:
-        """One has come."""
+    def on_message(self, message: bytes) -> None:
+        """Count one received message."""
         self._missing -= 1
         if not self._missing:
             self._complete_s = time.monotonic()
             self._complete.set()
 
     async def complete(self) -> float:
-        """Wait for the last one; when it came.
+        """Wait for the last expected message, and return its arrival time.
 
-        :raises LoadFailed: it does not come.
+        :raises LoadFailed: on timeout.
         """
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._complete.wait()
         except TimeoutError:
-            faults = [client.fault for client in self._clients if client.fault]
-            why = faults[0] if faults else f"{self._missing} had heard nothing after {ANSWER_S:.0f} s"
+            errors = [client.stream_error for client in self._clients if client.stream_error]
+            why = errors[0] if errors else f"{self._missing} received no message within {RESPONSE_TIMEOUT_S:.0f} s"
             raise LoadFailed(f"watchers: {why}") from None
         return self._complete_s
 
 
 def watch(key: bytes, end: bytes = b"") -> Any:
-    """A request that watches a key, or all from there to ``end``."""
+    """Return a request that watches ``key``, or the range from ``key`` to ``end``."""
     return WatchRequest(create_request=WatchCreateRequest(key=key, range_end=end))
 
 
 async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -> WatcherGroup:
-    """Begin watches, each with a stream of its own as separate programs have them, and wait until all watch.
+    """Open each watch on its own stream, as separate clients would, and wait until all are confirmed.
 
-    :raises LoadFailed: they do not come to that.
+    :raises LoadFailed: if a watch is not confirmed in time.
     """
-    audience = WatcherGroup(clients)
-    audience.expect(len(requests))
+    group = WatcherGroup(clients)
+    group.expect(len(requests))
     for number, request in enumerate(requests):
-        clients[number % len(clients)].open_stream(WATCH_PATH, request, audience.hear)
-    await audience.complete()
-    return audience
+        clients[number % len(clients)].open_stream(WATCH_PATH, request, group.on_message)
+    await group.complete()
+    return group
 
 
 async def measure_watchers(
     system: str, servers: Mapping[str, int], watchers: int, connections: int, keys: Sequence[bytes], value: bytes
 ) -> WatchLatencies:
-    """Put one key after the other, each when all have heard of the one before.
+    """Put the keys one at a time, and measure how long it takes to notify all watchers of each put.
 
-    :param servers: their addresses and process ids; the watchers are spread over them, and the first one gets the puts.
-    :raises LoadFailed: a watcher does not hear of a put, or a server cannot be reached.
+    :param servers: the process ID of each server, by address. The watchers are spread over all servers, and the first
+        server receives the puts.
+    :raises LoadFailed: if a watcher misses a put, or a server is unreachable.
     """
     times_ms, targets = [], tuple(servers)
     async with connected(targets, connections) as clients, connected(targets, 1) as (writer,):
-        audience = await open_watches(clients, [watch(PREFIX, PREFIX_END)] * watchers)
+        group = await open_watches(clients, [watch(PREFIX, PREFIX_END)] * watchers)
         began_s, cpu_s, servers_s = time.monotonic(), time.process_time(), _cpu_s(servers)
         for key in keys:
-            audience.expect(watchers)
+            group.expect(watchers)
             put_s = time.monotonic()
-            answer = asyncio.ensure_future(writer.call(PUT_PATH, put(key, value)))
-            times_ms.append((await audience.complete() - put_s) * 1000)
-            await answer
+            response = asyncio.ensure_future(writer.call(PUT_PATH, put(key, value)))
+            times_ms.append((await group.complete() - put_s) * 1000)
+            await response
         cores = (time.process_time() - cpu_s) / (time.monotonic() - began_s)
         server_ms = (_cpu_s(servers) - servers_s) * 1000 / len(keys)
     return WatchLatencies(system, watchers, tuple(times_ms), server_ms, cores)
 
 
 def _cpu_s(servers: Mapping[str, int]) -> float:
-    """What all have used so far, as far as the system says it."""
+    """Return the servers' total CPU time so far, ignoring those for which it is unavailable."""
     return sum(host_info.cpu_s(pid) or 0.0 for pid in servers.values())
