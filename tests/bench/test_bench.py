@@ -390,13 +390,13 @@ class LoadTests(CliCase):
         self.assertRegex(str(error), "node at 127.0.0.1:1: .*127.0.0.1")
 
     async def test_unresponsive_node_fails_the_load(self) -> None:
-        self.patch(connections, "ANSWER_S", 0.1)
+        self.patch(connections, "RESPONSE_TIMEOUT_S", 0.1)
         port = int(self.canned(None, closes=False).rpartition(":")[2])
         error = await self.assertFailure(self.run_load(port), LoadFailed)
         self.assertRegex(str(error), f"node at 127.0.0.1:{port}: no response within")
 
     async def test_transactions_without_a_response_are_counted_as_failures(self) -> None:
-        self.patch(connections, "ANSWER_S", 0.1)
+        self.patch(connections, "RESPONSE_TIMEOUT_S", 0.1)
         running = self.run_load(warm_up_s=0.0, seconds=1.0)
         await until(lambda: len(self.node.asked) > 20)
         self.node.holding = []

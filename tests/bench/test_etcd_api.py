@@ -67,7 +67,7 @@ class ClientTests(unittest.TestCase):
                 self.call(end)
 
     def test_call_without_a_response_times_out(self) -> None:
-        self.patch(etcd_client, "ANSWER_S", 0.01)
+        self.patch(etcd_client, "RESPONSE_TIMEOUT_S", 0.01)
         with self.assertRaisesRegex(LoadFailed, "/path at host:1: no response within"):
             self.call()
 
@@ -77,7 +77,7 @@ class ClientTests(unittest.TestCase):
         self.feed(lambda client: open_watches([client], [watch(b"k")] * 2), *chunks)
 
     def test_failed_or_silent_watch_fails_the_group(self) -> None:
-        self.patch(watchers, "ANSWER_S", 0.01)
+        self.patch(watchers, "RESPONSE_TIMEOUT_S", 0.01)
         opening = lambda client: open_watches([client], [watch(b"k")] * 2)  # noqa: E731
         with self.assertRaisesRegex(LoadFailed, "watchers: host:1: no space"):
             self.feed(opening, frame(0, 0, 1, with_prefix(b"")), frame(1, 5, 3, REFUSED))
