@@ -218,7 +218,7 @@ class ScriptTests(unittest.TestCase):
         command = [str(self.root / "scripts/test")]
         ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
         self.assertEqual(ran.returncode, 1)
-        self.assertIn(f"none of these is it: {chosen}. Install it", ran.stderr)
+        self.assertIn(f"is required; tried: {chosen}. Install it", ran.stderr)
         self.assertFalse((self.root / ".venv").exists())
         made = self.root / "made"
         chosen.write_text(f'#!/bin/sh\ncase "$*" in "-m venv"*) echo "$*" >"{made}"; exit 1 ;; esac\n')

@@ -93,7 +93,7 @@ class InactivityConfig:
     """Limits on announced absences.
 
     :ivar margin: the factor by which an absence may exceed its announced duration. The heartbeat timeout is added.
-    :ivar max_s: the longest absence that can be announced or is tolerated.
+    :ivar max_s: the longest absence that this node can announce.
     :ivar at_once: a deferrable VM change waits while this many other members are absent.
     """
 
