@@ -84,7 +84,7 @@ class TwistdTests(unittest.TestCase):
             self.config.write_text(text.replace(line, f"  {key}: {address}"))
             stdout, _, status = await self.twistd("-n", "vbcast", "--config", "node1.yaml")
             self.assertIn(f"listen.{key}: cannot listen at {address}", stdout)
-            self.assertIn("stop the program that has the port (is this node running already?), or choose", stdout)
+            self.assertIn("stop the process that is using it (is this node already running?), or choose", stdout)
             self.assertNotIn("Traceback", stdout)
             self.assertEqual(status, 1)
 

@@ -74,9 +74,9 @@ class BackupTests(BackupCase):
         damaged[5000] ^= 1
         cases = [
             (chunked(self.data[:9000], end=b""), 3, "the backup is incomplete, see the node's log"),
-            (chunked(self.data[:9000]), 1, "it is cut off"),
-            (chunked(bytes(damaged)), 1, "the backup was damaged, at byte "),
-            (chunked(b"hello"), 1, "it is no backup"),
+            (chunked(self.data[:9000]), 1, "the file is truncated"),
+            (chunked(bytes(damaged)), 1, "the backup is corrupt at byte "),
+            (chunked(b"hello"), 1, "not a txvbcast backup"),
         ]
         for answer, code, says in cases:
             for path in (before, str(self.folder / "new")):
@@ -140,12 +140,12 @@ class RestoreTests(BackupCase):
         damaged = bytearray(self.data)
         damaged[-100] ^= 1
         cases = [
-            (self.data[:-1], "it is cut off"),
-            (self.data[: len(self.data) // 2], "it is cut off"),
-            (bytes(damaged), "was damaged, at byte "),
-            (b"", "it is cut off"),
-            (b"PK\x03\x04" * 10, "it is no backup of txvbcast"),
-            (self.data.replace(b"backup 2\n", b"backup 12\n", 1), "use the newer program"),
+            (self.data[:-1], "the file is truncated"),
+            (self.data[: len(self.data) // 2], "the file is truncated"),
+            (bytes(damaged), "is corrupt at byte "),
+            (b"", "the file is truncated"),
+            (b"PK\x03\x04" * 10, "not a txvbcast backup"),
+            (self.data.replace(b"backup 2\n", b"backup 12\n", 1), "use a newer release"),
         ]
         for data, says in cases:
             await self.refused(self.file(data, "wrong"), str(self.new), says=says)
@@ -167,7 +167,7 @@ class RestoreTests(BackupCase):
         store, _ = SqliteStore.open(config.data_dir, 3, config.cluster_id, reactor, self.fail)
         await store.close()
         before = inspect(config.data_dir)
-        await self.fails(1, "restore", self.backup, str(self.new), says="node3 is not empty: its node has run")
+        await self.fails(1, "restore", self.backup, str(self.new), says="node3 is not empty: its node has already run")
         await self.fails(1, "restore", self.backup, str(self.data_dir(3)), says="is the data directory of a node")
         self.assertEqual(inspect(config.data_dir), before)
         shutil.rmtree(config.data_dir)
@@ -179,7 +179,7 @@ class RestoreTests(BackupCase):
         """The original cluster's other nodes may still be running."""
         for path in self.configs:
             path.write_text(path.read_text().replace(load(path).cluster_id, "id"))
-        await self.refused(self.backup, str(self.new), says="the backup is of this very cluster, new")
+        await self.refused(self.backup, str(self.new), says="the backup was taken from this same cluster, new")
 
     async def test_crashed_restore_blocks_the_node_until_it_is_repeated(self) -> None:
         command = [sys.executable, "-m", "txvbcast.cli.main", "restore", "-", str(self.new)]
@@ -204,8 +204,8 @@ class VerifyTests(BackupCase):
         self.assertEqual((await self.to_json("verify", path))["seq"], 300)
         document = await self.to_json("verify", self.file(self.data[:-1]), code=1)
         self.assertEqual(document["type"], "urn:txvbcast:error:damaged")
-        self.assertIn(f"{path}: the backup was damaged, at byte ", document["detail"])
+        self.assertIn(f"{path}: the backup is corrupt at byte ", document["detail"])
 
     async def test_missing_path_and_directory_without_data_are_reported(self) -> None:
         await self.fails(2, "verify", str(self.folder / "none"), says="does not exist")
-        await self.fails(1, "verify", str(self.folder), says="log.sqlite is not there")
+        await self.fails(1, "verify", str(self.folder), says="log.sqlite does not exist")

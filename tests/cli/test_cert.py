@@ -61,12 +61,12 @@ class CertTests(unittest.TestCase):
     def test_show_reports_an_unusable_certificate(self) -> None:
         self.certs.files("node1").key.chmod(0o644)
         problem = self.documents(code=ExitCode.REFUSED)[2]["problem"]
-        self.assertIn("type chmod 600 ", problem)
+        self.assertIn("run chmod 600 ", problem)
         self.assertIn(problem, self.run_command("show", code=ExitCode.REFUSED).stdout)
 
     def test_show_fails_without_a_ca(self) -> None:
         self.certs = CertDirectory(Path(self.mktemp()))
-        self.assertIn("ca.pem: is not there", self.run_command("show", code=ExitCode.REFUSED).stderr)
+        self.assertIn("ca.pem: no such file", self.run_command("show", code=ExitCode.REFUSED).stderr)
 
     def test_add_nodes_issues_missing_certificates_and_creates_ca_and_admin(self) -> None:
         folder = Path(self.mktemp())
@@ -84,7 +84,8 @@ class CertTests(unittest.TestCase):
         written = json.loads(CliRunner().invoke(cert, [*words, "--json"]).stdout)["files"]
         self.assertEqual(written, [str(certs.files("node1").certificate), str(certs.files("node1").key)])
         self.assertIn(
-            "name the directory of that one", self.run_command("add-nodes", str(config), code=ExitCode.REFUSED).stderr
+            f"specify the directory for {load_config(config).cluster_id}",
+            self.run_command("add-nodes", str(config), code=ExitCode.REFUSED).stderr,
         )
 
     def test_renew_without_names_renews_all(self) -> None:
@@ -103,21 +104,24 @@ class CertTests(unittest.TestCase):
             "--host applies to a single node", self.run_command("renew", "--host", "a", code=ExitCode.USAGE).stderr
         )
         self.assertIn("see vbcast cert rotate", self.run_command("renew", "ca", code=ExitCode.USAGE).stderr)
-        self.assertIn("node2.pem: is not there", self.run_command("renew", "node2", code=ExitCode.REFUSED).stderr)
+        self.assertIn("node2.pem: no such file", self.run_command("renew", "node2", code=ExitCode.REFUSED).stderr)
         self.certs.ca_key.unlink()
-        self.assertIn("ca-key.pem: is not there", self.run_command("renew", code=ExitCode.REFUSED).stderr)
+        self.assertIn("ca-key.pem: no such file", self.run_command("renew", code=ExitCode.REFUSED).stderr)
 
     def test_add_client_issues_a_certificate_only_once(self) -> None:
         output = self.run_command("add-client", "eve").stdout
         files = self.certs.files("eve")
         self.assertEqual(load(files, self.now).principal, UserIdentity(CLUSTER, "eve"))
         self.assertIn(f"  {files.certificate}\n  {files.key}\n  {files.ca}\n", output)
-        self.assertIn("is there already", self.run_command("add-client", "eve", code=ExitCode.REFUSED).stderr)
+        self.assertIn("already exists", self.run_command("add-client", "eve", code=ExitCode.REFUSED).stderr)
 
     def test_rotate_finishes_only_after_renewal(self) -> None:
         self.run_command("rotate")
         self.assertEqual([each["file"] for each in self.documents()][:2], ["ca.pem", "ca.pem"])
-        self.assertIn("renew it first", self.run_command("rotate", "--finish", code=ExitCode.REFUSED).stderr)
+        self.assertIn(
+            "renew it and deploy it to its owner first",
+            self.run_command("rotate", "--finish", code=ExitCode.REFUSED).stderr,
+        )
         self.run_command("renew")
         self.run_command("rotate", "--finish")
         self.assertEqual([each["state"] for each in self.documents()], ["in order"] * 3)

@@ -57,9 +57,9 @@ class CheckConfigTests(unittest.TestCase):
             ("ca: ca.pem, cert: node2.pem, key: node2-key.pem", "node2.pem: is for node 2 of"),
             (
                 "ca: missing.pem, cert: node1.pem, key: node1-key.pem",
-                "missing.pem: is not there: correct the path, or put",
+                "missing.pem: no such file; correct the path, or put",
             ),
-            ("ca: ca.pem, cert: node2.pem, key: node1-key.pem", "node2.pem: does not belong to the key in "),
+            ("ca: ca.pem, cert: node2.pem, key: node1-key.pem", "node2.pem: does not match the key in "),
         ):
             self.path.write_text(text.replace("ca: ca.pem, cert: node1.pem, key: node1-key.pem", files))
             result = self.check("")
@@ -71,7 +71,7 @@ class CheckConfigTests(unittest.TestCase):
         self.assertIn("nowhere", self.check("adapters: [{plugin: nowhere}]\n").stderr)
 
     def test_missing_hook_executable_is_only_a_warning(self) -> None:
-        message = "hooks[0].command: there is no program '/no/such'"
+        message = "hooks[0].command: program '/no/such' does not exist"
         result = self.check("hooks: [{event: '*', command: [/no/such]}]\n")
         self.assertEqual((result.exit_code, result.stderr), (0, f"{self.path}: warning: {message}\n"))
         self.assertIn("is valid", result.stdout)

@@ -194,7 +194,7 @@ class ReadCommandTests(CliCase):
         self.assertIn("NO QUORUM", out)
 
     async def test_status_without_master_gives_the_reason_first_and_shows_no_member_as_normal(self) -> None:
-        self.node.wait_for("the first start of a cluster needs every member once: node 3 is not there yet")
+        self.node.wait_for("all members must be online to bootstrap the cluster: node 3 is not connected yet")
         members = [{**each, "linked": each["node_id"] != 3} for each in self.node.status()["members"]]
         status = {**self.node.status(), "members": members}
         self.patch(self.node, "status", lambda: status)
@@ -284,8 +284,8 @@ class WriteCommandTests(CliCase):
         items = [{"key": "/a b/ü%", "value": "hello", "version": 1}]
         self.assertEqual(await self.to_json("kv", "list"), {"items": items, "applied": 1})
         self.assertEqual(await self.text("kv", "delete", "/a b/ü%"), "/a b/ü%: deleted, it had version 1\n")
-        await self.fails(1, "kv", "get", "/a b/ü%", says="there is no key")
-        await self.fails(1, "kv", "delete", "/a b/ü%", says="there is no key")
+        await self.fails(1, "kv", "get", "/a b/ü%", says="key '/a b/ü%' not found")
+        await self.fails(1, "kv", "delete", "/a b/ü%", says="key '/a b/ü%' not found")
 
     async def test_put_reads_binary_values_from_stdin_and_files(self) -> None:
         path = self.mktemp()
@@ -423,7 +423,7 @@ class UsageTests(CliCase):
             ("192.0.2.1", "expected HOST:PORT, got '192.0.2.1'"),
             ("8412", "expected HOST:PORT, got '8412'"),
             ("tcp:192.0.2.1:8412", "write 192.0.2.1:8412"),
-            ("::1:8412", "an IPv6 address must stand in brackets"),
+            ("::1:8412", "an IPv6 address must be in brackets"),
         ]:
             await self.fails(2, "status", "--node", bare, says=message)
 
@@ -585,7 +585,7 @@ class InactiveTests(CliCase):
         expected = {"change_id": 1, "outcome": "cancelled"}
         self.assertEqual(await self.to_json("inactive", "end", "1", "--outcome", "cancelled"), expected)
         self.assertIn("cancelled", await self.text("inactive", "list"))
-        await self.fails(1, "inactive", "end", "1", says="no absence 1")
+        await self.fails(1, "inactive", "end", "1", says="absence 1 is not in progress")
 
     async def test_unsafe_absence_is_cancelled_unless_forced(self) -> None:
         self.node.answer = "only one voter would be left"

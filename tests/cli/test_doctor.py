@@ -470,11 +470,11 @@ class RealNodeTests(unittest.SynchronousTestCase):
         self.start(2)
         self.cluster[2].kill()
         shutil.rmtree(self.cluster[2].data_dir)
-        self.cluster.wait("node 1 waits for node 2", lambda: "node 2 is not there" in self.hindrance())
+        self.cluster.wait("node 1 waits for node 2", lambda: "node 2 is not connected" in self.hindrance())
         code, found = self.vbcast("doctor")
         (finding,) = [each for each in found["findings"] if each["state"] == PROBLEM]
         self.assertEqual((code, finding["about"]), (1, "master"))
-        self.assertIn("node 2 is not there", finding["detail"])
+        self.assertIn("node 2 is not connected", finding["detail"])
         self.assertEqual(self.vbcast("members", "replace", "2"), (0, {"member": 2, "master": 1, "hindrance": ""}))
         self.cluster[2].start()
         self.cluster.wait_settled()

@@ -143,9 +143,9 @@ class LeaseTests(KeyCase):
         self.assertEqual((await self.to_json("kv", "lease", "list"))["leases"][0]["lease"], int(lease))
         await self.text("kv", "lease", "revoke", lease)
         self.assertEqual(await self.text("kv", "lease", "list"), "there are no leases\n")
-        await self.fails(1, "kv", "get", "a", says="there is no key")
+        await self.fails(1, "kv", "get", "a", says="key 'a' not found")
         for word in ("show", "keep-alive", "keep", "revoke"):
-            await self.fails(1, "kv", "lease", word, lease, says="it has run out, was revoked, or never was")
+            await self.fails(1, "kv", "lease", word, lease, says="it has expired, was revoked, or never existed")
 
     async def test_keep_is_a_listed_alias_of_keep_alive(self) -> None:
         lease = (await self.text("kv", "lease", "grant", "30s")).strip()
@@ -157,7 +157,7 @@ class LeaseTests(KeyCase):
 
     async def test_chosen_lease_id_must_be_unused(self) -> None:
         self.assertEqual(await self.text("kv", "lease", "grant", "1m", "--id", "7"), "7\n")
-        await self.fails(1, "kv", "lease", "grant", "1m", "--id", "7", says="there is a lease of that id")
+        await self.fails(1, "kv", "lease", "grant", "1m", "--id", "7", says="a lease with that ID already exists")
 
     async def test_invalid_ttl_or_id_is_a_usage_error(self) -> None:
         await self.fails(2, "kv", "lease", "grant", "1500ms", says="expected whole seconds, got 1500ms")
@@ -239,7 +239,7 @@ class LockTests(KeyCase):
         (lease,) = self.node.kv.lease_times()
         self.node.submit("kv", encode_command(RevokeLease(lease)))
         self.assertEqual(await child.done, 5)
-        self.assertIn(b"the lock backup was lost while the command ran: there is no lease", child.err)
+        self.assertRegex(child.err, rb"the lock backup was lost while the command ran: lease \d+ not found")
 
     async def test_lease_lost_while_waiting_fails_the_lock(self) -> None:
         holder = await self.hold()
@@ -247,7 +247,7 @@ class LockTests(KeyCase):
         await until(lambda: len(self.keys()) == 2)
         self.node.submit("kv", encode_command(RevokeLease(list(self.node.kv.lease_times())[-1])))
         self.assertEqual(await child.done, 1)
-        self.assertIn(b"cannot acquire lock 'backup': there is no lease", child.err)
+        self.assertRegex(child.err, rb"cannot acquire lock 'backup': lease \d+ not found")
         await self.end(holder)
 
     async def test_interrupted_waiter_leaves_the_queue(self) -> None:
@@ -276,7 +276,7 @@ class OldFeatureLevelTests(CliCase):
     """Tests on a cluster in which a member may still run an older version."""
 
     async def test_lease_lock_txn_and_watch_are_rejected(self) -> None:
-        await self.fails(1, "kv", "lease", "grant", "5s", says="start every node with the version")
-        await self.fails(1, "kv", "lock", "x", "true", says="start every node with the version")
-        await self.fails(1, "kv", "txn", "-", says="start every node with the version", stdin=b"{}")
-        await self.fails(1, "kv", "watch", says="start every node with the version that this one has")
+        await self.fails(1, "kv", "lease", "grant", "5s", says="upgrade every node to this node's version")
+        await self.fails(1, "kv", "lock", "x", "true", says="upgrade every node to this node's version")
+        await self.fails(1, "kv", "txn", "-", says="upgrade every node to this node's version", stdin=b"{}")
+        await self.fails(1, "kv", "watch", says="upgrade every node to this node's version")

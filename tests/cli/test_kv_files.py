@@ -144,7 +144,7 @@ class ImportTests(CliCase):
             b'["key", "value"]': 'expected a JSON object, got ["key", "value"]',
             b'{"value": "v"}': '"key" is missing',
             b'{"key": 5, "value": "v"}': '"key" must be a string, got 5',
-            b'{"key": "", "value": "v"}': "a key has 1 to 512 characters, this one has 0",
+            b'{"key": "", "value": "v"}': "key must be 1 to 512 characters, got 0",
             b'{"key": "k"}': 'expected exactly one of "value" (text) and "value_b64" (base64)',
             b'{"key": "k", "value": "v", "value_b64": "dg=="}': "expected exactly one of",
             b'{"key": "k", "value": 5}': '"value" must be a string, got 5',
@@ -186,7 +186,7 @@ class ImportTests(CliCase):
 
     async def test_value_over_the_cluster_limit_fails_before_any_write(self) -> None:
         content = b'{"key": "a", "value": "1"}\n{"key": "b", "value": "%b"}' % (b"x" * 5000)
-        message = await self.fails(2, "kv", "import", "-", stdin=content, says="line 2, key b: value: the payload has")
+        message = await self.fails(2, "kv", "import", "-", stdin=content, says="line 2, key b: value: the payload is")
         self.assertIn("the limit is 4096; 0 of 2 keys are set", message)
         self.assertEqual(self.held(), {})
 

@@ -79,9 +79,9 @@ class NewDiskTests(unittest.TestCase):
         self.assertEqual(inspect(self.data_dir)["disk_id"], state.disk_id)
 
     def test_directory_without_data_is_rejected_and_left_unchanged(self) -> None:
-        self.check_refused(f"{self.path} is not there", "no node has used")
+        self.check_refused(f"{self.path} does not exist", "no node has used")
         self.data_dir.mkdir(parents=True)
-        self.check_refused(f"{self.path} is not there")
+        self.check_refused(f"{self.path} does not exist")
         self.assertEqual(list(self.data_dir.iterdir()), [])
 
     def test_missing_argument_is_a_usage_error(self) -> None:

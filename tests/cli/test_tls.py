@@ -54,12 +54,12 @@ class TlsTests(CliCase):
         other = str(directory(Path(self.mktemp()).absolute(), CLUSTER).files("admin").certificate)
         https = f"https://{self.tls_only}"
         for code, node, words, says in (
-            (2, f"http://{self.tls_only}", (), f"speaks HTTP with TLS alone: use {https}"),
+            (2, f"http://{self.tls_only}", (), f"this port requires TLS; use {https}"),
             (3, https, (), "give it with --ca FILE or $VBCAST_CA"),
-            (3, https, ("--cert", other), "not of an authority that this end believes"),
-            (2, https, ("--cert", other, "--ca", str(self.certs.ca)), "no authority in"),
+            (3, https, ("--cert", other), "not issued by a trusted CA"),
+            (2, https, ("--cert", other, "--ca", str(self.certs.ca)), "cannot be verified by any CA in"),
             (3, self.plain, ("--cert", self.admin), "the other end does not speak TLS"),
-            (2, https, ("--cert", "nowhere.pem"), "ca.pem: is not there"),
+            (2, https, ("--cert", "nowhere.pem"), "ca.pem: no such file"),
         ):
             message = await self.fails(code, "status", *words, says=says, node=node)
             self.assertEqual(len(message.splitlines()), 1, message)
@@ -69,7 +69,7 @@ class TlsTests(CliCase):
         other = directory(Path(self.mktemp()).absolute(), CLUSTER)
         other.ca.write_bytes(other.ca.read_bytes() + self.certs.ca.read_bytes())
         words = ("kv", "put", "k", "v", "--cert", str(other.files("admin").certificate))
-        await self.fails(3, *words, says="the other end does not believe this end's authority", node=self.tls_only)
+        await self.fails(3, *words, says="the other end does not trust this end's CA", node=self.tls_only)
 
     async def test_local_socket_needs_no_credentials(self) -> None:
         port = int(self.tls_only.rpartition(":")[2])

@@ -23,8 +23,8 @@ class WrongPortTests(EmbeddedCase):
     async def test_peer_and_client_ports_are_identified_in_the_error(self) -> None:
         await self.start()
         listen = self.configs[0].listen
-        for address, name in ((listen.peer, "the port for nodes (listen.peer)"),
-                              (listen.client, "the port for clients (listen.client)")):  # fmt: skip
+        for address, name in ((listen.peer, "the peer port (listen.peer)"),
+                              (listen.client, "the client port (listen.client)")):  # fmt: skip
             with self.assertRaises(CommandError) as caught:
                 await deferToThread(Api(f"http://{address}").get, "/v1/status")
             self.assertIn(f"{name}; --node needs a node's HTTP address", caught.exception.message)

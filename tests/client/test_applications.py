@@ -144,7 +144,7 @@ class ArgumentTests(ClientCase):
             self.assertEqual(await client.submit("register", b"1", request_id="order-4711"), first)
             with self.assertRaises(Aborted) as caught:
                 await client.submit("register", b"2", request_id="order-4711", mode="2pc")
-            self.assertIn("'order-4711' is that of another transaction", caught.exception.reason)
+            self.assertIn("'order-4711' was used for another transaction", caught.exception.reason)
 
 
 class WrongPortTests(ClientCase):

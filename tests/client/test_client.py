@@ -89,7 +89,7 @@ class MethodTests(ClientCase):
                 await call(client.submit, "register", wrong, mode="2pc")
         with self.assertRaises(BadRequest) as caught:
             await call(client.submit, "nothing", b"")
-        self.assertIn("no resource manager is named 'nothing'", caught.exception.reason)
+        self.assertIn("unknown resource manager 'nothing'", caught.exception.reason)
         for arguments in ({"mode": "4pc"}, {"timeout": 0}):
             with self.assertRaises(ValueError):
                 await call(client.submit, "register", b"", **arguments)
@@ -315,7 +315,7 @@ class ConnectFailureTests(ClientCase):
         await self.start()
         address = self.configs[0].listen.peer
         for text in await self.unreachable(f"tcp:{address.host}:{address.port}", timeout=0.3):
-            self.assertIn("belongs to the port for nodes (listen.peer)", text)
+            self.assertIn("belongs to the peer port (listen.peer)", text)
 
     async def test_wrong_cluster_id_fails_without_waiting_for_the_timeout(self) -> None:
         await self.start()

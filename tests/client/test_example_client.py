@@ -39,7 +39,7 @@ class ExampleTests(ClusterCase):
         self.assertTrue(output[0].startswith("node 1 of cluster "), output)
         stocked = "stocked: ['stock/apples', 'stock/pears', 'stock/plums']"
         self.assertEqual(output[1:3], ["apples: 5", stocked])
-        self.assertIn("failed: no resource manager is named 'no such manager'", output[3])
+        self.assertIn("failed: unknown resource manager 'no such manager'", output[3])
         self.assertEqual(self.run_example("client.py")[1], "apples: 10")
         cluster[1].stop()
         output = self.run_example("client_twisted.py")

@@ -58,7 +58,7 @@ class MethodTests(ClientCase):
         self.assertEqual(left, FoundKeys((), False))
         with self.assertRaises(Aborted) as caught:
             await call(client.txn, then=[steps.put("a", b"", lease=99)])
-        self.assertIn("there is no such lease", caught.exception.reason)
+        self.assertIn("lease not found", caught.exception.reason)
         with self.assertRaises(BadRequest):
             await call(client.txn, then=[steps.get("a")], rm="register")
 
@@ -259,7 +259,7 @@ class OfflineTests(SynchronousTestCase):
         next(flow)
         with self.assertRaises(Aborted) as caught:
             flow.send(Committed(7, 0, encode_result(False, 0, 0, "the payload is not an operation")))
-        self.assertIn("start every node with the version that this one has", caught.exception.reason)
+        self.assertIn("upgrade every node to this node's version", caught.exception.reason)
 
     def test_committed_txn_whose_reads_cannot_be_fetched_is_outcome_unknown(self) -> None:
         done = OpResponse(0, 2, steps=(OpResponse(0, 2, succeeded=True, steps=(OpResponse(0, 2), OpResponse(0, 2))),))

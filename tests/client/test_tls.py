@@ -97,14 +97,14 @@ class TlsOnlyTests(TlsCase):
     async def test_client_without_identity_or_with_a_wrong_token_is_rejected(self) -> None:
         await self.start()
         await self.refused("refused: authentication required: configure the client", tls=program(self.there, None))
-        await self.refused("refused: nobody has this token", tls=program(self.there, None, "wrong"))
+        await self.refused("refused: invalid token", tls=program(self.there, None, "wrong"))
 
     async def test_untrusted_ca_is_rejected_by_either_side(self) -> None:
         await self.start()
         other = directory(Path(self.mktemp()), self.configs[0].cluster_id)
-        await self.refused("certificate is not of an authority that this end believes", tls=program(other))
+        await self.refused("certificate was not issued by a trusted CA", tls=program(other))
         other.ca.write_bytes(other.ca.read_bytes() + self.there.ca.read_bytes())
-        await self.refused("the other end does not believe this end's authority", tls=program(other))
+        await self.refused("the other end does not trust this end's CA", tls=program(other))
 
     async def test_node_of_another_cluster_is_rejected(self) -> None:
         """A CA may sign for several clusters. The client's own certificate says which one it expects."""
@@ -162,11 +162,11 @@ class NoTlsTests(ClientCase):
             with self.assertRaises(TypeError):
                 connecting("tcp:127.0.0.1:1", tls=there.ca)  # type: ignore[arg-type]
         for arguments, wanted in (
-            ({}, "ca: the file with the cluster's authority"),
-            ({"ca": there.ca, "key": there.ca}, "cert: the file that goes with key"),
-            ({"ca": there.ca, "token": "a b"}, "a token has at most"),
-            ({"ca": there.path / "none"}, "none: is not there"),
-            ({"cert": there.files("admin").certificate, "key": there.ca_key}, "does not belong to the key"),
+            ({}, "ca (the cluster's CA certificate file)"),
+            ({"ca": there.ca, "key": there.ca}, "cert (the certificate file for key)"),
+            ({"ca": there.ca, "token": "a b"}, "token must be at most"),
+            ({"ca": there.path / "none"}, "none: no such file"),
+            ({"cert": there.files("admin").certificate, "key": there.ca_key}, "does not match the key"),
         ):
             caught = self.assertRaises(ConfigError, Credentials, **arguments)
             self.assertIn(wanted, str(caught))

@@ -139,7 +139,7 @@ class ProcessTests(unittest.TestCase):
 
     def test_sigterm_during_startup_stops_the_node_cleanly(self) -> None:
         with self.running() as process:
-            wait("the node has started", lambda: "starts: incarnation" in self.printed())
+            wait("the node has started", lambda: "started: incarnation" in self.printed())
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
         self.assertIn("node 1 has stopped", self.printed())
@@ -172,7 +172,7 @@ class ProcessTests(unittest.TestCase):
             ended = subprocess.run(self.command(), capture_output=True, text=True, env=environment, timeout=TIMEOUT_S)
         self.assertEqual(ended.returncode, 1)
         self.assertRegex(
-            ended.stderr, r"listen\.http: cannot listen at 127\.0\.0\.1:\d+: .*; stop the program that has"
+            ended.stderr, r"listen\.http: cannot listen at 127\.0\.0\.1:\d+: .*; stop the process that is using it"
         )
         self.assertFalse((self.directory / "node1.pid").exists())
         self.assertIn("listen.http: cannot listen at", self.log.read_text())
@@ -186,7 +186,7 @@ class ProcessTests(unittest.TestCase):
 
         def flights() -> set[str]:
             self.api.send("PUT", "/v1/kv/a", body={})
-            return {line["message"].split()[2] for line in self.lines() if line["logger"] == "txvbcast.core"}
+            return {line["message"].split()[0] for line in self.lines() if line["logger"] == "txvbcast.core"}
 
         self.configure("log: {format: json, to: stderr}")
         with self.running() as process:
@@ -194,12 +194,12 @@ class ProcessTests(unittest.TestCase):
             self.assertEqual(flights(), set())
             self.config.write_text(f"{before}log: {{format: json, to: stderr, levels: {{core: debug}}}}\n")
             process.send_signal(signal.SIGHUP)
-            wait("each step is logged", lambda: flights() == {"is", "at"})
+            wait("each step is logged", lambda: flights() == {"applied", "replied"})
             names = Counter(line["flight"] for line in self.lines() if "flight" in line)
             self.assertEqual(set(names.values()), {2}, names)
             self.config.write_text(before)
             process.send_signal(signal.SIGHUP)
-            wait("the reload is logged", lambda: "log.levels; at the next start: log.format, log.to" in self.printed())
+            wait("the reload is logged", lambda: "log.levels; needs a restart: log.format, log.to" in self.printed())
             count = len(self.lines())
             flights()
             self.assertEqual(len(self.lines()), count)
@@ -243,12 +243,12 @@ class ProcessTests(unittest.TestCase):
             self.assertEqual(failed.kind, "aborted")
             self.assertIn("nonsense", failed.message)
             self.assertEqual(len(self.api.get("/v1/status").objects("hooks")), 1)
-            self.assertNotIn("was read again", self.printed())  # that line is below the warn level
+            self.assertNotIn("reloaded the configuration", self.printed())  # that line is below the warn level
             self.config.write_text(text)
             process.send_signal(signal.SIGHUP)
             wait(
                 "the signal is logged",
-                lambda: "changed: hooks, log.level; at the next start: nothing" in self.printed(),
+                lambda: "changed: hooks, log.level; needs a restart: nothing" in self.printed(),
             )
 
     def test_sighup_reloads_the_certificate_and_ignores_an_invalid_one(self) -> None:
@@ -337,7 +337,9 @@ class ProcessTests(unittest.TestCase):
             wait("the node serves", self.serves)
             self.api.send("PUT", "/v1/kv/kept", body=b"value")
             filler = self.fill_disk(process)
-            self.assertRegex(self.printed(), "node 1 stops: .*/segments/.*: No space left on device; make room")
+            self.assertRegex(
+                self.printed(), "stopping node 1: .*/segments/.*: No space left on device; free space on that disk"
+            )
             self.assertFalse(self.serves())
             filler.unlink()
             wait("the node serves again", self.serves)

@@ -99,8 +99,8 @@ def _write(contents: Iterator[Content], staging: Path, config: Config) -> Backup
     assert isinstance(header, BackupHeader)
     if header.cluster_id == config.cluster_id:
         raise StoreError(
-            f"cannot restore a backup into the cluster that it was taken from, {config.cluster_name}: create a new "
-            "one with 'vbcast init'; a single node that has lost its disk needs no backup, only an empty data directory"
+            f"the backup was taken from this same cluster, {config.cluster_name}; create a new one with "
+            "'vbcast init' (a single node that has lost its disk needs no backup, only an empty data directory)"
         )
     connection, _ = database_open.open_for_writing(staging, config.node_id, config.cluster_id, {})
     path = staging / DATABASE_NAME
