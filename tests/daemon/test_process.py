@@ -134,7 +134,7 @@ class ProcessTests(unittest.TestCase):
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
         self.assertRaises(ProcessLookupError, os.killpg, int(endless.read_text()), 0)
-        logged = re.findall(rf"(?m)^\S+ \[[^]]*\] ({'|'.join(EVENT_KINDS)})\b", self.printed())
+        logged = re.findall(rf"(?m)^\S+ \[[^]]*\] .* \[({'|'.join(EVENT_KINDS)})\]", self.printed())
         self.assertEqual(reported.read_text().split(), logged)
 
     def test_sigterm_during_startup_stops_the_node_cleanly(self) -> None:
