@@ -206,7 +206,7 @@ class TlsTests(EmbeddedCase):
     def test_missing_credential_file_raises_config_error(self) -> None:
         files = SecurityConfig(*map(Path, ("ca.pem", "node1.pem", "node1-key.pem")))
         refused = self.assertRaises(ConfigError, Service, attrs.evolve(self.configs[0], security=files))
-        self.assertEqual(str(refused), "ca.pem: is not there: correct the path, or put the certificate there")
+        self.assertEqual(str(refused), "ca.pem: no such file; correct the path, or put the certificate there")
 
 
 class EmbeddingApiTests(EmbeddedCase):
@@ -323,7 +323,7 @@ class EmbeddingApiTests(EmbeddedCase):
         reasons = [
             event["reason"] for event in self.services[0].driver.events.since(0) if event["kind"] == "mastership"
         ]
-        self.assertIn("the master leaves (handover)", reasons)
+        self.assertIn("the master is leaving (handover)", reasons)
 
     async def client(self, node: int) -> Client:
         """Connect a client to a node, and wait for its welcome."""

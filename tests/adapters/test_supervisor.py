@@ -90,7 +90,7 @@ class SupervisorTests(unittest.SynchronousTestCase):
 
     def reasons(self) -> list[str]:
         """Return the reasons of all emitted events."""
-        return [call[2] for call in self.node.calls if call[0] == "tell"]
+        return [call[2] for call in self.node.calls if call[0] == "emit_event"]
 
     def test_each_adapter_gets_its_options_and_a_unique_name(self) -> None:
         adapters = self.started(wanted(a=1), wanted(kinds=("snapshot",)), wanted())

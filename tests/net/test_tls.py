@@ -54,8 +54,8 @@ class LinkTests(TlsCase, test_links.RealNetworkTests):
         listed = members(2)
         _, first = await self.network(config(1, listed))
         _, second = await self.network(config(2, listed, cluster_id="decaf"))
-        wanted = "the other end is node 1 of cluster c0ffee, and this is cluster decaf"
-        refused = "the other end refused this end's certificate, for a reason that stands in its log"
+        wanted = "the other end is node 1 of cluster c0ffee, but this is cluster decaf"
+        refused = "the other end rejected this end's certificate; see its log for the reason"
         await self.until(lambda: self.log_has("with node 1", wanted) and self.log_has("with a peer at", refused))
         self.assertEqual(first.link_events + second.link_events, [])
 
@@ -141,9 +141,9 @@ class DatagramTests(TlsCase, test_datagrams.SendingTests):
         reasons = (
             "the datagram is plaintext, but node 1 is TLS-only",
             "the datagram is plaintext, but node 1 is TLS-only",
-            "a datagram was altered on its way, or only looks like node 2's",
+            "datagram from node 2 failed authentication: it was altered or forged",
             "the sender claims to be node 3, but node 2 sealed it",
-            "a datagram of node 2 came again, or too late to tell",
+            "datagram from node 2 is a replay or is older than the replay window",
         )
         self.assertEqual([call.args[0] for call in noted.call_args_list], [f"from 10.0.0.9: {why}" for why in reasons])
         self.assertEqual(notes.got, [(2, announcement(1))])
@@ -256,9 +256,8 @@ class CertificateTests(ModesCase):
             await self.check(
                 shown(NodeIdentity(CLUSTER, wrong), OTHER),
                 wrong,
-                "the other end's certificate is not of an authority that this end believes: "
-                "compare the ca files of both ends",
-                "the other end does not believe this end's authority: compare the ca files of both",
+                "the other end's certificate was not issued by a trusted CA; compare the CA files on both ends",
+                "the other end does not trust this end's CA; compare the CA files on both ends",
             )
 
     async def test_expired_certificate_is_rejected(self) -> None:
@@ -266,8 +265,8 @@ class CertificateTests(ModesCase):
             await self.check(
                 shown(NodeIdentity(CLUSTER, wrong), now=NOW - 731 * DAY),
                 wrong,
-                "the other end's certificate has expired: renew it",
-                "the other end found this end's certificate expired: renew it",
+                "the other end's certificate has expired; renew it",
+                "the other end rejected this end's certificate as expired; renew it",
             )
 
     async def test_certificate_not_yet_valid_is_rejected(self) -> None:
@@ -275,15 +274,15 @@ class CertificateTests(ModesCase):
             await self.check(
                 shown(NodeIdentity(CLUSTER, wrong), now=NOW + 3 * DAY),
                 wrong,
-                "the other end's certificate is not valid yet: compare the clocks of both ends",
-                "the other end does not accept this end's certificate: compare their clocks, or renew it",
+                "the other end's certificate is not valid yet; compare the clocks on both ends",
+                "the other end rejected this end's certificate; compare the clocks, or renew it",
             )
 
     async def test_certificate_of_another_cluster_is_rejected_by_dialler(self) -> None:
-        refused = "the other end refused this end's certificate, for a reason that stands in its log"
-        why = f"the other end is node 1 of cluster feed, and this is cluster {CLUSTER}"
+        refused = "the other end rejected this end's certificate; see its log for the reason"
+        why = f"the other end is node 1 of cluster feed, but this is cluster {CLUSTER}"
         await self.check(own(1, "feed"), 1, why, refused)
-        why = f"the other end is node 1 of cluster {CLUSTER}, and this is cluster feed"
+        why = f"the other end is node 1 of cluster {CLUSTER}, but this is cluster feed"
         await self.check(own(2, "feed"), 2, refused, why)
 
     async def test_certificate_of_another_node_is_rejected(self) -> None:

@@ -241,7 +241,7 @@ class ProxyAnnouncementTests(AbsencesCase):
         self.until(lambda: 3 in self.clearances, "the answer")
         held = self.announce_for(2, 3)
         self.until(lambda: 2 in self.clearances, "the answer")
-        self.assertIn("node 3 is away already (migrate_out, by self)", self.clearances[2].unsafe)
+        self.assertIn("node 3 is already away (migrate_out, by self)", self.clearances[2].unsafe)
         self.assertTrue(held.over)
         self.assertEqual(self.world.nodes[2].driver.history()["absences"], [])
 
@@ -268,7 +268,7 @@ class ProxyAnnouncementTests(AbsencesCase):
         self.world.nodes[2].driver.was_paused(2.0, "its marker has moved")
         self.until(self.world.quiet, "everything is settled")
         reasons = [str(event["reason"]) for _, node_id, event in self.world.events if node_id == 2]
-        self.assertIn("this node was stopped for about 2.0 s: its marker has moved", reasons)
+        self.assertIn("this node was paused for about 2.0 s: its marker has moved", reasons)
 
 
 class LearningTests(AbsencesCase):

@@ -130,7 +130,7 @@ class TransactionTests(KeyCase):
     async def test_missing_lease_fails_the_whole_transaction(self) -> None:
         body = {"then": [{"put": "a", "value": ""}, {"put": "b", "value": "", "lease": 5}]}
         document = await self.refused(404, "not-found", "POST", "/v1/kv", body)
-        self.assertIn("there is no such lease", document["detail"])
+        self.assertIn("lease not found", document["detail"])
         self.assertEqual(self.held(), {})
 
     async def test_invalid_transaction_is_rejected_by_field(self) -> None:
@@ -168,4 +168,4 @@ class BeforeRevisionsTests(HttpCase):
 
     async def test_transaction_is_aborted(self) -> None:
         document = await self.refused(409, "aborted", "POST", "/v1/kv", {"then": [{"get": "a"}]})
-        self.assertIn("start every node with the version that this one has", document["detail"])
+        self.assertIn("start every node with the same version as this one", document["detail"])

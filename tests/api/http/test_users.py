@@ -261,11 +261,18 @@ class AdministrationTests(UsersCase):
                 {"forbid": [{"key": "a", "prefix": "a"}]},
                 "either key or prefix",
             ),
-            (409, "aborted", "POST", "/v1/users", {"name": "admin"}, "there is a user admin already"),
+            (409, "aborted", "POST", "/v1/users", {"name": "admin"}, "user admin already exists"),
             (409, "aborted", "DELETE", "/v1/users/admin", None, "the last one with the role admin"),
-            (404, "not-found", "PUT", "/v1/users/admin", {"grant": ["x"]}, "there is no role x: 'vbcast role list'"),
-            (404, "not-found", "POST", "/v1/tokens", {"user": "x"}, "there is no user x"),
-            (409, "aborted", "PUT", "/v1/roles/read", {}, "the role read is always there as it is"),
+            (
+                404,
+                "not-found",
+                "PUT",
+                "/v1/users/admin",
+                {"grant": ["x"]},
+                "role x does not exist; see 'vbcast role list'",
+            ),
+            (404, "not-found", "POST", "/v1/tokens", {"user": "x"}, "user x does not exist"),
+            (409, "aborted", "PUT", "/v1/roles/read", {}, "role read is built in and cannot be changed"),
         ):
             document = await self.refused(status, kind, method, path, body)
             self.assertIn(text, document["detail"])

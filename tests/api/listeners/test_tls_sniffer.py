@@ -190,4 +190,4 @@ class HandshakeTests(ListenerCase):
         for _ in range(2):
             await in_thread(exchange, port, client_hello(), b"\x17\x03\x03\x00\x01x")
             await self.until(lambda: not listener._handshakes)
-        self.assertEqual(len(listener._is_new._told), 1)
+        self.assertEqual(len(listener._is_new._logged), 1)

@@ -348,8 +348,8 @@ class InvalidInputTests(ClientCase):
             self.logged.clear()
 
     async def test_garbage_is_rejected(self) -> None:
-        await self.sent(b"\xff" * 64, "a frame has a body of 4294967295 bytes")
-        await self.sent(b"\xff" * 64, "a frame has a body of 4294967295 bytes", greeted=True)
+        await self.sent(b"\xff" * 64, "invalid frame: its body is 4294967295 bytes")
+        await self.sent(b"\xff" * 64, "invalid frame: its body is 4294967295 bytes", greeted=True)
 
     async def test_body_with_extra_or_missing_bytes_is_rejected(self) -> None:
         body = encode_frame(m.Ping(1))[12:]
@@ -357,26 +357,27 @@ class InvalidInputTests(ClientCase):
             await self.sent(framed(bad, number=132), "the body is not a Ping", greeted=True)
 
     async def test_other_wire_version_is_rejected(self) -> None:
-        await self.sent(framed(b"\x80", number=128, version=2)[:12], "wire version 2, this program reads version 1")
+        await self.sent(framed(b"\x80", number=128, version=2)[:12], "wire version 2, but only version 1 is supported")
 
     async def test_peer_handshake_is_rejected_naming_both_ports(self) -> None:
         peer = encode_frame(hello(2, members(3)))
-        reason = ("type 1 (Hello) belongs to the port for nodes (listen.peer)", "the port for clients (listen.client)")
+        reason = ("type 1 (Hello) belongs to the peer port (listen.peer)", "the client port (listen.client)")
         await self.sent(peer, *reason)
 
     async def test_peer_that_decodes_the_rejection_learns_of_the_wrong_port(self) -> None:
         with self.assertRaises(errors.RemoteProtocolError) as caught:
             list(FrameDecoder().feed(encode_frame(m.Refused("x"))))
-        self.assertIn("type 130 (Refused) belongs to the port for clients (listen.client)", str(caught.exception))
+        self.assertIn("type 130 (Refused) belongs to the client port (listen.client)", str(caught.exception))
 
     async def test_oversized_hello_is_rejected(self) -> None:
         await self.sent(
-            struct.pack("!I", HELLO_BYTES_MAX + 1), f"body of {HELLO_BYTES_MAX + 1} bytes where 1 to {HELLO_BYTES_MAX}"
+            struct.pack("!I", HELLO_BYTES_MAX + 1),
+            f"body is {HELLO_BYTES_MAX + 1} bytes, but must be 1 to {HELLO_BYTES_MAX}",
         )
 
     async def test_oversized_frame_is_rejected_after_the_handshake(self) -> None:
         bytes_max = FRAME_SPARE_BYTES + FACTS.payload_bytes_max
-        await self.sent(struct.pack("!I", bytes_max + 1), f"where 1 to {bytes_max} are allowed", greeted=True)
+        await self.sent(struct.pack("!I", bytes_max + 1), f"but must be 1 to {bytes_max}", greeted=True)
 
     async def test_tls_on_a_plaintext_port_is_rejected(self) -> None:
         await self.sent(b"\x16\x03\x01\x02\x00\x01", "TLS is not enabled", "connect without TLS")
@@ -391,12 +392,12 @@ class InvalidInputTests(ClientCase):
             head, _, body = client.raw.partition(b"\r\n\r\n")
             self.assertTrue(head.startswith(b"HTTP/1.1 400 Bad Request\r\n"), client.raw)
             self.assertIn(b"Content-Length: %d" % len(body), head)
-            self.assertIn(b"This is not the HTTP port of this node but the port for clients (listen.client)", body)
+            self.assertIn(b"This is not the HTTP port of this node but the client port (listen.client)", body)
             self.assertIn(b"listen.http", body)
             self.assertTrue(self.log_has("the client sent HTTP"))
 
     async def test_http_after_the_handshake_is_an_invalid_frame(self) -> None:
-        await self.sent(b"GET / HTTP/1.1\r\n\r\n", "a frame has a body of", greeted=True)
+        await self.sent(b"GET / HTTP/1.1\r\n\r\n", "invalid frame: its body is", greeted=True)
 
 
 class SubmitTests(ClientCase):
