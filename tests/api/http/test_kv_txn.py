@@ -168,4 +168,4 @@ class BeforeRevisionsTests(HttpCase):
 
     async def test_transaction_is_aborted(self) -> None:
         document = await self.refused(409, "aborted", "POST", "/v1/kv", {"then": [{"get": "a"}]})
-        self.assertIn("start every node with the same version as this one", document["detail"])
+        self.assertIn("upgrade every node to this node's version", document["detail"])

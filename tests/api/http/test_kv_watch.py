@@ -186,7 +186,7 @@ class BeforeRevisionsTests(HttpCase):
 
     async def test_watch_is_aborted(self) -> None:
         document = await self.refused(409, "aborted", "GET", "/v1/kv?watch=1")
-        self.assertIn("start every node with the same version as this one", document["detail"])
+        self.assertIn("upgrade every node to this node's version", document["detail"])
 
 
 class KeyWatchTests(unittest.TestCase):

@@ -102,4 +102,4 @@ class BeforeRevisionsTests(HttpCase):
             ("PUT", "/v1/kv/a?lease=5", b""),
         ):
             document = await self.refused(409, "aborted", method, path, body)
-            self.assertIn("start every node with the same version as this one", document["detail"])
+            self.assertIn("upgrade every node to this node's version", document["detail"])

@@ -255,4 +255,4 @@ class BeforeRevisionsTests(ClientCase):
         for question in (m.AskChanges(1, "kv", ""), m.ReadSpans(2, "kv", (), 500)):
             answer = await self.ask(client, question)
             self.assertIs(answer.kind, FailureKind.ABORTED)
-            self.assertIn("start every node with the same version as this one", answer.reason)
+            self.assertIn("upgrade every node to this node's version", answer.reason)
