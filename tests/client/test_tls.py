@@ -97,7 +97,7 @@ class TlsOnlyTests(TlsCase):
     async def test_client_without_identity_or_with_a_wrong_token_is_rejected(self) -> None:
         await self.start()
         await self.refused("refused: authentication required: configure the client", tls=program(self.there, None))
-        await self.refused("refused: nobody has this token", tls=program(self.there, None, "wrong"))
+        await self.refused("refused: invalid token", tls=program(self.there, None, "wrong"))
 
     async def test_untrusted_ca_is_rejected_by_either_side(self) -> None:
         await self.start()

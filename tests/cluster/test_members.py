@@ -176,7 +176,7 @@ class WitnessTests(MembersCase):
         cluster[2].kill()
         cluster[1].api.send("PUT", "/v1/kv/key", body=b"value")
         self.assertEqual(cluster[1].api.get("/v1/kv/key").content, b"value")
-        self.assertEqual([member["witness"] for member in cluster[1].status()["members"]], [False, False, True])
+        self.assertEqual([cluster[k].status()["witness"] for k in (1, 3)], [False, True])
 
     @extended
     def test_witness_compacts_its_log_and_restores_all_data_as_the_only_survivor(self) -> None:

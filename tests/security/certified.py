@@ -55,7 +55,7 @@ class Users(Open):
 
     def by_token(self, token: str) -> AuthContext:
         if token != TOKEN:
-            raise Unauthenticated("nobody has this token")
+            raise Unauthenticated("invalid token")
         return AuthContext(Trust.NAMED, "bob")
 
     async def by_password(self, name: str, password: str) -> AuthContext:

@@ -170,7 +170,7 @@ def _measure_rates(
 
 
 def _measure_others(found: TargetResults, groups: Sequence[str], seconds: float, rounds: int) -> None:
-    """Run the groups that need no baseline, each on a fresh cluster."""
+    """Run the selected benchmarks that do not compare txvbcast with etcd or NATS, each on a fresh cluster."""
     if "copy" in groups:
         with local_nodes() as nodes:
             found.copies.append(compare(nodes, SOME, LARGE_PAYLOAD_BYTES, seconds, clients=1))

@@ -175,7 +175,10 @@ class LinkPool:
             link.target.leaves(now_s, f"node {link.node_id} is not normal")
 
     def _update_standby(self, link: NodeLink) -> None:
-        """Notify a node when its link enters or leaves standby. Only the link in use needs a connection slot."""
+        """Tell a node whether the client sends requests over this connection, or only keeps it open for failover.
+
+        The node does not count such a standby connection towards its limit of clients.
+        """
         standby = self.in_use not in (None, link)
         if link.standby != standby:
             link.standby = standby

@@ -90,7 +90,7 @@ class DiagramWindow:
 @click.option("--jobs", type=click.IntRange(1), metavar="J", help="Number of worker processes. Default: one per CPU.")
 @click.option(
     "--failures", type=click.IntRange(1), metavar="K", default=3, show_default=True,
-    help="Stop starting seeds after K violations.",
+    help="Start no further runs after K violations.",
 )  # fmt: skip
 @click.option("--keep-going", is_flag=True, help="Run all seeds, regardless of violations.")
 @click.option("--marks", is_flag=True, help="Fail if any coverage probe is not hit by any seed.")

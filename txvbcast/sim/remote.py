@@ -245,4 +245,7 @@ class RemoteClients(Watcher):
             for outcome in chain.from_iterable(program.outcomes.values()):
                 answer = outcome.answer
                 if isinstance(answer, Committed) and (answer.seq, answer.result) not in done:
-                    raise Violation(f"invariant 3: {outcome.payload!r} was reported as committed with {answer}")
+                    raise Violation(
+                        f"invariant 3: {outcome.payload!r} was reported as committed with {answer}, "
+                        "but no node applied it with that seq and result"
+                    )

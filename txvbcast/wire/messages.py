@@ -239,17 +239,17 @@ class MemberRow(msgspec.Struct, frozen=True):
 class MembersEntry(msgspec.Struct, frozen=True):
     """A log entry that changes the members, their registered disks or their feature levels.
 
-    :ivar rows: the rows that this entry adds or changes. A bootstrap entry, and the first entry with addresses, list
-        all members.
-    :ivar founding: whether this is a bootstrap entry: every disk that it lists has the whole log up to here. Until
-        another entry follows, the log has no voters, and a master needs every member's grant.
+    :ivar rows: the rows that this entry adds or changes. All members are listed in a bootstrap entry, and in the first
+        entry that records the members' network addresses.
+    :ivar founding: whether this entry bootstraps the cluster. Every disk that it lists holds all earlier entries.
+        While it is the last entry, a candidate needs the votes of all members instead of a majority.
     :ivar reason: a human-readable explanation.
     :ivar removed: the members that are permanently removed; absent if there are none.
     :ivar record: a note that the cluster keeps permanently, such as the reason for a forced quorum.
     :ivar level: the feature level of every member from this entry on, including members without a row. Only a log that
         was restored from a backup has it, because such a log does not list its members yet.
-    :ivar min_revision: if present, every key-value store raises its revision by 10^9 and to at least this value, and
-        treats its earlier history as compacted.
+    :ivar min_revision: if present, every key-value store adds 10^9 to its revision, raises the result to this value
+        if it is lower, and treats its earlier history as compacted.
     :ivar starts_chain: whether the log's hash chain starts with this entry, unless it has already started.
     :ivar given_up: the IDs of disks that an operator has given up; they can never take part again.
     """

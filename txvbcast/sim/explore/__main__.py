@@ -58,7 +58,7 @@ def summary(result: SearchResult) -> str:
 )  # fmt: skip
 @click.option(
     "--states-max", type=click.IntRange(1), metavar="N", default=1_000_000, show_default=True,
-    help="Stop a scope after N distinct states.",
+    help="Stop each search after it has visited N distinct states.",
 )  # fmt: skip
 @click.option(
     "--seconds-max", type=click.FloatRange(0, min_open=True), metavar="S", default=300.0, show_default=True,
