@@ -177,7 +177,7 @@ class LinkPool:
     def _update_standby(self, link: NodeLink) -> None:
         """Tell a node whether the client sends requests over this connection, or only keeps it open for failover.
 
-        The node does not count such a standby connection towards its limit of clients.
+        A node at its connection limit evicts such standby connections first.
         """
         standby = self.in_use not in (None, link)
         if link.standby != standby:
