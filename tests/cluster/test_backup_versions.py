@@ -34,7 +34,7 @@ class EarlierVersionTests(BackupsCase):
 
     def upgrade(self, cluster: LocalCluster) -> None:
         """Restart a cluster of one node with this version, and wait for the feature level to rise."""
-        cluster.stop()
+        cluster.stop_nodes()
         node = cluster[1]
         cluster.nodes[1] = LocalNode(node.node_id, node.config, node.data_dir, node.log, node.api)
         cluster.start()

@@ -95,7 +95,7 @@ class RestoreTests(BackupsCase):
             self.check_request_ids(new, {name: position for name, position in answered.items() if name in expected})
             version = new[1].api.send("PUT", "/v1/kv/new", body=b"1").to_json()["version"]
             self.assertGreater(version, seq)
-            new.stop()
+            new.stop_nodes()
             new.start()
             self.assertEqual(self.keys(new, 1), {**found, "new": ("1", version)})
 
@@ -173,7 +173,7 @@ class CorruptionTests(BackupsCase):
             cluster.wait("there is a snapshot", lambda: verify(cluster[1].data_dir).state_seq > 0)
         path = cluster.directory / "backup"
         self.vbcast("--node", cluster[1].api.url, "backup", path)
-        cluster.stop()
+        cluster.stop_nodes()
         random = Random(SEED)
         for position in flipped(path, random, 50):
             self.check_reported(path, f"byte {position}")
@@ -242,7 +242,7 @@ class SeparateRestoreTests(BackupsCase):
             cluster[2].start()
             cluster.wait_settled()
             self.assertGreater((cluster[2].status() or {})["applied"], seqs[0])
-            cluster.stop()
+            cluster.stop_nodes()
 
     def test_node_restored_into_an_existing_cluster_is_quarantined_until_wiped(self) -> None:
         cluster = self.cluster(3)
@@ -252,7 +252,7 @@ class SeparateRestoreTests(BackupsCase):
             shutil.rmtree(cluster[2].data_dir)
             restore(pack(title(300), (), pieces(1, 300)), load(cluster[2].config))
             if together:  # there is no master yet
-                cluster.stop()
+                cluster.stop_nodes()
                 cluster[1].start()
                 cluster[3].start()
             for words in ("stopping node 2: ", "is quarantined: "):

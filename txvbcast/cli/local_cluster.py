@@ -265,12 +265,16 @@ class LocalCluster:
             node.start()
         self.wait_settled()
 
-    def stop(self) -> None:
-        """Shut down every node, including frozen ones, and release the base port."""
+    def stop_nodes(self) -> None:
+        """Shut down every node, including frozen ones. The ports stay reserved, so the nodes can be started again."""
         for node in self.nodes.values():
             node.request_stop()
         for node in self.nodes.values():
             node.reap()
+
+    def stop(self) -> None:
+        """Shut down every node and release the base port."""
+        self.stop_nodes()
         if self._claim is not None:
             self._claim.close()
 
