@@ -25,8 +25,9 @@ from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-#: Seconds of load before the absence and after the return. The longest gap grows with the observation period, so
-#: ``BEFORE_S`` is about as long as the absence and the return together.
+#: Seconds of load before the absence and after the node returns. The longer commits are observed, the longer the
+#: longest gap between two of them tends to be. For a fair comparison, ``BEFORE_S`` is therefore about as long as the
+#: absence and the return together.
 BEFORE_S = 7.0
 AFTER_S = 5.0
 #: Timeout for the cluster to confirm an announcement.
@@ -58,13 +59,14 @@ HEADINGS = (
 
 @attrs.frozen
 class AbsencePlan:
-    """The parameters of one absence measurement.
+    """The parameters of one run of the absence benchmark, which freezes a node with SIGSTOP while a client writes.
 
     :ivar how: whether the absence is announced; one of :data:`HOWS`.
     :ivar who: the node to freeze; one of :data:`WHOS`. The client connects to the master, and the follower is the node
         with the highest ID.
-    :ivar outstanding: the number of outstanding transactions in a closed loop.
-    :ivar rate_per_s: the arrival rate of an open loop, or None for a closed loop.
+    :ivar outstanding: the number of outstanding transactions in a closed loop, which submits a new transaction whenever
+        one completes.
+    :ivar rate_per_s: the fixed rate at which an open loop submits transactions, or None for a closed loop.
     """
 
     how: str
@@ -101,11 +103,11 @@ class Timeline:
 
 @attrs.frozen
 class Gaps:
-    """The longest intervals without a commit in each phase of an absence.
+    """The longest intervals in which the client saw no commit before, during and after a node's freeze.
 
     :ivar before_ms: the longest gap before the absence, under the same load.
-    :ivar leaving_ms: the longest gap between the announcement (or the freeze) and the thaw.
-    :ivar returning_ms: the longest gap between the thaw and full recovery.
+    :ivar leaving_ms: the longest gap from the announcement (or the freeze, if unannounced) until the node is resumed.
+    :ivar returning_ms: the longest gap from resuming the node until the cluster has fully recovered.
     """
 
     before_ms: float
@@ -114,18 +116,18 @@ class Gaps:
 
     @property
     def longest_ms(self) -> float:
-        """The longest gap during the absence, including the return."""
+        """The longest interval without a commit while the node was absent or catching up."""
         return max(self.leaving_ms, self.returning_ms)
 
     @property
     def ratio(self) -> float | None:
-        """The longest gap during the absence, divided by the longest gap before it."""
+        """The longest interval without a commit during the absence, divided by the longest such interval before it."""
         return ratio(self.longest_ms, self.before_ms)
 
 
 @attrs.frozen
 class AbsenceCost:
-    """The measured cost of one absence.
+    """The measured effect of freezing one node: pauses in commits, failed transactions and catch-up speed.
 
     :ivar gaps: the commit gaps, excluding disk stalls that the nodes did not cause.
     :ivar seen_gaps: the commit gaps as the client saw them.
@@ -153,7 +155,7 @@ class AbsenceCost:
 
     @property
     def catch_up_ratio(self) -> float | None:
-        """The catch-up rate, divided by the commit rate while the node was frozen."""
+        """The rate at which the returning node caught up, divided by the cluster's commit rate while it was frozen."""
         return ratio(self.caught_up_per_s, self.missed_per_s)
 
     def to_json(self) -> dict[str, Any]:
@@ -325,7 +327,7 @@ def _wait_until_restored(cluster: LocalCluster, home: int) -> float | None:
 def cost_of(
     plan: AbsencePlan, timeline: Timeline, window: MeasurementWindow, result: LoadResult, syncs: Sequence[Sync]
 ) -> AbsenceCost:
-    """Compute the commit gaps and the catch-up rate of an absence.
+    """Compute the longest pauses between commits and the node's catch-up rate from the recorded commit times.
 
     :param syncs: the disk probe's samples, used to exclude disk stalls.
     """
@@ -355,7 +357,10 @@ def cost_of(
 def _gaps(
     commits: Sequence[tuple[float, int]], timeline: Timeline, window: MeasurementWindow, clock: Callable[[float], float]
 ) -> Gaps:
-    """Compute the longest gap of each phase, after mapping monotonic times through ``clock``."""
+    """Compute the longest interval without a commit before the absence, during it, and during the return.
+
+    :param clock: a function applied to each commit time first, so that disk stalls can be left out.
+    """
 
     def longest_ms(some: Sequence[tuple[float, int]]) -> float:
         pairs = itertools.pairwise(clock(time_s) for time_s, _ in some)
@@ -380,7 +385,7 @@ def _around(commits: Sequence[tuple[float, int]], begin_s: float, end_s: float) 
 
 
 def show_costs(costs: Sequence[AbsenceCost]) -> None:
-    """Print a table of absence costs, followed by notes on failures and disk stalls."""
+    """Print one table row for each measured absence, followed by notes on failed transactions and disk stalls."""
     console().print(table(HEADINGS, [_row(cost) for cost in costs]))
     for row, cost in enumerate(costs, 1):
         title = f"row {row}, {cost.plan.how}, {cost.plan.who}, {cost.plan.load}"

@@ -28,7 +28,7 @@ ETCD_QUOTA_BYTES = 16 << 30
 
 @attrs.frozen
 class BaselineServer:
-    """One server process of a baseline cluster.
+    """One server process of an etcd or NATS cluster that txvbcast is compared with.
 
     :ivar address: the client address, as ``host:port``.
     """
@@ -54,7 +54,7 @@ class BaselineCluster:
 
 
 def found(names: Sequence[str]) -> dict[str, str]:
-    """Return the executable of each baseline in ``names`` that is installed."""
+    """Look up the named comparison systems (``etcd``, ``nats``), and return the executable of each installed one."""
     beside = str(Path(sys.executable).parent)  # where pip installs executables
     programs = {name: shutil.which(_PROGRAMS[name]) or shutil.which(_PROGRAMS[name], path=beside) for name in names}
     return {name: program for name, program in programs.items() if program is not None}
@@ -62,7 +62,7 @@ def found(names: Sequence[str]) -> dict[str, str]:
 
 @contextlib.contextmanager
 def running(name: str, program: str, nodes: int) -> Iterator[BaselineCluster]:
-    """Run a baseline cluster for the duration of the ``with`` block.
+    """Run a local etcd or NATS cluster for the duration of the ``with`` block.
 
     :raises CommandError: if the cluster does not start.
     """
@@ -186,7 +186,7 @@ def _nats_commands(program: str, directory: Path, ports: Sequence[tuple[int, int
 
 
 def _nats_leader(addresses: Sequence[str]) -> str | None:
-    """Create the stream if necessary, and return its leader's address, or None if the stream is not ready."""
+    """Create the benchmark's JetStream stream if necessary. Return its leader's address, or None if it is not ready."""
     stream = {
         "name": STREAM,
         "subjects": [f"{STREAM}.>"],

@@ -1,4 +1,4 @@
-"""The systems under test: txvbcast clusters and baseline clusters."""
+"""The systems that the benchmarks measure: txvbcast clusters, and etcd or NATS clusters for comparison."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ VIAS = ("master", "other", "all")
 
 
 class System(Protocol):
-    """A running cluster."""
+    """A running txvbcast, etcd or NATS cluster that a benchmark can measure."""
 
     @property
     def name(self) -> str:
-        """The system's name: ``txvbcast`` or the name of a baseline."""
+        """The system's name: ``txvbcast``, ``etcd`` or ``nats``."""
 
     def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
-        """Measure one point for ``seconds``, using ``clients`` load processes.
+        """Run the workload ``point`` for ``seconds`` from ``clients`` processes, and return the results.
 
         :raises CommandError: if the measurement fails.
         """
 
 
 def measure_all(system: System, points: Iterable[Point], seconds: float, clients: int) -> list[Measurement]:
-    """Measure the points in order, and report progress on stderr.
+    """Run each workload in ``points`` against ``system`` in order, and report progress on stderr.
 
     :raises CommandError: if a measurement fails.
     """
@@ -70,7 +70,7 @@ class Nodes:
         self._endpoints = list(zip(apis, addresses, strict=True))
 
     def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
-        """Measure one point for ``seconds``, using ``clients`` load processes.
+        """Run the workload ``point`` for ``seconds`` from ``clients`` processes, and return the results.
 
         :raises CommandError: if a node is unreachable, there is no master, or no node matches ``point.via``.
         :raises TimeoutError: if a local cluster does not settle.
@@ -134,7 +134,7 @@ class LocalNodes(Nodes):
         self.cert = str(cluster.admin) if cluster.credentials else ""
 
     def wait_until_settled(self) -> None:
-        """Wait until all nodes are normal and the preferred master is in charge.
+        """Wait until all nodes are normal and the node with the lowest ID is master.
 
         :raises TimeoutError: if the cluster does not settle.
         """
@@ -159,7 +159,7 @@ class LocalNodes(Nodes):
         return self._etcd_addresses[endpoint[0].url] if way == "etcd" else super()._address(endpoint, way)
 
     def traced_load(self, via: str, payload_bytes: int, outstanding: int, rate_per_s: float | None = None) -> LoadSpec:
-        """Return the spec of a broadcast load on the client port that records the time of each commit."""
+        """Describe a workload of broadcast-mode puts on the client port that records the time of each commit."""
         status = self.sample()
         return LoadSpec(
             way="client",
@@ -188,7 +188,8 @@ class ClusterSample:
     committed: int
 
     def used(self, via: str) -> tuple[int, ...]:
-        """Return the IDs of the nodes that ``via`` selects.
+        """Return the IDs of the nodes that clients connect to: the master, one follower or all nodes, as ``via``
+        specifies.
 
         :raises CommandError: if no node matches.
         """
@@ -225,7 +226,7 @@ class Baseline:
         return {server.address: server.process.pid for server in servers}
 
     def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
-        """Measure one point for ``seconds``, using ``clients`` load processes.
+        """Run the workload ``point`` for ``seconds`` from ``clients`` processes, and return the results.
 
         :raises CommandError: if the measurement fails.
         """

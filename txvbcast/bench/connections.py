@@ -1,4 +1,8 @@
-"""Shared code for closed-loop loads over asyncio connections, each with a fixed number of transaction slots."""
+"""Shared code for the HTTP, etcd and NATS load generators, which use asyncio connections.
+
+Each connection has a fixed number of slots. A slot holds one outstanding transaction, and is refilled as soon as that
+transaction completes.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ CONNECTIONS_PER_SERVER = 4
 
 
 class LoadConnection(asyncio.Protocol):
-    """A connection that keeps one transaction outstanding in each of its slots while the load runs.
+    """A connection that keeps a fixed number of transactions outstanding, one per numbered slot, during a benchmark.
 
     A subclass calls :meth:`opened` once transactions can be sent, and :meth:`answered` when they complete.
 
@@ -36,7 +40,7 @@ class LoadConnection(asyncio.Protocol):
     # --- called by the load ---
 
     def begin(self, counter: LoadCounter) -> None:
-        """Send the first transaction of every slot."""
+        """Start generating load by sending as many transactions as this connection keeps outstanding."""
         self._counter = counter
         if self.is_open:
             self._send(range(self._slots))
@@ -71,7 +75,7 @@ class LoadConnection(asyncio.Protocol):
         """Send any handshake that must precede the first transaction."""
 
     def write_slots(self, slots: Iterable[int]) -> None:
-        """Send the transactions of these slots."""
+        """Send one new transaction for each slot number in ``slots``. Subclasses implement this for their protocol."""
         raise NotImplementedError
 
     def write(self, data: bytes) -> None:
@@ -85,7 +89,7 @@ class LoadConnection(asyncio.Protocol):
             self.ready.set_result(None)
 
     def answered(self, committed: Sequence[int], failed: Sequence[tuple[int, str, str]] = ()) -> None:
-        """Count completed transactions, and refill their slots until the measurement window ends.
+        """Count completed transactions, and send a new one for each unless the measurement window has ended.
 
         :param committed: the slots whose transactions committed.
         :param failed: the slot, error kind and detail of each transaction that failed.
@@ -130,7 +134,7 @@ class LoadConnection(asyncio.Protocol):
 
 
 class LoadConnections:
-    """A load over several connections.
+    """A load generator that spreads its transactions over several connections.
 
     :param endpoints: the ``host:port`` and the protocol factory of each connection.
     """
@@ -149,7 +153,7 @@ class LoadConnections:
             await asyncio.gather(*(self._connect(target, make()) for target, make in batch))
 
     async def run(self, counter: LoadCounter) -> None:
-        """Keep every slot busy until the measurement window ends, then wait for the last responses.
+        """Send transactions on all connections until the measurement window ends, then wait for the last responses.
 
         :raises LoadFailed: if connections were lost before the window began.
         """
@@ -187,7 +191,8 @@ def run_over_connections(
 ) -> LoadResult:
     """Run the load that ``spec`` describes over at most ``connections_per_target`` connections to each target.
 
-    :param make: a protocol factory that takes the target, a unique connection name and the number of slots.
+    :param make: a protocol factory that takes the target, a unique connection name and the number of transactions that
+        the connection keeps outstanding.
     :raises LoadFailed: if the load cannot be generated.
     """
 

@@ -24,10 +24,10 @@ import attrs
 #: Size of the probe's write, and the pause between two writes.
 PROBE_BYTES = 512
 PROBE_INTERVAL_S = 0.002
-#: A sync counts as a stall if it takes this many times the median duration ...
+#: A probe's fdatasync counts as a disk stall if it takes more than this many times the median duration, and the disk is
+#: not busy meanwhile.
 STALL_FACTOR = 10
-#: ... and the disk writes at less than this fraction of its average rate meanwhile. A disk that is merely busy writes
-#: more.
+#: The disk counts as not busy during a slow fdatasync if it writes at less than this fraction of its average rate.
 STALL_RATE_FRACTION = 0.5
 
 _SECTOR_BYTES = 512
@@ -35,7 +35,7 @@ _SECTOR_BYTES = 512
 
 @attrs.frozen
 class Sync:
-    """One probe sample: a small write followed by fdatasync.
+    """The timing of one small write and fdatasync, made to detect disk stalls.
 
     :ivar written_bytes: the bytes that the disk wrote meanwhile for all processes, or None if unknown.
     """

@@ -139,7 +139,10 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
 
 
 def _systems(versions: dict[str, str]) -> Iterator[AbstractContextManager[System]]:
-    """Yield each system in turn, so that they do not compete for resources. Record etcd's version in ``versions``."""
+    """Yield context managers that start a txvbcast cluster and an etcd cluster, so that only one runs at a time.
+
+    :param versions: a dictionary to which etcd's version is added.
+    """
     yield local_nodes()
     for name, program in baselines.found((ETCD,)).items():
         yield _baseline(name, program, versions)
@@ -164,7 +167,7 @@ def _run(work: Coroutine[Any, Any, Result]) -> Result:
 
 
 def _measure(found: EtcdApiResults, system: System, groups: Sequence[str], sizes: Sizes, seconds: float) -> None:
-    """Measure one round on one system, and add the results to ``found``."""
+    """Run the selected throughput and watch benchmarks once on one cluster, and add the results to ``found``."""
     servers = system.etcd_servers()
     keys, value = keys_of(sizes.keys, sizes.key_bytes), b"v" * sizes.payload_bytes
     _run(_fill(tuple(servers), keys, value))
@@ -191,7 +194,10 @@ async def _fill(addresses: Sequence[str], keys: Sequence[bytes], value: bytes) -
 
 
 def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Sizes, seconds: float) -> IdleCost:
-    """Measure a node's idle cost in a fresh cluster, because a used one would reuse memory that it had freed."""
+    """Measure the memory and CPU time that a node needs for many watches or leases.
+
+    A new cluster is started for this, because a used one would reuse memory that it had freed.
+    """
     with entered as system:
         progress(f"measuring {system.name}, {sizes.held} {what}")
         address, pid = next(iter(system.etcd_servers().items()))
@@ -202,7 +208,7 @@ def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Siz
 
 
 def targets_of(found: EtcdApiResults, groups: Sequence[str]) -> list[PerformanceTarget]:
-    """Return the performance targets of the given groups, with their measured values."""
+    """Return the performance targets of the benchmarks named in ``groups``, with their measured values."""
 
     def rates(system: str, call: str) -> list[float]:
         wanted = (system, call, SOME)
@@ -243,7 +249,7 @@ def _show(conditions: Mapping[str, Any], found: EtcdApiResults, targets: Sequenc
 
 
 def _by_case(rates: Sequence[Measurement]) -> list[Measurement]:
-    """Sort measurements by load, then by system."""
+    """Sort measurements by workload, then by system, so that txvbcast's and etcd's rows are adjacent."""
     loads = [(call, count) for call, count, _ in LOADS]
     return sorted(rates, key=lambda each: (loads.index((each.point.mode, each.point.outstanding)), each.point.system))
 

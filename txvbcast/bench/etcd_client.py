@@ -1,4 +1,4 @@
-"""A minimal etcd gRPC client for unary calls and long-lived streams, used outside closed-loop loads."""
+"""A minimal etcd gRPC client for unary calls and long-lived streams, used by the watch and lease benchmarks."""
 
 from __future__ import annotations
 

@@ -16,7 +16,8 @@ from txvbcast.bench.runner import LoadProcesses
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.tables import console, table
 
-#: Seconds of load after the signal. This exceeds the time needed to detect a silent master.
+#: Seconds for which the load continues after the master is killed. This exceeds the time needed to detect a silent
+#: master.
 AFTER_S = 2.0
 HEADINGS = ("master kill", ">next commit, ms", ">failed")
 
@@ -56,7 +57,7 @@ def measure_kill(nodes: LocalNodes, payload_bytes: int) -> Kill:
 def kill_of(killed_s: float, result: LoadResult) -> Kill:
     """Compute the failover time from the client's commit times.
 
-    The first response after the signal belongs to the outstanding transaction, which the killed master may have
+    The first response after the SIGKILL belongs to the outstanding transaction, which the killed master may have
     committed. The second belongs to a transaction submitted later, which only a new master can have committed.
 
     :raises CommandError: if there is no second commit.

@@ -16,7 +16,7 @@ from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
-#: Arrival rates of the open loops, as multiples of the closed loop's throughput.
+#: The fixed submission rates to test, as multiples of the highest throughput that the cluster sustains.
 RATE_FACTORS = (0.5, 2.0)
 HEADINGS = (
     "load",
@@ -38,9 +38,10 @@ HEADINGS = (
 class Floods:
     """The results of one overload benchmark.
 
-    :ivar sustainable: the closed loop, which determines the sustainable rate.
-    :ivar half: the open loop at half that rate.
-    :ivar twice: the open loop at twice that rate.
+    :ivar sustainable: the measurement with a fixed number of outstanding transactions, which gives the sustainable
+        rate.
+    :ivar half: the measurement with transactions submitted at half that rate.
+    :ivar twice: the measurement with transactions submitted at twice that rate.
     """
 
     sustainable: Measurement
@@ -54,7 +55,9 @@ class Floods:
 
     @property
     def memory_ratio(self) -> float:
-        """The largest node's memory use in the second half of the overload, divided by that in the first half."""
+        """The memory growth under overload: the largest node's peak in the run's second half, divided by the
+        first's.
+        """
         first, second = self.twice.node_memory_bytes
         return second / first if first else 0.0
 
@@ -82,7 +85,7 @@ def floods(seconds: float, payload_bytes: int, clients: int, as_json: bool) -> i
 
 
 def measure_floods(nodes: LocalNodes, payload_bytes: int, seconds: float, clients: int) -> Floods:
-    """Find the sustainable rate, then run open loops at half and at twice that rate.
+    """Find the throughput that the cluster sustains, then submit transactions at half and at twice that rate.
 
     :raises CommandError: if a measurement fails.
     """

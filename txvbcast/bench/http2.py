@@ -85,7 +85,7 @@ class Http2ClientConnection(LoadConnection):
         raise NotImplementedError
 
     def on_read_done(self) -> None:
-        """Called after all frames of one read have been dispatched."""
+        """Called after all frames from one socket read have been dispatched, so that a subclass can batch its work."""
 
     # --- sending ---
 

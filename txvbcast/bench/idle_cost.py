@@ -41,7 +41,7 @@ class ResourceUsage:
 class IdleCost:
     """A node's resource use before and while it holds watches or leases.
 
-    :ivar what: the kind of object held; a key of :data:`KINDS`.
+    :ivar what: ``watches``, ``leases kept alive`` or ``idle leases``.
     """
 
     system: str
@@ -52,7 +52,7 @@ class IdleCost:
 
     @property
     def more_bytes(self) -> int:
-        """The additional memory use compared with the idle node."""
+        """The memory that the watches or leases take: the node's use with them, minus its use without them."""
         return self.holding.memory_bytes - self.idle.memory_bytes
 
 
@@ -114,7 +114,7 @@ async def measure_held(
 ) -> IdleCost:
     """Make a node hold ``count`` watches or leases, and measure its resource use.
 
-    :param what: a key of :data:`KINDS`.
+    :param what: ``watches``, ``leases kept alive`` or ``idle leases``.
     :param seconds: the duration of each of the two CPU measurements.
     :raises LoadFailed: if the node rejects a request or ends a stream.
     """

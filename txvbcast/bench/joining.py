@@ -34,7 +34,7 @@ HEADINGS = ("", ">committed/s", ">MB/s")
 
 @attrs.frozen
 class JoinResult:
-    """The results of one ``joining`` run.
+    """The results of ``vbcast bench joining``, in which a stopped member catches up from a snapshot.
 
     :ivar before_per_s: the commit rate with all members.
     :ivar away_per_s: the commit rate while the member is stopped.

@@ -25,13 +25,14 @@ KEYS_PER_SLOT = 16
 
 @attrs.frozen
 class LoadSpec:
-    """The parameters of a load.
+    """The workload that a load generator process runs.
 
-    :ivar way: the protocol to use; a key of :data:`txvbcast.bench.process.WAYS`.
+    :ivar way: the protocol to use: ``client`` (the native client port), ``HTTP``, ``etcd`` or ``nats``.
     :ivar targets: the ``host:port`` of each node to connect to. The load is spread evenly over them.
     :ivar number: the index of this process among those that share the load.
-    :ivar outstanding: the number of outstanding transactions in a closed loop.
-    :ivar rate_per_s: the arrival rate of an open loop, or None for a closed loop.
+    :ivar outstanding: the number of outstanding transactions in a closed loop, which submits a new transaction whenever
+        one completes.
+    :ivar rate_per_s: the fixed rate at which an open loop submits transactions, or None for a closed loop.
     :ivar is_traced: whether to record the time of each commit.
     :ivar keys: the number of keys that each client cycles through, or None for a few per outstanding transaction.
     :ivar key_bytes: the minimum key length. Only etcd loads use it.
@@ -53,7 +54,10 @@ class LoadSpec:
 
 @attrs.frozen
 class MeasurementWindow:
-    """The interval to measure, on the system's monotonic clock. A load starts as soon as it receives its window."""
+    """The interval in which a benchmark counts results, on the system's monotonic clock.
+
+    A load generator starts as soon as it receives this interval, so the time before ``begin_s`` is the warm-up.
+    """
 
     begin_s: float
     end_s: float
@@ -69,13 +73,13 @@ class LoadFailure:
 
 @attrs.frozen
 class LoadResult:
-    """The counts and latencies that a load collected.
+    """The counts and latencies that a load generator collected.
 
     :ivar total: the number of commits, including those outside the measurement window.
     :ivar answered: the number of commit responses that arrived in the window.
     :ivar latencies_us: a histogram of the latencies, in microseconds, of committed transactions sent in the window.
     :ivar failures: the failures of transactions sent in the window, by kind of error.
-    :ivar commits: the arrival time and number of all commit responses, if the load is traced.
+    :ivar commits: the arrival time and transaction count of each commit response, if ``LoadSpec.is_traced`` is set.
     """
 
     total: int
@@ -125,7 +129,7 @@ def _add_failure(failures: dict[str, LoadFailure], kind: str, count: int, exampl
 
 
 class LoadFailed(Exception):
-    """The load could not be generated."""
+    """A load generator failed, for example because a server was unreachable or rejected a request."""
 
 
 class LoadCounter:

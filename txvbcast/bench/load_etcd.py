@@ -75,7 +75,7 @@ class EtcdLoad(Http2ClientConnection):
         self._failed: list[tuple[int, str, str]] = []
 
     def write_slots(self, slots: Iterable[int]) -> None:
-        """Start a call in each slot."""
+        """Start one gRPC call for each slot number in ``slots``, and record which stream belongs to which slot."""
         slots = tuple(slots)
         streams = self.begin_calls(self._headers, islice(self._messages, len(slots)))
         self._slot_of.update(zip(streams, slots, strict=True))
@@ -99,7 +99,7 @@ class EtcdLoad(Http2ClientConnection):
             self._failed.append((self._slot_of.pop(stream), "refused", "the server reset the stream"))
 
     def on_read_done(self) -> None:
-        """Count the finished calls, and refill their slots."""
+        """Count the calls that finished in this socket read, and start new calls to replace them."""
         if self._committed or self._failed:
             committed, self._committed = self._committed, []
             failed, self._failed = self._failed, []

@@ -37,7 +37,7 @@ class HttpConnection(LoadConnection):
         self.write(next(self._requests))
 
     def write_slots(self, slots: Iterable[int]) -> None:
-        """Send the next request if the connection's only slot is free."""
+        """Send the next request, unless ``slots`` is empty. An HTTP connection has only one request outstanding."""
         for _ in slots:
             self.write(next(self._requests))
 

@@ -34,18 +34,20 @@ TIMEOUT_S = 5.0
 PROGRAM = "vbcast bench"
 #: Memory limit for prebuilt payloads. Fewer are built if they are large.
 PREBUILT_BYTES_MAX = 64 << 20
-#: Number of batches in which the slots are first filled. Transactions that complete together are replaced together.
+#: Number of batches into which the initial outstanding transactions are split. Transactions that complete together are
+#: replaced together.
 BATCHES = 8
 #: Interval at which an open loop submits the transactions that are due.
 TICK_S = 0.001
-#: Number of outstanding transactions that an open loop assumes when it builds its payloads.
+#: A fixed-rate workload has no set number of outstanding transactions. This number is assumed when deciding how many
+#: payloads to build.
 OPEN_SLOTS = 1024
 
 _KINDS = {Aborted: "aborted", OutcomeUnknown: "outcome-unknown", Overloaded: "overloaded", NoQuorum: "no-quorum"}
 
 
 class LoadSubmitter:
-    """A submitter of one client's transactions.
+    """Submits a benchmark's transactions through one client, and records their outcomes.
 
     :param ready: the payloads to cycle through, each with a different key.
     """
@@ -115,7 +117,7 @@ class LoadSubmitter:
 
 
 class ClientLoad:
-    """A load on the client port, with one client per target."""
+    """A load generator for the native client port, with one client for each target node."""
 
     def __init__(self, spec: LoadSpec, clock: IReactorTime) -> None:
         self._spec = spec
@@ -187,7 +189,7 @@ def payloads(spec: LoadSpec, index: int, slots: int) -> list[bytes]:
 
 
 def run_load(spec: LoadSpec) -> LoadResult:
-    """Run the client port load that ``spec`` describes.
+    """Run the workload that ``spec`` describes against the native client port.
 
     :raises LoadFailed: if the load cannot be generated.
     """

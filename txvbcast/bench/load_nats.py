@@ -29,7 +29,11 @@ _OTHER = re.compile(rb"(INFO|PING|PONG|\+OK|-ERR)([^\r]*)\r\n")
 
 
 class NatsConnection(LoadConnection):
-    """A connection that publishes messages. The last token of each reply subject is the slot number."""
+    """A connection that publishes messages to NATS JetStream.
+
+    Each outstanding message has a slot number. It is the last token of the reply subject, which matches
+    acknowledgements to messages.
+    """
 
     def __init__(self, slots: int, name: str, value: bytes) -> None:
         super().__init__(slots)
@@ -42,7 +46,7 @@ class NatsConnection(LoadConnection):
         self._received = b""
 
     def write_slots(self, slots: Iterable[int]) -> None:
-        """Publish one message for each slot."""
+        """Publish one new message for each slot number in ``slots``."""
         self.write(b"".join([self._requests[slot] for slot in slots]))
 
     def data_received(self, data: bytes) -> None:

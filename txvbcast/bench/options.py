@@ -55,7 +55,7 @@ def several_option(
 
 
 def outstanding_option(default: Sequence[int]) -> Callable[[Command], Command]:
-    """Return the ``--outstanding`` option for commands that measure several values in turn."""
+    """Return the ``--outstanding`` option, which takes a list of concurrency levels to measure one after another."""
     text = "Number of outstanding transactions, summed over all clients."
     return several_option("--outstanding", "outstanding", click.IntRange(1, OUTSTANDING_MAX), "N", default, text)
 

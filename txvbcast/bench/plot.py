@@ -1,4 +1,4 @@
-"""Plot throughput as an SVG chart, with one panel per setting and one line per protocol."""
+"""Plot throughput as an SVG chart, with one panel per combination of parameters and one line per protocol."""
 
 from __future__ import annotations
 

@@ -150,7 +150,7 @@ def _allow_open_files(connections: int) -> None:
 
 
 def _programs(names: Sequence[str] | None) -> dict[str, str]:
-    """Return the executable of each baseline to measure.
+    """Return the executable of each system to compare txvbcast with (etcd, NATS).
 
     :raises click.BadParameter: if a requested baseline is not installed.
     """
@@ -166,7 +166,7 @@ def _programs(names: Sequence[str] | None) -> dict[str, str]:
 def _systems(
     count: int | None, urls: Sequence[str], programs: dict[str, str]
 ) -> Iterator[contextlib.AbstractContextManager[System]]:
-    """Yield each system in turn, so that they do not compete for resources."""
+    """Yield a context manager that starts each cluster to measure, so that only one cluster runs at a time."""
     if count is None:
         yield contextlib.nullcontext(_running_nodes(urls))
         return
@@ -205,7 +205,7 @@ def _points(
     outstanding: Sequence[int],
     ways: Sequence[str],
 ) -> list[Point]:
-    """Return every combination of the options for one system. A baseline has only one protocol and no modes."""
+    """Return a workload for every combination of the options. etcd and NATS have one protocol and no commit modes."""
     ways = ways if system.name == OURS else (system.name,)
     modes = modes if system.name == OURS else modes[:1]
     return [

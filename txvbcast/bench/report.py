@@ -33,13 +33,16 @@ class Case:
 
 
 def cases(found: Sequence[Measurement]) -> list[Case]:
-    """Return the cases in which txvbcast was measured, in order of measurement."""
+    """Return the parameter combinations with which txvbcast was measured, in order of measurement."""
     ours = [measured for measured in found if measured.point.system == OURS]
     return list(dict.fromkeys(_case(measured, measured.point.mode) for measured in ours))
 
 
 def by_way(found: Sequence[Measurement], case: Case) -> dict[str, Measurement]:
-    """Return a case's measurements by protocol. A baseline has no modes, so it matches the case in every mode."""
+    """Return the measurements made with the parameters ``case``, by protocol.
+
+    etcd and NATS have no commit modes, so their measurements match whichever mode ``case`` has.
+    """
     return {measured.point.way: measured for measured in found if _case(measured, case.mode) == case}
 
 
@@ -50,7 +53,7 @@ def _case(measured: Measurement, baseline_mode: str) -> Case:
 
 
 def ratios(found: Sequence[Measurement]) -> list[dict[str, Any]]:
-    """Return a JSON object for each case, with the client port's throughput relative to every other protocol."""
+    """Return the native client port's throughput relative to every other protocol, per parameter combination."""
     documents = []
     for case in cases(found):
         ways = by_way(found, case)
@@ -101,7 +104,7 @@ def show_conditions(conditions: Mapping[str, Any]) -> None:
 
 
 def show_rates(found: Sequence[Measurement]) -> None:
-    """Print a throughput table, with a row per case and columns for each protocol's rate and ratio."""
+    """Print a throughput table, with a row per parameter combination and columns for each protocol."""
     ways = list(dict.fromkeys(measured.point.way for measured in found))
     headings = ["nodes", "mode", ">payload", "via", ">outstanding"]
     for way in ways:

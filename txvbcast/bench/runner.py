@@ -1,4 +1,4 @@
-"""Measure one point: run load processes against a system, and record CPU and memory use."""
+"""Run one benchmark workload against a cluster, and record throughput, latency, and CPU and memory use."""
 
 from __future__ import annotations
 
@@ -31,15 +31,16 @@ _SYSTEM_TITLES = {TLS_ONLY: f"{OURS}, TLS-only", WITHOUT_SNAPSHOTS: f"{OURS} wit
 
 @attrs.frozen
 class Point:
-    """The parameters of one measurement.
+    """One data point of a benchmark: the system to measure and the workload to run against it.
 
-    :ivar system: ``txvbcast``, one of its variants, or the name of a baseline.
-    :ivar way: the protocol; a key of :data:`txvbcast.bench.process.WAYS`.
+    :ivar system: ``txvbcast``, a variant of it such as the TLS-only cluster, ``etcd`` or ``nats``.
+    :ivar way: the protocol: ``client`` (the native client port), ``HTTP``, ``etcd`` or ``nats``.
     :ivar nodes: the number of nodes, or None for an existing cluster.
     :ivar via: the nodes that the load connects to: ``master``, ``other`` or ``all``.
-    :ivar mode: the commit mode or, for an etcd load, a key of :data:`txvbcast.bench.load_etcd.CALLS`.
-    :ivar outstanding: the number of outstanding transactions in a closed loop.
-    :ivar rate_per_s: the arrival rate of an open loop, or None for a closed loop.
+    :ivar mode: the commit mode or, for an etcd load, the kind of call, such as ``put`` or ``read``.
+    :ivar outstanding: the number of outstanding transactions in a closed loop, which submits a new transaction whenever
+        one completes.
+    :ivar rate_per_s: the fixed rate at which an open loop submits transactions, or None for a closed loop.
     :ivar keys: the number of keys; see :class:`~txvbcast.bench.load.LoadSpec`.
     :ivar key_bytes: the minimum key length.
     """
@@ -61,7 +62,7 @@ class Point:
         return _SYSTEM_TITLES.get(self.system, self.system)
 
     def title(self) -> str:
-        """Return a one-line description of the point, for progress and error messages."""
+        """Return a one-line description of the system and the workload, for progress and error messages."""
         what = f"{self.system} by {self.way}" if self.system == OURS else self.system_title
         what = f"{what}, {self.mode}" if self.mode else what
         load = f"{self.outstanding} outstanding" if self.rate_per_s is None else f"{self.rate_per_s:.0f}/s"
@@ -70,7 +71,7 @@ class Point:
 
 @attrs.frozen
 class Measurement:
-    """The results of measuring one point.
+    """The results of running one workload against one cluster.
 
     :ivar total: the number of committed transactions, including the warm-up.
     :ivar committed: the number of transactions sent in the measurement window that committed.
@@ -213,7 +214,7 @@ class LoadProcesses:
 
 
 def _parts(spec: LoadSpec, clients: int) -> list[LoadSpec]:
-    """Divide a load among at most ``clients`` processes."""
+    """Divide a workload's outstanding transactions and rate among at most ``clients`` load generator processes."""
     rate_per_s = None if spec.rate_per_s is None else spec.rate_per_s / clients
     counts = [count for count in spread(spec.outstanding, clients) if count]
     return [

@@ -23,7 +23,8 @@ from txvbcast.cli.tables import console, table
 NO_SNAPSHOTS: Final = "snapshot_every: 1024TiB\n"
 #: Minimum throughput, relative to a cluster without snapshots.
 RATE_BOUND: Final = 0.85
-#: Maximum relative p99 latency. In a closed loop, the minimum throughput raises the mean latency by this factor.
+#: Maximum p99 latency, relative to a cluster without snapshots. With a fixed number of outstanding transactions, a
+#: throughput of ``RATE_BOUND`` raises the mean latency by this factor.
 LATENCY_BOUND: Final = round(1 / RATE_BOUND, 2)
 STEP_MS_MAX: Final = 2.0
 HEADINGS = ("cluster", ">committed/s", ">p50 ms", ">p99 ms", ">max ms")

@@ -48,8 +48,8 @@ OTHER = "other version"
 GAINS = {ALONE: 1.4, SOME: 1.3, MOST: 1.0}
 LOADS: tuple[float | None, ...] = (None, RATE_PER_S)
 ABSENCES = (("announced", "master"), ("announced", "follower"), ("unannounced", "master"))
-#: Number of master kills, and minimum number of follower absences. A single gap depends heavily on process scheduling
-#: and disk timing.
+#: Number of times that the master is killed, and minimum number of times that a follower is frozen. Many repetitions
+#: are needed, because a single pause in commits depends heavily on process scheduling and disk timing.
 KILLS = 10
 FOLLOWER_ABSENCES = 10
 GROUPS = ("rates", "copy", "absence", "kills", "floods")
@@ -90,7 +90,7 @@ class PerformanceTarget:
 
 @attrs.define
 class TargetResults:
-    """All measurements of one ``targets`` run."""
+    """All measurements of one run of ``vbcast bench targets``."""
 
     rates: list[Measurement] = attrs.field(factory=list)
     copies: list[CopyComparison] = attrs.field(factory=list)
@@ -127,7 +127,8 @@ def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: 
     """Measure the performance targets, and report which are met.
 
     The load writes to the key-value store of three durable nodes through the client port. Ratios compare results of the
-    same run. Each baseline is measured through its leader and through all its nodes, and the better result is used.
+    same run. etcd and NATS are each measured through their leader and through all their nodes, and the better result is
+    used.
 
     The exit code is 1 if a target is missed.
     """
@@ -151,7 +152,7 @@ def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: 
 def _measure_rates(
     programs: Mapping[str, str], beside: Path | None, seconds: float, versions: dict[str, str]
 ) -> list[Measurement]:
-    """Measure one round of throughput on each system in turn."""
+    """Measure throughput once on txvbcast, on the version given with ``--beside``, and on etcd and NATS."""
     ours = [("master", "broadcast", count) for count in OUTSTANDING]
     ours += [("other", "broadcast", MOST), ("master", "2pc", MOST), ("master", "3pc", MOST)]
     points = [Point(OURS, "client", NODES, via, mode, PAYLOAD_BYTES, count) for via, mode, count in ours]
@@ -199,7 +200,7 @@ def _measure_others(found: TargetResults, groups: Sequence[str], seconds: float,
 
 
 def targets_of(found: TargetResults, groups: Sequence[str]) -> list[PerformanceTarget]:
-    """Return the performance targets of the given groups, with their measured values."""
+    """Return the performance targets of the benchmarks named in ``groups``, with their measured values."""
     made: dict[str, Callable[[TargetResults], list[PerformanceTarget]]] = {
         "rates": _rate_targets,
         "copy": _copy_targets,
@@ -254,7 +255,10 @@ def ratio_target(
     aim: float | None = None,
     is_least: bool = True,
 ) -> PerformanceTarget:
-    """Return a target whose measured value is the median of the per-round ratios of ``ours`` to ``theirs``."""
+    """Return a performance target that compares two series of results, which have one value per benchmark round.
+
+    The measured value is the median of the ratios of ``ours`` to ``theirs``.
+    """
     ratios = tuple(one / other for one, other in zip(ours, theirs, strict=False) if other)
     return PerformanceTarget(figure, statistics.median(ratios) if ratios else None, bound, aim, is_least, rounds=ratios)
 
@@ -335,7 +339,7 @@ def _show(conditions: Mapping[str, Any], found: TargetResults, wanted: Sequence[
 
 
 def show_targets(wanted: Sequence[PerformanceTarget]) -> None:
-    """Print a table of targets and their verdicts."""
+    """Print a table of the performance targets, with each measured value and whether it meets its target."""
     click.echo()
     console().print(table(HEADINGS, [_row(target) for target in wanted]))
 

@@ -24,7 +24,7 @@ WATCH_PATH = "/etcdserverpb.Watch/Watch"
 class WatchLatencies:
     """The watch notification latencies of a series of sequential puts.
 
-    :ivar system: ``txvbcast`` or the name of a baseline.
+    :ivar system: ``txvbcast`` or ``etcd``.
     :ivar times_ms: for each put, the time until the last watcher was notified.
     :ivar server_ms: the total CPU time of all servers per put, where available.
     :ivar cores: the CPU use of this process, which runs all the watchers.
