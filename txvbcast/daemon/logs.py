@@ -168,7 +168,7 @@ class Level:
         self.change(name, parts or {})
 
     def change(self, name: str, parts: Mapping[str, str]) -> None:
-        """Replace the default level and the component levels."""
+        """Replace the default log level and the log levels of individual components."""
         predicate = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(name))
         for part, level in parts.items():
             for namespace in LOG_PARTS[part]:

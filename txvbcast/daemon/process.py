@@ -100,7 +100,10 @@ def _shut_down(reactor: Any) -> None:
 
 
 def _on_sighup(reactor: Any, file: LogFile | None, has_terminal: bool, reload: Callable[[], None]) -> None:
-    """Handle SIGHUP: shut down if the log goes to a terminal, which has then been closed; otherwise reload."""
+    """Handle SIGHUP by reloading the configuration.
+
+    If the process logs to a terminal, the signal means that the terminal was closed, so shut down instead.
+    """
     if file is None and has_terminal:
         _shut_down(reactor)
         return
@@ -115,7 +118,7 @@ def _on_sighup(reactor: Any, file: LogFile | None, has_terminal: bool, reload: C
 
 
 class Launch:
-    """The reporter of a daemon's startup to the operator's terminal. It must be created before twistd forks.
+    """Reports to the operator's terminal whether the daemon started. Create it before twistd forks.
 
     The foreground process exits with status 0 once the node is serving, or 1 if it has failed. Until then, warnings are
     also written to its stderr.

@@ -15,7 +15,7 @@ from txvbcast.daemon.log_lines import as_text
 #: The maximum number of characters retained.
 CHARS_MAX: Final = 256 << 10
 
-#: The namespaces to retain. Others belong to users' plugins.
+#: The logger namespaces whose lines are retained. All other namespaces belong to users' plugins.
 _NAMESPACES: Final = ("txvbcast.", "twisted.")
 #: Event keys that hold a resource manager's own text about a transaction.
 _REDACTED_KEYS: Final = ("reason", "vote")

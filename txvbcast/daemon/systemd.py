@@ -35,7 +35,7 @@ class Supervisor:
         self._feeding.clock = reactor
 
     def feed(self) -> None:
-        """Start feeding the watchdog, twice per watchdog timeout."""
+        """Start sending keep-alive notifications to systemd's watchdog, twice per watchdog timeout."""
         if self._address and self._watchdog_s and not self._feeding.running:
             self._feeding.start(self._watchdog_s / 2)
 
@@ -45,7 +45,7 @@ class Supervisor:
             self.notify(f"WATCHDOG_USEC={round((self._watchdog_s + pause_s) * 1e6)}")
 
     def notify(self, state: str) -> None:
-        """Send an assignment such as ``READY=1``, and retry while the socket buffer is full."""
+        """Send a notification such as ``READY=1`` to systemd, and retry while the socket buffer is full."""
         if self._address and not self._send(state):
             self._reactor.callLater(RETRY_DELAY_S, self.notify, state)
 
