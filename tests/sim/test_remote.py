@@ -256,20 +256,20 @@ class CheckTests(unittest.SynchronousTestCase):
         self.assertRegex(self.violation(), "^invariant 4: .* was reported as ")
 
     def test_never_reporting_unknown_outcomes_violates_invariant_15(self) -> None:
-        self.patch(Transactions, "_doubt", lambda transactions, batch, reason: None)
+        self.patch(Transactions, "_fail_as_unknown", lambda transactions, batch, reason: None)
         self.assertRegex(self.violation(), "^invariant 15: .*clients are waiting for a response")
 
     def test_wrong_results_violate_invariant_3(self) -> None:
-        deliver = Transactions._tell_committed
+        deliver = Transactions._deliver_committed
 
         def swap(
             self: Transactions, batch: Batch, place: int, seq: int, index: int, results: tuple[bytes, ...]
         ) -> None:
             deliver(self, batch, place, seq, index, tuple(b"done k=other" for _ in results))
 
-        self.patch(Transactions, "_tell_committed", swap)
+        self.patch(Transactions, "_deliver_committed", swap)
         self.assertRegex(self.violation(), "^invariant 3: .* was reported as committed with ")
 
     def test_result_delivered_twice_is_a_violation(self) -> None:
-        self.patch(Transactions, "_told", lambda transactions, batch, place, count: None)
+        self.patch(Transactions, "_mark_reported", lambda transactions, batch, place, count: None)
         self.assertRegex(self.violation(), "a client received two results for ")

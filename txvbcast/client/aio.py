@@ -230,7 +230,10 @@ class Client(LoopClient):
                 self.on_lost(number, error.strerror or str(error))
 
     def on_opened(self, number: int, link: _Link) -> None:
-        """Handle an established connection. Applications do not need to call this."""
+        """Register an established connection and verify the node's certificate.
+
+        Applications do not need to call this.
+        """
         if self._dials.pop(number, None) is None:
             link.disconnect()  # the attempt was just cancelled
             return

@@ -27,7 +27,7 @@ from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.messages import Mode
 
-#: A function that completes a promise with a result or an exception, unless the promise was cancelled.
+#: A function that completes a Deferred or Future with a result or an exception, unless it was cancelled.
 Answer = Callable[[Any, object], None]
 
 
@@ -35,7 +35,10 @@ class AsyncLink(Protocol):
     """One connection to a node."""
 
     def send(self, message: wire.ToNode) -> None:
-        """Write a message without buffering it. Individual submissions have already been coalesced."""
+        """Write a message to the transport immediately.
+
+        The client has already merged single submissions into batches.
+        """
 
     def disconnect(self) -> None:
         """Close the connection."""
@@ -43,9 +46,9 @@ class AsyncLink(Protocol):
 
 @attrs.define(eq=False)
 class CoalescedSubmits:
-    """Transactions that were submitted individually in one event loop turn and are sent together.
+    """Transactions that were submitted individually in one event loop turn and are sent in one message.
 
-    :ivar waiting: the promise of each transaction, in order.
+    :ivar waiting: the Deferred or Future of each transaction, in order.
     """
 
     rm: str
@@ -57,13 +60,13 @@ class CoalescedSubmits:
     waiting: list[Any] = attrs.field(factory=list)
 
     def on_committed(self, effect: effects.DeliverCommitted) -> None:
-        """Complete the promises of the committed transactions."""
+        """Deliver the result of each committed transaction to its Deferred or Future."""
         place, seq, index = effect.place, effect.seq, effect.index
         for offset, result in enumerate(effect.results):
             self.answer(self.waiting[place + offset], Committed(seq, index + offset, result))
 
     def on_failed(self, effect: effects.DeliverFailed) -> None:
-        """Fail the promises of the failed transactions."""
+        """Deliver the error of each failed transaction to its Deferred or Future."""
         ids: Sequence[str | None] = effect.request_ids or (None,) * len(effect.places)
         for place, name in zip(effect.places, ids, strict=True):
             self.answer(self.waiting[place], effect.failure.error(name))
@@ -78,12 +81,12 @@ class BatchCall:
     answer: Answer
 
     def on_committed(self, effect: effects.DeliverCommitted) -> None:
-        """Record committed transactions, and complete the call if they were the last."""
+        """Record committed transactions, and complete the call once every transaction has an outcome."""
         self.outcomes.on_committed(effect)
         self._complete_if_done()
 
     def on_failed(self, effect: effects.DeliverFailed) -> None:
-        """Record failed transactions, and complete the call if they were the last."""
+        """Record failed transactions, and complete the call once every transaction has an outcome."""
         self.outcomes.on_failed(effect)
         self._complete_if_done()
 
@@ -144,9 +147,9 @@ def _nothing() -> None: ...
 
 
 class LoopClient(SessionDriver, AsyncKvCalls):
-    """A client that is driven by an event loop.
+    """The base class of the Twisted and asyncio clients, which run in an event loop's thread.
 
-    :param now_s: the event loop's clock.
+    :param now_s: returns the event loop's current time in seconds.
     """
 
     def __init__(self, session: Session, now_s: Callable[[], float]) -> None:
@@ -178,11 +181,11 @@ class LoopClient(SessionDriver, AsyncKvCalls):
 
     @abstractmethod
     def _promise(self, on_cancel: Callable[[], None] = _nothing) -> Any:
-        """Create a promise that calls ``on_cancel`` if it is cancelled."""
+        """Create a Deferred or Future that calls ``on_cancel`` if it is cancelled."""
 
     @abstractmethod
     def _answer(self, promise: Any, answer: object) -> None:
-        """Complete a promise with a result or an exception, unless it was cancelled."""
+        """Complete a Deferred or Future with a result or an exception, unless it was cancelled."""
 
     @abstractmethod
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> Callable[[], None]:
@@ -203,7 +206,7 @@ class LoopClient(SessionDriver, AsyncKvCalls):
     # --- lifecycle --------------------------------------------------------------------------------
 
     def _enter(self) -> None:
-        """Begin a call. The first call in a process starts the session."""
+        """Start the session if this is the client's first call, or its first since the process forked."""
         if not self._started:
             self._start_session(self._subscribers)
 
@@ -229,7 +232,7 @@ class LoopClient(SessionDriver, AsyncKvCalls):
     # --- transactions -----------------------------------------------------------------------------
 
     def _submit_one(self, rm: str, payload: bytes, mode: Mode | str, timeout_s: float, request_id: str | None) -> Any:
-        """Queue a transaction to be sent with the others from this event loop turn, and return its promise."""
+        """Queue a transaction to be sent at the end of this event loop turn, and return its Deferred or Future."""
         self._check_thread()
         one, wait_s = arguments.data("payload", payload), arguments.seconds("the timeout", timeout_s)
         ids = () if request_id is None else (arguments.text("request_id", request_id),)
@@ -250,7 +253,10 @@ class LoopClient(SessionDriver, AsyncKvCalls):
         return promise
 
     def _flush(self) -> None:
-        """Submit the coalesced transactions, at the end of the turn or before a call that must not overtake them."""
+        """Submit the transactions that were queued during this event loop turn.
+
+        This runs at the end of the turn, or earlier if a call must be ordered after the queued transactions.
+        """
         cancel_turn, self._cancel_turn = self._cancel_turn, None
         if cancel_turn is not None:
             cancel_turn()
@@ -348,8 +354,8 @@ class LoopClient(SessionDriver, AsyncKvCalls):
     def events(self, after: int | None = None) -> Events:
         """Subscribe to cluster events. The subscription continues when the client fails over to another node.
 
-        :param after: start after this event number of the node in use; 0 replays all events that the node retains. By
-            default only new events are delivered.
+        :param after: start after the event with this ID, as numbered by the node that the client is using; 0 replays
+            all events that the node retains. By default only new events are delivered.
         :return: an iterator for ``async for``.
         """
         self._check_thread()

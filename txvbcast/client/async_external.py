@@ -18,7 +18,7 @@ from txvbcast.wire import client_messages as wire
 class AsyncExternalManager:
     """The loop that serves one external resource manager in a Twisted or asyncio client.
 
-    :param run: executes a recipe.
+    :param run: executes a multi-step operation (a generator from :mod:`txvbcast.client.recipes`).
     :param ask: sends a query to a node.
     :param begin_task: runs a coroutine in the background.
     """
@@ -36,7 +36,9 @@ class AsyncExternalManager:
         self._begin_task = begin_task
 
     async def serve(self, payload_bytes_max: Callable[[], int]) -> None:
-        """Fetch and process work from the node until the client is closed."""
+        """Fetch transactions from the node, and have the resource manager vote on or apply them, until the client is
+        closed.
+        """
         runner = self._runner
         try:
             while True:
@@ -51,7 +53,10 @@ class AsyncExternalManager:
             runner.release()
 
     def _vote(self, asked: Iterable[Tx]) -> None:
-        """Collect the manager's votes. Those that it returns synchronously are sent in one message."""
+        """Ask the resource manager to vote on each transaction.
+
+        Votes that it returns synchronously are sent in one message.
+        """
         votes: list[wire.ProgramVote | None] = []
         for tx in asked:
             answer = self._runner.ask(tx)

@@ -99,8 +99,8 @@ class AsyncKvCalls(ABC):
     ) -> KeyValue | None:
         """Return a key's value, or None if the key does not exist.
 
-        :param consistency: ``linearizable`` sees every write that was acknowledged before the call; ``local`` sees what
-            the node in use has applied.
+        :param consistency: ``linearizable`` sees every write that was acknowledged before the call; ``local`` reads the
+            connected node's own copy, which may be stale.
         """
         return results.key_value(await self._ask(results.get_keys(rm, key, consistency), timeout))
 
@@ -120,11 +120,14 @@ class AsyncKvCalls(ABC):
     # --- queries ---------------------------------------------------------------------------------
 
     async def outcome(self, request_id: str, timeout: float = 5.0) -> Committed | None:
-        """Return a transaction's result if the node in use knows it. None does not mean that it was aborted."""
+        """Look up a committed transaction's result by its request ID.
+
+        Return None if the connected node has no record of the ID. That does not mean that the transaction was aborted.
+        """
         return results.committed_or_none(await self._ask(results.ask_outcome(request_id), timeout))
 
     async def status(self, timeout: float = 5.0) -> dict[str, Any]:
-        """Return the status of the node in use and of the cluster, like ``GET /v1/status``."""
+        """Return the status of the connected node and of the cluster, like ``GET /v1/status``."""
         return results.status_document(await self._ask(wire.AskStatus(1), timeout))
 
     # --- several keys, watches, leases and locks -----------------------------------------------------
@@ -190,7 +193,9 @@ class AsyncKvCalls(ABC):
         await runner.serve(self._payload_bytes_max)
 
     async def _run(self, flow: Flow[T]) -> T:
-        """Execute the requests of a recipe, and return the recipe's result."""
+        """Run a multi-step operation from :mod:`txvbcast.client.recipes`: execute each request that the generator
+        yields, and return its result.
+        """
         answer: Any = None
         error: SubmissionError | None = None
         while True:
@@ -263,7 +268,7 @@ class Lease:
 
     @property
     def lost(self) -> str:
-        """The reason why automatic renewal may have lost this lease, or an empty string if no loss has been
+        """The reason why this lease may have expired despite automatic renewal, or an empty string if no loss has been
         detected.
         """
         return self._schedule.lost

@@ -28,13 +28,15 @@ class Batch:
 
     :ivar payloads: the payload of each transaction, dropped once its outcome has been reported.
     :ivar payload_bytes: the total size of the remaining payloads.
-    :ivar first: the number of the first transaction, or 0 if the batch has ``request_ids`` instead.
-    :ivar states: the state of each transaction: QUEUED, SENT over the link in use, HELD for a retry after it failed in
-        doubt, or REPORTED to the caller.
-    :ivar doubts: 1 for each transaction with an attempt that may commit it but will never be answered.
+    :ivar first: the sequence number that the client assigned to the first transaction, or 0 if the caller supplied
+        ``request_ids``.
+    :ivar states: the state of each transaction: QUEUED, SENT over the current connection, HELD for a retry because it
+        failed while an earlier attempt may still commit it, or REPORTED to the caller.
+    :ivar doubts: one byte per transaction, set to 1 if it is in doubt: it was sent and may commit, but no response to
+        that attempt will arrive.
     :ivar unreported: the number of transactions whose outcome has not been reported.
     :ivar failures: the latest failure of each HELD transaction, by offset.
-    :ivar attempts: the attempts that are not fully answered.
+    :ivar attempts: the transmissions of this batch for which responses are still outstanding.
     """
 
     ticket: int
@@ -80,7 +82,7 @@ class Batch:
         return size
 
     def may_commit(self, offset: int) -> bool:
-        """Return whether some attempt may still commit the transaction at ``offset``."""
+        """Return whether the transaction at ``offset`` may still commit as a result of having been sent earlier."""
         return bool(self.doubts[offset]) or any(attempt.waits(offset) for attempt in self.attempts)
 
     @property
@@ -91,10 +93,10 @@ class Batch:
 
 @attrs.define(eq=False)
 class Attempt:
-    """A part of a batch that was sent over one link.
+    """One transmission of consecutive transactions of a batch over one connection.
 
     :ivar start: the batch offset of its first transaction.
-    :ivar waiting: 1 for each of its transactions that the node has not answered.
+    :ivar waiting: one byte per transaction, set to 1 until the node has responded for that transaction.
     """
 
     number: int

@@ -88,7 +88,7 @@ class Client:
 
     @property
     def node_id(self) -> int:
-        """The ID of the node in use, or 0 while there is none."""
+        """The ID of the node to which the client sends its requests, or 0 while there is none."""
         return self._driver.node_id
 
     @property
@@ -98,7 +98,9 @@ class Client:
 
     @property
     def session(self) -> str:
-        """This client's name in request IDs, which have the form ``session#number``, numbered from 1."""
+        """The session name that prefixes this client's generated request IDs: ``session#1``, ``session#2`` and so
+        on.
+        """
         return self._driver.session
 
     def start(self, timeout_s: float) -> None:
@@ -119,7 +121,7 @@ class Client:
         self._driver.close()
 
     def on_data(self, number: int, decoder: FrameDecoder[wire.ClientMessage], data: bytes) -> None:
-        """Process data received on link ``number``. Applications do not need to call this."""
+        """Process data received on the connection with ID ``number``. Applications do not need to call this."""
         self._driver.on_data(number, decoder, data)
 
     def on_forked(self) -> None:
@@ -206,8 +208,8 @@ class Client:
     def get(self, key: str, consistency: str = "linearizable", timeout: float = 5.0, rm: str = "kv") -> KeyValue | None:
         """Return a key's value, or None if the key does not exist.
 
-        :param consistency: ``linearizable`` sees every write that was acknowledged before the call; ``local`` sees what
-            the node in use has applied.
+        :param consistency: ``linearizable`` sees every write that was acknowledged before the call; ``local`` reads the
+            connected node's own copy, which may be stale.
         """
         return results.key_value(self._driver.ask(results.get_keys(rm, key, consistency), timeout))
 
@@ -304,7 +306,9 @@ class Client:
             runner.release()
 
     def run(self, flow: Flow[T]) -> T:
-        """Execute the requests of a recipe from :mod:`txvbcast.client.recipes`, and return the recipe's result."""
+        """Run a multi-step operation from :mod:`txvbcast.client.recipes`: execute each request that the generator
+        yields, and return its result.
+        """
         answer: Any = None
         error: SubmissionError | None = None
         while True:
@@ -329,11 +333,14 @@ class Client:
     # --- queries -------------------------------------------------------------------------------------
 
     def outcome(self, request_id: str, timeout: float = 5.0) -> Committed | None:
-        """Return a transaction's result if the node in use knows it. None does not mean that it was aborted."""
+        """Look up a committed transaction's result by its request ID.
+
+        Return None if the connected node has no record of the ID. That does not mean that the transaction was aborted.
+        """
         return results.committed_or_none(self._driver.ask(results.ask_outcome(request_id), timeout))
 
     def status(self, timeout: float = 5.0) -> dict[str, Any]:
-        """Return the status of the node in use and of the cluster, like ``GET /v1/status``."""
+        """Return the status of the connected node and of the cluster, like ``GET /v1/status``."""
         return results.status_document(self._driver.ask(wire.AskStatus(1), timeout))
 
     # --- events ------------------------------------------------------------------------------------------
@@ -341,8 +348,8 @@ class Client:
     def events(self, after: int | None = None) -> Events:
         """Subscribe to cluster events. The subscription continues when the client fails over to another node.
 
-        :param after: start after this event number of the node in use; 0 replays all events that the node retains. By
-            default only new events are delivered.
+        :param after: start after the event with this ID, as numbered by the node that the client is using; 0 replays
+            all events that the node retains. By default only new events are delivered.
         """
         return Events(self, *self._driver.subscribe(after))
 

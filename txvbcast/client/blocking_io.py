@@ -61,7 +61,10 @@ class _Link:
 
     @property
     def connected(self) -> socket.socket:
-        """The socket, which exists from dialling until the link is dropped."""
+        """The connection's socket.
+
+        It exists from the start of the connection attempt until the connection is dropped.
+        """
         assert self.sock is not None
         return self.sock
 
@@ -182,7 +185,7 @@ class BlockingDriver(SessionDriver):
             ticket = next(self._tickets)
             self._submissions[ticket] = outcomes
             try:
-                now_s = self._catch_up()
+                now_s = self._process_pending_input()
                 pending = self._session.submit(now_s, ticket, rm, many, arguments.mode(mode), timeout, request_ids)
                 self._run_effects(pending)
                 self._wait(lambda: outcomes.complete)
@@ -211,7 +214,7 @@ class BlockingDriver(SessionDriver):
             ticket = next(self._tickets)
             self._queries[ticket] = query
             try:
-                self._run_effects(self._session.ask(self._catch_up(), ticket, message, timeout_s))
+                self._run_effects(self._session.ask(self._process_pending_input(), ticket, message, timeout_s))
                 self._wait(lambda: query.answer is not None)
             finally:
                 del self._queries[ticket]
@@ -238,11 +241,11 @@ class BlockingDriver(SessionDriver):
     # --- events ------------------------------------------------------------------------------------------
 
     def subscribe(self, after: int | None) -> tuple[int, EventBuffer]:
-        """Subscribe to events. Return the subscription's ticket and its event queue."""
+        """Subscribe to events. Return the subscription's ID, for :meth:`unsubscribe`, and its event queue."""
         with self._lock:
             self._enter()
             ticket = next(self._tickets)
-            pending = self._session.subscribe(self._catch_up(), time.time(), ticket, after)
+            pending = self._session.subscribe(self._process_pending_input(), time.time(), ticket, after)
             waiting = self._subscribers[ticket] = EventBuffer()
             self._run_effects(pending)
         return ticket, waiting
@@ -256,7 +259,7 @@ class BlockingDriver(SessionDriver):
         with self._lock:
             if not self._closed:
                 self._enter()
-                self._catch_up()  # with a zero timeout, this is the only poll
+                self._process_pending_input()  # with a zero timeout, this is the only poll
                 self._wait(lambda: self._closed or waiting.ready, until_s)
             return None if self._closed else waiting.take()
 
@@ -272,7 +275,7 @@ class BlockingDriver(SessionDriver):
     # --- session effects -------------------------------------------------------------------------------
 
     def _enter(self) -> None:
-        """Begin a call. The first call in a process starts the session.
+        """Check that the client can accept a call, and start the session if this is the first call in this process.
 
         :raises ClientClosed: the client is closed.
         :raises RuntimeError: a signal handler made this call in the middle of another one.
@@ -294,7 +297,7 @@ class BlockingDriver(SessionDriver):
 
     # --- waiting, with the lock held -------------------------------------------------------------------
 
-    def _catch_up(self) -> float:
+    def _process_pending_input(self) -> float:
         """Process the input that arrived since the last call, and return the current time."""
         if not self._poller:
             self._dispatch(self._selector.select(0.0))
@@ -352,7 +355,7 @@ class BlockingDriver(SessionDriver):
         for key, events in ready:
             link: _Link | None = key.data
             if link is None:
-                with suppress(BlockingIOError):  # a signal handler has read it
+                with suppress(BlockingIOError):  # a call from a signal handler has already read the data
                     self._wake_reader.recv(_READ_BYTES)
                 continue
             if events & selectors.EVENT_WRITE and link.number in self._links:
@@ -425,7 +428,7 @@ class BlockingDriver(SessionDriver):
         try:
             data = link.connected.recv(_READ_BYTES)
         except BlockingIOError:
-            return  # a signal handler has read it
+            return  # a call from a signal handler has already read the data
         except OSError as error:
             self._lost(link, f"connection lost: {error.strerror}")
             return

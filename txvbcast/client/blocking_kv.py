@@ -27,7 +27,7 @@ class BlockingHost(Protocol):
     """The methods of the blocking client that leases and locks use."""
 
     def run(self, flow: Flow[T], /) -> T:
-        """Execute a recipe and return its result."""
+        """Run a multi-step operation from :mod:`txvbcast.client.recipes`, and return its result."""
 
     def lease(self, ttl: int, timeout: float, rm: str, /) -> Lease:
         """Grant a lease."""
@@ -90,7 +90,7 @@ class Lease:
 
     @property
     def lost(self) -> str:
-        """The reason why automatic renewal may have lost this lease, or an empty string if no loss has been
+        """The reason why this lease may have expired despite automatic renewal, or an empty string if no loss has been
         detected.
         """
         return self._schedule.lost

@@ -25,34 +25,43 @@ from txvbcast.wire.client_messages import (
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """A request to connect to ``address``. The driver then calls ``opened``, or ``closed`` on failure."""
+    """A request to connect to ``address``.
+
+    The driver then calls the session's ``opened`` method, or ``closed`` on failure.
+    """
 
     link: int
     address: str
 
 
 class Close(msgspec.Struct, frozen=True):
-    """A request to close a connection or cancel its dial. The driver reports nothing further about it."""
+    """A request to close a connection or cancel the attempt to open it. The driver reports no further events for it."""
 
     link: int
     reason: str
 
 
 class Send(msgspec.Struct, frozen=True):
-    """A request to write a message. There is no flow control, because the session limits outstanding requests."""
+    """A request to write a message to a connection.
+
+    No flow control is needed, because the session limits outstanding requests.
+    """
 
     link: int
     message: ToNode
 
 
 class SetTimer(msgspec.Struct, frozen=True):
-    """A request to call ``due`` at ``at_s``. It replaces the previous timer."""
+    """A request to call the session's ``due`` method at time ``at_s``. It replaces the previous timer."""
 
     at_s: float
 
 
 class Using(msgspec.Struct, frozen=True):
-    """A notice that requests now go to node ``node_id``. If that is 0, they are queued until a node is available."""
+    """A notice that requests now go to node ``node_id``.
+
+    If that is 0, requests are queued until a node is available.
+    """
 
     node_id: int
 
@@ -64,11 +73,11 @@ class AllRefused(msgspec.Struct, frozen=True):
 
 
 class DeliverCommitted(msgspec.Struct, frozen=True):
-    """The results of consecutive committed transactions of one submission.
+    """The results of consecutive committed transactions of one submit call.
 
-    :ivar place: the offset of the first of them in the submission.
-    :ivar seq: their log entry.
-    :ivar index: the position of the first of them in that entry.
+    :ivar place: the offset of the first transaction among the call's payloads.
+    :ivar seq: the log entry that contains the transactions.
+    :ivar index: the position of the first transaction in that entry.
     """
 
     ticket: int

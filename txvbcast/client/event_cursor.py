@@ -16,8 +16,8 @@ from txvbcast.client.effects import Event
 from txvbcast.wire.client_messages import Following, Place
 from txvbcast.wire.messages import Count
 
-#: Nodes of the first release do not report log positions, so their events are deduplicated by time. Clocks may differ
-#: by this much without an event being lost.
+#: Nodes that run the first release do not report log positions, so their events are deduplicated by timestamp. The
+#: clocks of two nodes may differ by this much without an event being lost.
 CLOCK_SKEW_S: Final = 1.0
 
 
@@ -37,12 +37,13 @@ class EventDetails(msgspec.Struct, frozen=True):
 class EventCursor:
     """The position of one subscriber in the event stream.
 
-    :ivar place: the position up to which events were delivered. Its ``life`` (the node's incarnation) is empty until
-        the current node has confirmed the subscription.
-    :ivar since: the position from which the current node resumed.
-    :ivar by_clock: whether the current node may repeat delivered events that can be recognized only by their time.
+    :ivar place: the position up to which events were delivered. Its ``life`` field (the node's incarnation) is empty
+        until the current node has confirmed the subscription.
+    :ivar since: the position from which the current node resumed the stream.
+    :ivar by_clock: whether duplicates must be detected by timestamp, because no log position was known at the last
+        failover.
     :ivar reported_by: the node that reported the last delivered event.
-    :ivar last_event_s: the time of the last delivered event, or initially of the subscription.
+    :ivar last_event_s: the timestamp of the last delivered event, or initially the time of subscribing.
     """
 
     place: Place = Place()
@@ -58,18 +59,24 @@ class EventCursor:
         return self.since
 
     def on_following(self, message: Following) -> None:
-        """Adopt the position from which the node resumes. Times are still compared if no log position was known."""
+        """Record the position from which the node has confirmed that it resumes the stream.
+
+        If the cursor had no log position, duplicates continue to be detected by timestamp.
+        """
         self.by_clock = self.by_clock and not self.place.seq
         self.place = message.place
         if self.place.seq < self.since.seq:  # the log was truncated, so seqs and epochs will recur
             self.since = self.place
 
     def on_event(self, event: Event) -> bool:
-        """Advance the cursor, and return True, unless another node has already reported ``event``."""
+        """Advance the cursor past ``event``.
+
+        Return False if the event is a duplicate that another node has already reported.
+        """
         details = msgspec.convert(event.document, EventDetails)
         if self.place.life:
             self.place = replace(self.place, event=details.id)
-        if self._is_earlier(event) if self.by_clock else self._is_known(details):
+        if self._is_earlier(event) if self.by_clock else self._is_duplicate(details):
             return False
         self.by_clock = False
         self.reported_by, self.last_event_s = event.reported_by, event.time_s
@@ -80,8 +87,11 @@ class EventCursor:
         overlap_s = 0.0 if event.reported_by == self.reported_by else CLOCK_SKEW_S
         return event.time_s <= self.last_event_s - overlap_s
 
-    def _is_known(self, details: EventDetails) -> bool:
-        """Return whether the previous node already reported this event, which a lagging node sees only now."""
+    def _is_duplicate(self, details: EventDetails) -> bool:
+        """Return whether the node used before the failover already reported this event.
+
+        A lagging node may emit it again.
+        """
         if details.kind == "master_changed":
             return details.epoch < self.since.epoch
         return 0 < details.seq < self.since.seq

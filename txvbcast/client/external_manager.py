@@ -35,7 +35,7 @@ _Key = tuple[str, int]
 
 
 class _Pending(enum.Enum):
-    """The state of a transaction on which the manager has not voted yet."""
+    """The state of a transaction on which the external resource manager has not voted yet."""
 
     WANTED = "wanted"
     ABANDONED = "abandoned"
@@ -61,7 +61,7 @@ class ExternalManagerRunner:
 
     @property
     def question(self) -> wire.AskWork:
-        """The query that fetches the next work from the node."""
+        """The query that fetches the next vote requests, aborts, commits and snapshot chunks from the node."""
         return wire.AskWork(
             1, self.rm, self._applied, self._incarnation, self._newest_received, self._snapshot_seq, len(self._chunks)
         )
@@ -83,7 +83,11 @@ class ExternalManagerRunner:
         return [tx for key, tx in asked.items() if key not in self._pending]
 
     def release(self) -> None:
-        """Abort all prepared transactions, because their outcomes will no longer be reported."""
+        """Abort all prepared transactions.
+
+        Called when the client gets a new registration with a node or stops serving, because it will then never be told
+        whether they were aborted.
+        """
         for key in (*self._pending, *self._prepared):
             self._abandon(key)
 
@@ -124,7 +128,10 @@ class ExternalManagerRunner:
     # --- votes -----------------------------------------------------------------------------------
 
     def ask(self, tx: Tx) -> Any:
-        """Call the manager's ``prepare``. Pass the result to :meth:`vote`, after awaiting it if it is an awaitable."""
+        """Call the resource manager's ``prepare`` for ``tx``.
+
+        Pass the result to :meth:`vote`, after awaiting it if necessary.
+        """
         self._pending[_key(tx)] = _Pending.WANTED
         if self._prepared.pop(_key(tx), None) is not None:
             return True  # already prepared; the earlier vote was lost
@@ -190,9 +197,10 @@ def _reason(answer: object) -> str:
 
 
 def next_work(runner: ExternalManagerRunner) -> Flow[wire.Work]:
-    """Wait for the next work from the node.
+    """Wait until the node has vote requests, decisions or snapshot chunks for the external resource manager.
 
-    :raises BadRequest: the resource manager is not external, or its state does not match the nodes'.
+    :raises BadRequest: the resource manager is not configured as external, or its state does not match that of the
+        nodes.
     """
     while True:
         try:
@@ -208,7 +216,10 @@ def next_work(runner: ExternalManagerRunner) -> Flow[wire.Work]:
 def offer_snapshot(
     runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int
 ) -> Flow[Iterator[SubmitStep]]:
-    """Offer a snapshot to the nodes. Return the chunks to submit in order, or none if the offer is declined."""
+    """Offer the nodes a snapshot of the external resource manager.
+
+    Return the submissions that upload its chunks in order, or an empty iterator if the nodes decline the offer.
+    """
     sender, rm = secrets.token_urlsafe(9), state_manager(runner.rm)
     taken = yield from _submit_until_committed(
         SubmitStep(rm, encode_state_message(Offer(sender, keep_bytes)), CHUNK_TIMEOUT_S, f"{sender}.offer")
@@ -221,7 +232,7 @@ def offer_snapshot(
 
 
 def send_snapshot(chunks: Iterator[SubmitStep]) -> Flow[None]:
-    """Submit the chunks of a snapshot, and stop early if the nodes no longer want them."""
+    """Submit the chunks of a snapshot in order, and stop early if the nodes reject one."""
     for chunk in chunks:
         taken = yield from _submit_until_committed(chunk)
         if not taken.result:

@@ -1,4 +1,4 @@
-"""The exceptions that are specific to clients, and their creation from failure messages."""
+"""Client-specific exceptions, and the conversion of a node's failure messages to exceptions."""
 
 from __future__ import annotations
 

@@ -52,10 +52,11 @@ class LeaseKeepAlive:
         self.lost = reason
 
     def on_failed(self, asked_s: float, reason: str) -> None:
-        """Record a renewal whose outcome is unknown.
+        """Record that a renewal requested at ``asked_s`` failed without showing that the lease is gone, and schedule a
+        retry.
 
-        The lease counts as lost only if the failed request was sent after the TTL had passed. A machine that was paused
-        may find that its lease was suspended in the meantime.
+        The lease is considered lost only if that request was sent after the TTL had passed. A client whose machine was
+        paused thus gets one more try, because the cluster may have suspended the lease during the pause.
         """
         self._next_s = asked_s + min(RETRY_DELAY_S, self._ttl_s / 3)
         if asked_s - self._renewed_s > self._ttl_s:

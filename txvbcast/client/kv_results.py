@@ -77,7 +77,7 @@ def key_info(state: wire.KeyState) -> KeyInfo:
 
 
 class WatchCursor:
-    """The position of a watch, which is independent of the node that serves it.
+    """The position of a watch in the log, which stays valid when the client fails over to another node.
 
     :param since: the first log entry to deliver; 0 is the oldest one available, and None starts now.
     :raises TypeError: an argument has the wrong type.
@@ -91,7 +91,7 @@ class WatchCursor:
         self._part: tuple[KeyInfo, ...] = ()  # keys of an entry that spans several responses
 
     def add(self, answer: wire.Changes) -> None:
-        """Queue the changes in the response to ``question``, and advance that query.
+        """Queue the changes in a node's response, and update ``question`` to the query for the changes that follow.
 
         :raises HistoryCompacted: the requested changes are no longer in the key history.
         """

@@ -11,11 +11,12 @@ from txvbcast.client.batch import Attempt
 from txvbcast.client.query import Query
 from txvbcast.client.targets import DialTarget
 
-#: The timeout for connecting and receiving Welcome. The kernel of a frozen host still accepts connections.
+#: The timeout for connecting and receiving the node's Welcome message. Connecting alone proves nothing, because the
+#: kernel of a frozen host still accepts connections.
 WELCOME_S: Final = 3.0
 #: The ping interval on a link without outstanding requests.
 IDLE_PING_S: Final = 5.0
-#: The silence timeout in seconds, if neither the application nor the node specifies one.
+#: How long a node may stay silent during a request, in seconds, if neither the application nor the node specifies it.
 SILENCE_TIMEOUT_S: Final = 0.8
 
 
@@ -25,8 +26,8 @@ class LinkState(enum.Enum):
     DIALLING = "dialling"
     GREETING = "greeting"  # ClientHello sent, waiting for Welcome
     READY = "ready"
-    SPARE = "spare"  # the node is not normal, but forwards requests
-    LEAVING = "leaving"  # only waiting for outstanding responses
+    SPARE = "spare"  # the node cannot serve requests itself at present, but forwards them
+    LEAVING = "leaving"  # draining: no new requests, only waiting for outstanding responses
 
 
 @attrs.define(eq=False)
@@ -34,16 +35,16 @@ class NodeLink:
     """A connection to a node.
 
     :ivar silence_timeout_s: how long the node may stay silent while a request is outstanding.
-    :ivar since_s: the time at which the link was dialled.
+    :ivar since_s: the time at which the connection attempt began.
     :ivar heard_s: the time at which the last message was received.
     :ivar busy_s: the time since which requests have been outstanding, or None if the link is idle.
     :ivar pinged_s: the time at which the unanswered Ping was sent, or None.
     :ivar no_quorum_until_s: the time until which other nodes are preferred, because this one reported having no quorum.
-    :ivar standby: whether the node was told that the client is using another node.
+    :ivar standby: whether the client has told the node that this connection is only kept open for failover.
     :ivar outstanding: the number of transactions that the node has not answered.
     :ivar newest: the highest message type number that the node understands.
-    :ivar attempts: the outstanding attempts, by the number under which they were sent.
-    :ivar queries: the outstanding queries, by the number under which they were sent.
+    :ivar attempts: the Submit messages that are not fully answered, by message ID.
+    :ivar queries: the outstanding queries, by message ID.
     """
 
     number: int
@@ -71,11 +72,11 @@ class NodeLink:
 
     @property
     def idle(self) -> bool:
-        """Whether the node owes no response."""
+        """Whether no transaction or query on this connection is waiting for a response. Long polls do not count."""
         return not self.outstanding and not any(query.awaited for query in self.queries.values())
 
     def check_s(self) -> float:
-        """Return the time at which a silent link must be pinged or given up."""
+        """Return the time at which this connection must be pinged or dropped if the node stays silent until then."""
         if self.state in (LinkState.DIALLING, LinkState.GREETING):
             return self.since_s + WELCOME_S
         if self.pinged_s is not None:

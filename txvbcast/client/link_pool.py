@@ -1,10 +1,11 @@
-"""Manage a client's connections: dial nodes, choose the one to use, and detect dead links.
+"""Manage a client's connections: dial nodes, choose the one to use, and detect dead connections.
 
-One link is in use, and a standby link to another node is kept ready. When a node sends Leaving, the client fails over
-immediately, but keeps the link until its outstanding requests are answered. A node that is not normal reports the
-addresses of the others. It is used only if it forwards requests and none of the others responds.
+The client sends requests over one connection, and keeps a standby connection to another node ready. When a node sends
+Leaving, the client fails over immediately, but keeps the connection until its outstanding requests are answered. A node
+that cannot serve requests (its standing is not ``normal``) reports the addresses of the other nodes. The client uses
+such a node only if it forwards requests and no other node responds.
 
-A link with outstanding requests is dropped after ``silence_timeout_s`` of silence, but only once a Ping has gone
+A connection with outstanding requests is dropped after ``silence_timeout_s`` of silence, but only once a Ping has gone
 unanswered for half that time. Time during which this process was paused does not count.
 """
 
@@ -107,7 +108,7 @@ class LinkPool:
         return ""
 
     def _unusable(self, welcome: Welcome) -> str:
-        """Return why a link to this member is not needed or cannot be used now, or an empty string."""
+        """Return why the node that sent ``welcome`` cannot be used now or is already connected, or an empty string."""
         if not welcome.serving and (not welcome.passes_on or self.of_state(LinkState.READY)):
             return f"node {welcome.node_id} is not accepting transactions"
         if any(other.node_id == welcome.node_id for other in self.of_state(LinkState.READY, LinkState.SPARE)):
@@ -125,12 +126,12 @@ class LinkPool:
             self._out.append(AllRefused(self.targets.problems()))
 
     def on_leaving(self, now_s: float, link: NodeLink, leaving: Leaving) -> None:
-        """Stop sending new requests to a node that is about to be absent."""
+        """Stop sending new requests to a node that has announced a pause or shutdown."""
         link.state = LinkState.LEAVING
         link.target.leaves(now_s, leaving.reason)
 
     def on_no_quorum(self, now_s: float, link: NodeLink) -> None:
-        """Prefer other nodes for a while, because this one has no quorum."""
+        """Prefer other nodes for a while, because the node on ``link`` has reported that it has no quorum."""
         link.no_quorum_until_s = now_s + link.silence_timeout_s
 
     def lose(self, now_s: float, link: NodeLink, problem: str) -> None:
@@ -147,7 +148,10 @@ class LinkPool:
     # --- choosing and dialling links ---------------------------------------------------------
 
     def choose(self, now_s: float) -> NodeLink | None:
-        """Choose and return the link to use: the current one while it is good, otherwise another ready one."""
+        """Choose and return the connection for new requests, or None if there is none.
+
+        The current connection is kept unless it is no longer usable or its node has recently reported having no quorum.
+        """
 
         def worse(link: NodeLink) -> tuple[bool, bool, int]:
             return now_s < link.no_quorum_until_s, link is not self.in_use, link.number
@@ -164,12 +168,14 @@ class LinkPool:
         return self.in_use
 
     def _last_resort(self) -> list[NodeLink]:
-        """Return the spare links if every other address has failed, otherwise none."""
+        """Return the connections to nodes that only forward requests, provided that every other address has failed."""
         spare = self.of_state(LinkState.SPARE)
         return spare if self.targets.all_failed({link.target for link in spare}) else []
 
     def _leave_spare(self, now_s: float) -> None:
-        """Drain the links to nodes that only forward requests, now that a normal node is available."""
+        """Drain the connections to nodes that only forward requests, now that a node that serves them itself is
+        available.
+        """
         for link in self.of_state(LinkState.SPARE):
             link.state = LinkState.LEAVING
             link.target.leaves(now_s, f"node {link.node_id} is not normal")
@@ -215,7 +221,7 @@ class LinkPool:
     # --- time ----------------------------------------------------------------------------------
 
     def silent(self, now_s: float) -> list[NodeLink]:
-        """Ping the links that are due for it, and return those that have timed out."""
+        """Ping the connections that have been silent for too long, and return the connections that have timed out."""
         lost = []
         for link in self._links.values():
             if link.check_s() > now_s:
@@ -235,11 +241,13 @@ class LinkPool:
             link.pinged_s = now_s if link.pinged_s is not None else None
 
     def in_use_check_s(self) -> float | None:
-        """Return the time of the next check of the link in use, or None if there is no such link."""
+        """Return the time of the next liveness check of the active connection, or None if there is no active
+        connection.
+        """
         return self.in_use.check_s() if self.in_use is not None else None
 
     def next_s(self) -> float | None:
-        """Return the time of the next link check or dial, or None if there is none."""
+        """Return the time of the next liveness check or connection attempt, or None if neither is due."""
         times = [link.check_s() for link in self._links.values()]
         ready = len(self.of_state(LinkState.READY))
         dials = len(self.of_state(LinkState.DIALLING, LinkState.GREETING))
@@ -250,7 +258,7 @@ class LinkPool:
         return min(times, default=None)
 
     def retire(self, links: Iterable[NodeLink]) -> None:
-        """Close those of ``links`` that are draining and have no outstanding requests."""
+        """Close every connection in ``links`` that is draining and has no outstanding requests."""
         for link in tuple(links):
             if link.leaving and link.idle:
                 self.disconnect(link, "the node is leaving")

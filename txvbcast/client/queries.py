@@ -96,14 +96,17 @@ class Queries:
     # --- link changes ----------------------------------------------------------------------------
 
     def use(self, now_s: float, link: NodeLink) -> None:
-        """Resend all open queries and subscriptions on ``link``, which is now in use."""
+        """Resend all open queries and subscriptions on ``link``, after the client has switched to that connection."""
         for query in tuple(self._open.values()):
             if isinstance(query.message, wire.Follow) and query.begun:
                 query.message = wire.Follow(1, 0, query.progress.move())
             self._send(now_s, query, link)
 
     def leave(self, link: NodeLink) -> None:
-        """Cancel the subscriptions on a link that is no longer in use. Responses to its queries still count."""
+        """Cancel the subscriptions on a connection that the client has switched away from.
+
+        Responses to the queries that are outstanding on that connection are still accepted.
+        """
         self._unsubscribe(link, *link.queries.values())
 
     def on_lost(self, link: NodeLink) -> None:

@@ -34,5 +34,8 @@ class Query:
 
     @property
     def awaited(self) -> bool:
-        """Whether a prompt response is due. Subscriptions and long polls for changes or work may stay silent."""
+        """Whether the node should respond promptly.
+
+        This is false for subscriptions and long polls, which may stay silent.
+        """
         return not isinstance(self.message, (wire.Follow, wire.AskChanges, wire.AskWork))

@@ -122,7 +122,10 @@ class _Link(Protocol):
             self._client.on_lost(self._number, f"connection lost: {reason.getErrorMessage()}")
 
     def send(self, message: wire.ToNode) -> None:
-        """Write a message without buffering it. Individual submissions have already been coalesced."""
+        """Write a message to the transport immediately.
+
+        The client has already merged single submissions into batches.
+        """
         send(self.transport, encode_frame(message))
 
     def disconnect(self) -> None:
@@ -131,7 +134,7 @@ class _Link(Protocol):
         tcp.abortConnection()
 
     def detach(self) -> None:
-        """Detach from a connection that belongs to the parent process, without disturbing it there."""
+        """In a forked child, drop a connection inherited from the parent process, without closing it for the parent."""
         self._client = None
         self._tcp.stopReading()
         self._tcp.stopWriting()

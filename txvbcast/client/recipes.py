@@ -44,7 +44,10 @@ T = TypeVar("T")
 
 @attrs.frozen
 class SubmitStep:
-    """A recipe step that submits a transaction. Its result is Committed."""
+    """A request, yielded by a multi-step operation, to submit a transaction.
+
+    The client sends back the Committed result.
+    """
 
     rm: str
     payload: bytes
@@ -54,7 +57,7 @@ class SubmitStep:
 
 @attrs.frozen
 class QueryStep:
-    """A recipe step that sends a query. A timeout of None means no limit."""
+    """A request, yielded by a multi-step operation, to send a query. A timeout of None means no limit."""
 
     message: QueryMessage
     timeout_s: float | None
@@ -62,7 +65,7 @@ class QueryStep:
 
 @attrs.frozen
 class SleepStep:
-    """A recipe step that waits for ``delay_s`` seconds."""
+    """A request, yielded by a multi-step operation, to wait for ``delay_s`` seconds."""
 
     delay_s: float
 
@@ -111,7 +114,10 @@ def _result(rm: str, response: bytes) -> CommandResult:
 
 
 def _not_applied(rm: str, result: bytes) -> SubmissionError:
-    """Return the error for an undecodable result: ``rm`` is not a key-value store, or its feature level is too low."""
+    """Return the error for a command result that cannot be decoded.
+
+    Either ``rm`` is not a key-value store, or the cluster's feature level is too low for the command.
+    """
     try:
         decode_result(result)
     except ValueError:
@@ -164,7 +170,12 @@ def _transaction(conditions: Sequence[Compare], then: Sequence[KeyStep], otherwi
 
 
 def _all(name: str, given: object, kinds: tuple[type, ...], makers: str) -> tuple[Any, ...]:
-    """Check that ``given`` is a sequence of ``kinds``, built by the functions ``makers``, and return it as a tuple."""
+    """Check that every item of the argument ``given`` is an instance of one of ``kinds``, and return the items as a
+    tuple.
+
+    :param name: the argument's name, for error messages.
+    :param makers: the names of the functions that build valid items, for error messages.
+    """
     many = tuple(given) if isinstance(given, Iterable) else (None,)
     if not all(isinstance(each, kinds) for each in many):
         raise TypeError(f"{name} must be a list built with {makers} from txvbcast.client.steps, got {shortened(given)}")
@@ -232,12 +243,13 @@ def lock_name(name: object) -> str:
 
 @attrs.frozen
 class LockClaim:
-    """A claim to a lock: a leased key under the lock's name. The claim with the oldest key holds the lock.
+    """One client's request for a lock, represented by a leased key under the lock's name. The oldest such key holds the
+    lock.
 
-    ``etcdctl lock`` and ``vbcast kv lock`` use the same keys, so all three exclude each other.
+    ``etcdctl lock`` and ``vbcast kv lock`` use the same keys, so they and this client exclude each other.
 
     :ivar ttl_s: the TTL of the lease.
-    :ivar holder: a description of the claimant, which is shown to those waiting for the lock.
+    :ivar holder: a description of the client, which is shown to other clients that wait for the lock.
     """
 
     rm: str
@@ -248,7 +260,7 @@ class LockClaim:
 
     @property
     def key(self) -> str:
-        """The key that represents this claim."""
+        """The key that represents this client in the lock's queue."""
         return f"{self.name}/{self.lease:x}"
 
 

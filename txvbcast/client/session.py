@@ -94,7 +94,7 @@ class Session:
 
     @property
     def node_id(self) -> int:
-        """The ID of the node in use, or 0 if there is none."""
+        """The ID of the node to which requests are sent, or 0 if there is none."""
         return self._links.in_use.node_id if self._links.in_use is not None else 0
 
     @property
@@ -114,7 +114,9 @@ class Session:
 
     @property
     def done(self) -> int:
-        """The transaction number up to which all outcomes are reported and will not be queried again."""
+        """The highest transaction number up to which the client needs no more results, so that nodes may discard
+        them.
+        """
         return self._transactions.done()
 
     def problems(self) -> str:
@@ -125,7 +127,7 @@ class Session:
 
     def start(self, now_s: float) -> list[Effect]:
         """Start connecting."""
-        return self._settle(now_s)
+        return self._update_links(now_s)
 
     def submit(
         self,
@@ -186,7 +188,7 @@ class Session:
         return self._effects(now_s)
 
     def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None = None) -> list[Effect]:
-        """Subscribe to events, starting now or after event number ``after`` of the node in use.
+        """Subscribe to events, starting now or after the event that the connected node numbered ``after``.
 
         :param wall_s: the current wall-clock time in seconds since the Unix epoch, for comparison with event times.
         :raises TypeError: ``after`` is not an integer.
@@ -209,7 +211,7 @@ class Session:
         for link in self._links.of_state(*LinkState):
             self._links.disconnect(link, reason)
         self._links.in_use = None
-        return self._take()
+        return self._drain_effects()
 
     # --- network and timer inputs ----------------------------------------------------------------
 
@@ -225,15 +227,18 @@ class Session:
         link = self._links.find(number)
         if link is not None:
             self._lose(now_s, link, reason)
-        return self._settle(now_s)
+        return self._update_links(now_s)
 
     def refused(self, now_s: float, number: int, reason: str) -> list[Effect]:
-        """Handle a connection on which one side rejected the other, so that an early redial would also fail."""
+        """Handle a connection on which the client or the node rejected the other, as in a failed TLS handshake.
+
+        Retrying soon would fail again, so the address gets a long backoff.
+        """
         link = self._links.find(number)
         if link is not None:
             self._links.on_refused(now_s, link, wire.Refused(reason))
             self._forget(link)
-        return self._settle(now_s)
+        return self._update_links(now_s)
 
     def received(self, now_s: float, number: int, message: wire.ClientMessage) -> list[Effect]:
         """Handle a message from a node."""
@@ -257,7 +262,7 @@ class Session:
                 self._transactions.on_failed(now_s, link, message)
                 if message.kind is wire.FailureKind.NO_QUORUM:
                     self._links.on_no_quorum(now_s, link)
-                    return self._settle(now_s)
+                    return self._update_links(now_s)
             case wire.Values() | wire.Items() | wire.Outcome() | wire.Status():
                 self._queries.on_answer(link, message)
             case wire.Changes() | wire.Spans() | wire.LeaseLeft() | wire.Work() | wire.VotesCast():
@@ -271,18 +276,18 @@ class Session:
             case wire.Pong(nodes=nodes):
                 if nodes:
                     self._links.targets.learn(nodes)
-                    return self._settle(now_s)
+                    return self._update_links(now_s)
             case wire.Welcome():
                 self._payload_bytes_max = message.payload_bytes_max
                 self._links.on_welcome(now_s, link, message)
-                return self._settle(now_s)
+                return self._update_links(now_s)
             case wire.Refused():
                 self._links.on_refused(now_s, link, message)
                 self._forget(link)
-                return self._settle(now_s)
+                return self._update_links(now_s)
             case wire.Leaving():
                 self._links.on_leaving(now_s, link, message)
-                return self._settle(now_s)
+                return self._update_links(now_s)
             case _:
                 raise RemoteProtocolError(f"a node sent {type(message).__name__}, which only clients send")
         return self._answered(now_s, link)
@@ -292,10 +297,10 @@ class Session:
         if link.idle:
             link.busy_s = None
             if link.leaving:
-                return self._settle(now_s)
+                return self._update_links(now_s)
         if self._transactions.send(now_s) or self._transactions.has_retries:
             return self._effects(now_s)
-        return self._take()  # the timer need not be moved forward
+        return self._drain_effects()  # no deadline has moved earlier, so the timer stays as it is
 
     def broken(self, now_s: float, number: int, reason: str) -> list[Effect]:
         """Close a connection on which malformed data was received."""
@@ -305,10 +310,12 @@ class Session:
     def _break(self, now_s: float, link: NodeLink, reason: str) -> list[Effect]:
         self._links.disconnect(link, reason)
         self._lose(now_s, link, reason)
-        return self._settle(now_s)
+        return self._update_links(now_s)
 
     def due(self, now_s: float) -> list[Effect]:
-        """Handle the expiry of the timer that SetTimer requested."""
+        """Handle the expiry of the timer: check for silent nodes, send due retries, and fail requests that have timed
+        out.
+        """
         late_s = now_s - self._timer_s if self._timer_s is not None else 0.0
         self._timer_s = None
         if late_s > LATE_S:
@@ -319,7 +326,7 @@ class Session:
             self._lose(now_s, link, reason)
         self._transactions.on_time(now_s)
         self._queries.on_time(now_s, self._links.in_use)
-        return self._settle(now_s)
+        return self._update_links(now_s)
 
     # --- internals ---------------------------------------------------------------------------------
 
@@ -332,10 +339,12 @@ class Session:
         self._transactions.on_lost(link)
         self._queries.on_lost(link)
 
-    def _settle(self, now_s: float) -> list[Effect]:
-        """Choose the link to use after the links have changed, and dial any that are missing."""
+    def _update_links(self, now_s: float) -> list[Effect]:
+        """Choose the connection to use after the connections have changed, open more if needed, and return the
+        effects.
+        """
         if self._closed:
-            return self._take()
+            return self._drain_effects()
         before, link = self._links.in_use, self._links.choose(now_s)
         if link is not before:
             self._out.append(Using(link.node_id if link is not None else 0))
@@ -360,9 +369,9 @@ class Session:
         if wanted_s is not None and (self._timer_s is None or wanted_s < self._timer_s):
             self._timer_s = max(wanted_s, now_s)
             self._out.append(SetTimer(self._timer_s))
-        return self._take()
+        return self._drain_effects()
 
-    def _take(self) -> list[Effect]:
+    def _drain_effects(self) -> list[Effect]:
         taken = self._out[:]
         self._out.clear()
         return taken

@@ -29,7 +29,7 @@ from txvbcast.wire.codec import CLIENTS, FrameDecoder
 CONNECT_S: Final = 10.0
 #: The reason with which calls fail after ``close``.
 CLOSED: Final = "the client is closed"
-#: The largest generated lease ID, which every JSON parser can represent exactly.
+#: The largest generated lease ID. Every JSON parser can represent integers up to this value exactly.
 LEASE_IDS: Final = (1 << 53) - 1
 
 
@@ -99,7 +99,7 @@ class SessionDriver:
 
     @property
     def node_id(self) -> int:
-        """The ID of the node in use, or 0 while there is none."""
+        """The ID of the node to which the client sends its requests, or 0 while there is none."""
         return self._session.node_id
 
     @property
@@ -109,11 +109,13 @@ class SessionDriver:
 
     @property
     def session(self) -> str:
-        """This client's name in request IDs, which have the form ``session#number``, numbered from 1."""
+        """The session name that prefixes this client's generated request IDs: ``session#1``, ``session#2`` and so
+        on.
+        """
         return self._session.name
 
     def on_data(self, number: int, decoder: FrameDecoder[wire.ClientMessage], data: bytes) -> None:
-        """Process data received on link ``number``. Applications do not need to call this."""
+        """Process data received on the connection with ID ``number``. Applications do not need to call this."""
         try:
             for message in decoder.feed(data):
                 self._run_effects(self._session.received(self._now_s(), number, message))
@@ -123,7 +125,7 @@ class SessionDriver:
     def _start_session(self, subscribers: Iterable[int]) -> None:
         """Start connecting.
 
-        :param subscribers: the tickets of the subscriptions from before a fork, which are resumed.
+        :param subscribers: the IDs of the event subscriptions to resume, which were opened before the process forked.
         """
         self._started = True
         self._run_effects(self._session.start(self._now_s()))

@@ -54,7 +54,10 @@ class DialTarget:
         self._back_off(now_s + REFUSED_PAUSE_S, f"refused: {reason}")
 
     def leaves(self, now_s: float, reason: str) -> None:
-        """Record that the node is leaving. It is still retried occasionally, in case no other node is available."""
+        """Back off from a node that has announced a pause or shutdown.
+
+        It is still retried occasionally, in case no other node is available.
+        """
         self._back_off(now_s + PAUSE_S_MAX, f"the node left: {reason}")
 
     def answered(self, node_id: int) -> None:
@@ -85,9 +88,9 @@ class DialTargets:
             raise ValueError("at least one endpoint is required, such as tcp:192.0.2.1:8411")
 
     def learn(self, lines: Iterable[NodeLine]) -> None:
-        """Replace the discovered addresses with those that a node has just reported.
+        """Replace the discovered addresses with the member addresses that a node has just reported.
 
-        No address is added for a node that is reachable at one of the application's addresses.
+        No address is added for a node that is reachable at an address that the application supplied.
         """
         known = {target.node_id for target in self._all.values() if target.given and not target.problem}
         discovered = {endpoint(line.client): line.node_id for line in lines if line.client}

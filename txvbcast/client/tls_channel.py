@@ -12,7 +12,9 @@ _READ_BYTES: Final = 256 * 1024
 
 
 class TlsChannel:
-    """The client end of one TLS connection. After every other call, send the bytes that :meth:`take` returns.
+    """The client end of one TLS connection, without I/O.
+
+    After creating it, and after each :meth:`receive` or :meth:`write`, send the bytes that :meth:`take` returns.
 
     :ivar is_open: whether the handshake is complete and the other end is verified to be a node.
     """

@@ -33,12 +33,14 @@ SUBMIT_BYTES_MAX: Final = 1024 * 1024
 GRACE_S: Final = 0.25
 #: The initial delay before resending a transaction in doubt. It doubles, up to the link's silence timeout.
 RETRY_DELAY_S: Final = 0.05
-#: The maximum number of transactions queued beyond the node's limit: enough to keep the node busy, but no backlog.
+#: The maximum number of transactions that the client queues beyond the node's limit on outstanding transactions. It is
+#: enough to keep the node busy without building a backlog.
 QUEUED_MAX: Final = 512
 #: How far transaction numbers may run ahead of the oldest unreported one. Nodes remember about 65,000 results; if they
 #: had to evict one, they would treat any unanswered transaction with a lower number as finished.
 NUMBERS_OPEN_MAX: Final = 32_768
-#: A transaction with an unknown outcome can be queried until this many further numbers have been assigned.
+#: After OutcomeUnknown, a transaction's result can be looked up until this many further transactions have been
+#: submitted.
 QUERYABLE_NUMBERS: Final = 1000
 
 _LATE: Final = "no response in time"
@@ -96,7 +98,7 @@ class Transactions:
                 request_ids[:fitting] if request_ids is not None else None,
                 bytearray(fitting), bytearray(fitting), fitting,
             )  # fmt: skip
-            self._take(batch)
+            self._add_batch(batch)
         if fitting < len(payloads):
             full = f"{self.unanswered} outstanding transactions"
             if fitting < count:
@@ -105,7 +107,7 @@ class Transactions:
             failure = CallFailure(FailureKind.OVERLOADED, reason)
             self._out.append(DeliverFailed(ticket, tuple(range(fitting, len(payloads))), failure))
 
-    def _take(self, batch: Batch) -> None:
+    def _add_batch(self, batch: Batch) -> None:
         count = batch.unreported
         self._batches[batch.ticket] = batch
         if batch.request_ids is None:
@@ -132,7 +134,10 @@ class Transactions:
     # --- sending ---------------------------------------------------------------------------------
 
     def send(self, now_s: float) -> bool:
-        """Send queued transactions, up to the limit of the node in use. Return whether any were queued."""
+        """Send queued transactions, up to the node's limit on outstanding transactions.
+
+        Return whether the queue held any.
+        """
         link = self._in_use
         if not self._queue:
             return False
@@ -193,7 +198,9 @@ class Transactions:
         )
 
     def done(self) -> int:
-        """Return the number up to which all outcomes are reported and will not be queried again."""
+        """Return the highest transaction number up to which the client needs no more results, so that nodes may discard
+        them.
+        """
         numbered = self._numbered
         while numbered and not numbered[0].unreported:
             numbered.popleft()
@@ -214,24 +221,25 @@ class Transactions:
         if attempt is None:
             return  # already answered
         count = len(message.results)
-        self._settle(link, attempt, message.place, count)
+        self._mark_answered(link, attempt, message.place, count)
         batch = attempt.batch
         start = attempt.start + message.place
         if batch.states.count(REPORTED, start, start + count) == 0:
-            self._tell_committed(batch, start, message.seq, message.index, message.results)
+            self._deliver_committed(batch, start, message.seq, message.index, message.results)
             return
         for offset in range(start, start + count):
             if batch.states[offset] != REPORTED:
                 delta = offset - start
                 result = message.results[delta : delta + 1]
-                self._tell_committed(batch, offset, message.seq, message.index + delta, result)
+                self._deliver_committed(batch, offset, message.seq, message.index + delta, result)
 
-    def _tell_committed(self, batch: Batch, offset: int, seq: int, index: int, results: tuple[bytes, ...]) -> None:
+    def _deliver_committed(self, batch: Batch, offset: int, seq: int, index: int, results: tuple[bytes, ...]) -> None:
         self._out.append(DeliverCommitted(batch.ticket, offset, seq, index, results))
-        self._told(batch, offset, len(results))
+        self._mark_reported(batch, offset, len(results))
 
     def on_failed(self, now_s: float, link: NodeLink, message: Failed) -> None:
-        """Report the transactions in ``message`` that have failed definitively, and schedule a retry of the others.
+        """Handle a Failed message: report the transactions that can no longer commit, and schedule a retry of those in
+        doubt.
 
         :raises RemoteProtocolError: the message refers to offsets outside the batch.
         """
@@ -242,7 +250,7 @@ class Transactions:
         failure = CallFailure(message.kind, message.reason, message.who)
         failed: list[int] = []
         for first, stop in _ranges(message.places):
-            self._settle(link, attempt, first, stop - first)
+            self._mark_answered(link, attempt, first, stop - first)
             start, end = attempt.start + first, attempt.start + stop
             if failure.kind is FailureKind.OUTCOME_UNKNOWN:
                 batch.doubts[start:end] = b"\1" * (end - start)
@@ -256,12 +264,16 @@ class Transactions:
                 failed.extend(self._definitely_failed(link, batch, start, end, failure))
         self._deliver_failed(batch, failed, failure)
         if batch.states.find(HELD) >= 0:
-            self._hold(now_s, link, batch)
+            self._schedule_retry(now_s, link, batch)
 
     def _definitely_failed(
         self, link: NodeLink, batch: Batch, start: int, end: int, failure: CallFailure
     ) -> Iterator[int]:
-        """Yield the offsets in a range that no attempt can still commit. Hold the others of this link for a retry."""
+        """Yield the offsets of the failed transactions from ``start`` to ``end`` that no earlier transmission can still
+        commit.
+
+        A transaction that may still commit is marked for a retry instead, if ``link`` is the active connection.
+        """
         for offset in range(start, end):
             if batch.states[offset] == REPORTED:
                 continue
@@ -271,18 +283,20 @@ class Transactions:
                 batch.states[offset] = HELD
                 batch.failures[offset] = failure
 
-    def _hold(self, now_s: float, link: NodeLink, batch: Batch) -> None:
-        """Schedule a retry of the transactions in doubt, or report them as unknown if the deadline is too close."""
+    def _schedule_retry(self, now_s: float, link: NodeLink, batch: Batch) -> None:
+        """Schedule a retry of the batch's in-doubt transactions, or fail them with OutcomeUnknown if the deadline is
+        too close.
+        """
         if now_s + self._pause_s >= batch.deadline_s and not batch.attempts:
-            self._doubt(batch, _LATE)
+            self._fail_as_unknown(batch, _LATE)
             return
         self._held[batch.ticket] = batch
         if self._retry_at_s is None:
             self._retry_at_s = now_s + self._pause_s
             self._pause_s = min(2 * self._pause_s, link.silence_timeout_s)
 
-    def _settle(self, link: NodeLink, attempt: Attempt, offset: int, count: int) -> None:
-        """Mark a range of an attempt's transactions as answered."""
+    def _mark_answered(self, link: NodeLink, attempt: Attempt, offset: int, count: int) -> None:
+        """Record that the node has responded for ``count`` transactions of ``attempt``, starting at ``offset``."""
         end = offset + count
         if not 0 <= offset < end <= len(attempt.waiting):
             raise RemoteProtocolError(
@@ -300,7 +314,7 @@ class Transactions:
             return
         names: tuple[str, ...] = ()
         if failure.kind is FailureKind.OUTCOME_UNKNOWN:
-            names = tuple(self._name(batch, offset) for offset in offsets)
+            names = tuple(self._request_id(batch, offset) for offset in offsets)
             if batch.request_ids is None:
                 self._queryable.extend(batch.first + offset for offset in offsets[-QUERYABLE_NUMBERS:])
         self._out.append(DeliverFailed(batch.ticket, tuple(offsets), failure, names))
@@ -308,14 +322,14 @@ class Transactions:
             if batch.failures:
                 for offset in range(start, end):
                     batch.failures.pop(offset, None)
-            self._told(batch, start, end - start)
+            self._mark_reported(batch, start, end - start)
 
-    def _name(self, batch: Batch, offset: int) -> str:
+    def _request_id(self, batch: Batch, offset: int) -> str:
         if batch.request_ids is not None:
             return batch.request_ids[offset]
         return f"{self._session}#{batch.first + offset}"
 
-    def _told(self, batch: Batch, offset: int, count: int) -> None:
+    def _mark_reported(self, batch: Batch, offset: int, count: int) -> None:
         batch.set_state(REPORTED, offset, offset + count)
         self._unanswered_bytes -= batch.drop_payloads(offset, count)
         batch.unreported -= count
@@ -384,20 +398,20 @@ class Transactions:
         self._check_s = None
         for batch in tuple(self._batches.values()):
             if now_s >= batch.deadline_s:
-                self._give_up(batch, "no node could be reached in time")
+                self._fail_unsent(batch, "no node could be reached in time")
             if now_s >= batch.deadline_s + GRACE_S:
-                self._doubt(batch, _LATE)
+                self._fail_as_unknown(batch, _LATE)
             elif batch.unreported:
                 self._check_at(batch.deadline_s if now_s < batch.deadline_s else batch.deadline_s + GRACE_S)
 
-    def _give_up(self, batch: Batch, reason: str, closed: bool = False) -> None:
-        """Fail the transactions of ``batch`` that were never sent with NoQuorum."""
+    def _fail_unsent(self, batch: Batch, reason: str, closed: bool = False) -> None:
+        """Report NoQuorum for the transactions of ``batch`` that were never sent."""
         offsets = [offset for offset in _offsets(batch, QUEUED) if not batch.may_commit(offset)]
         self._deliver_failed(
             batch, offsets, CallFailure(FailureKind.NO_QUORUM, f"{reason}: nothing was sent", closed=closed)
         )
 
-    def _doubt(self, batch: Batch, reason: str) -> None:
+    def _fail_as_unknown(self, batch: Batch, reason: str) -> None:
         """Fail all remaining transactions of ``batch`` with OutcomeUnknown."""
         by_failure: dict[CallFailure | None, list[int]] = {}
         for state in (QUEUED, SENT, HELD):
@@ -412,8 +426,8 @@ class Transactions:
     def close(self, reason: str) -> None:
         """Fail all unanswered transactions with ``reason``."""
         for batch in tuple(self._batches.values()):
-            self._give_up(batch, reason, closed=True)
-            self._doubt(batch, reason)
+            self._fail_unsent(batch, reason, closed=True)
+            self._fail_as_unknown(batch, reason)
 
 
 def _ranges(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
