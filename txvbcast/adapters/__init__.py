@@ -1,4 +1,4 @@
-"""Adapters, which notify a node of VM changes reported by its virtualization platform.
+"""Adapters, which tell a node about VM changes: platform operations that may pause it, such as a live migration.
 
 Each adapter is a module or package. Except for ``pause``, which runs on every node, an adapter is imported only when it
 is configured, so that its dependencies stay optional.

@@ -45,8 +45,8 @@ TOKEN_TTL_S: Final = 21600
 ANY_STATUS: Final = range(100, 600)
 _TOKEN: Final = re.compile(r"[\x21-\x7e]{1,1024}", re.ASCII)
 
-#: The kind of VM change for each scheduled event code. A system maintenance affects either the network, in which case
-#: the instance keeps running, or the power, in which case it reboots.
+#: The kind of VM change for each scheduled event code. EC2's ``system-maintenance`` is either network maintenance,
+#: during which the instance keeps running, or power maintenance, which reboots it.
 KINDS: Final[Mapping[str, str]] = {
     "instance-reboot": "reboot",
     "system-reboot": "reboot",
@@ -54,9 +54,9 @@ KINDS: Final[Mapping[str, str]] = {
     "instance-stop": "redeploy",
     "instance-retirement": "redeploy",
 }
-#: The kind for unknown event codes, which are still treated as interruptions.
+#: The kind of VM change for unknown event codes, which are still treated as interruptions.
 UNKNOWN_KIND: Final = "custom"
-#: Event states. The third one is ``completed``.
+#: States of a scheduled event. EC2's only other state is ``completed``.
 ACTIVE: Final = "active"
 CANCELED: Final = "canceled"
 #: The kind of VM change for each spot interruption action. Any other action stops or terminates the instance.
@@ -116,11 +116,11 @@ class Rebalance(msgspec.Struct, frozen=True, rename="camel"):
 class _Change:
     """An interruption that EC2 has scheduled. All times are Unix timestamps.
 
-    :ivar announce_s: when to announce the absence to the cluster.
-    :ivar starts_s: the earliest start, or None if unknown.
-    :ivar ends_s: the latest end, or None if unknown.
-    :ivar history_key: the history key, for a scheduled event.
-    :ivar begun: whether the change has been reported to the sink.
+    :ivar announce_s: when to announce the node's absence to the cluster.
+    :ivar starts_s: the earliest start time, or None if unknown.
+    :ivar ends_s: the latest end time, or None if unknown.
+    :ivar history_key: the key under which a scheduled event appears in EC2's maintenance history.
+    :ivar begun: whether the interruption has been reported to the node.
     """
 
     source_id: str
@@ -180,7 +180,7 @@ class AwsAdapter:
             self._handlers[REBALANCE_PATH] = (Rebalance, self._on_rebalance)
         self._order = [*self._handlers]
         self._token = ""
-        self._is_fresh = False
+        self._token_is_fresh = False
         self._noticed = ""
         self._past: dict[tuple[str, str], str] = {}
         self._scheduled = ItemParser(_event, "EC2 event")
@@ -189,7 +189,7 @@ class AwsAdapter:
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        # Each request has its own timeout. This one covers a whole poll, including token requests.
+        # Each request has its own timeout. This timeout covers a whole poll, including token requests.
         poll_s = 10 * self._settings.timeout_s
         self._poller = Poller(self._reactor, self._poll, self._settings.interval_s, poll_s, sink.lost)
         self._poller.start()
@@ -203,7 +203,7 @@ class AwsAdapter:
 
     async def _poll(self) -> None:
         """Fetch each metadata path separately, so that an error on one does not hide the others."""
-        self._is_fresh = False
+        self._token_is_fresh = False
         contents: dict[str, Any] = {}
         problems = []
         for path in tuple(self._order):
@@ -231,10 +231,10 @@ class AwsAdapter:
         """Fetch a path with the current token. If the token is rejected, renew it, at most once per poll."""
         if self._token:
             response = await self._metadata.request("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
-            if response.status != 401 or self._is_fresh:
+            if response.status != 401 or self._token_is_fresh:
                 return response
         self._token = await self._fetch_token()
-        self._is_fresh = True
+        self._token_is_fresh = True
         return await self._metadata.request("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
 
     async def _fetch_token(self) -> str:
@@ -257,7 +257,7 @@ class AwsAdapter:
         self._reconcile(SPOT_PATH, announced)
 
     def _on_history(self, items: _List | None) -> None:
-        """Record the final states of past events."""
+        """Record the final state of each event in EC2's maintenance history."""
         self._past = {event.history_key: event.state for event in self._history.read(items or ())}
 
     def _on_scheduled(self, items: _List | None) -> None:
@@ -273,14 +273,14 @@ class AwsAdapter:
         if event.history_key in self._past or (ends_s is not None and ends_s <= now_s):
             return
         if starts_s < _booted_s(now_s):
-            return  # it predates the last boot; EC2 may keep listing it for hours
+            return  # the event predates the last boot; EC2 may keep listing it for hours
         facts = {"code": event.code, "description": event.description[:TEXT_CHARS_MAX]}
         kind = KINDS.get(event.code, UNKNOWN_KIND)
         announce_s = starts_s - self._settings.lead_s
         yield _Change(event.name, kind, announce_s, starts_s, ends_s, facts, event.history_key)
 
     def _reconcile(self, path: str, announced: Iterable[_Change]) -> None:
-        """Begin, reschedule and end the changes from one metadata path to match its current content."""
+        """Begin, reschedule or end the tracked interruptions so that they match what one metadata path now lists."""
         known, now_s = self._changes[path], time.time()
         listed = {change.source_id: change for change in announced}
         for source_id in sorted(known.keys() - listed.keys()):
@@ -317,7 +317,7 @@ class AwsAdapter:
 
 
 def _read(response: MetadataResponse, schema: Any) -> Any:
-    """Decode a metadata response. Return None for a 404, which is the usual case.
+    """Decode a metadata response. Return None for a 404, which is how EC2 reports that nothing is planned.
 
     :raises PlatformUnreachable: the response has an error status or an invalid body.
     """

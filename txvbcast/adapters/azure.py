@@ -38,14 +38,15 @@ KINDS: Final[Mapping[str, str]] = {
     "Preempt": "redeploy",
     "Terminate": "redeploy",
 }
-#: The kind for unknown event types, which are still treated as interruptions.
+#: The kind of VM change for unknown event types, which are still treated as interruptions.
 UNKNOWN_KIND: Final = "custom"
 #: Event types that may be approved. Approving any other type would only remove the VM sooner.
 APPROVABLE: Final = ("Freeze", "Reboot", "Redeploy")
 #: Event types that restart the VM. Such an event stays listed as Started for minutes after the restart.
 RESTARTING: Final = ("Reboot", "Redeploy")
 
-#: Azure disables the service after this long without a request. The next response is then as slow as the first.
+#: Azure disables Scheduled Events after this many seconds without a request. The next request enables the service
+#: again, which can take two minutes.
 SLEEPS_AFTER_S: Final = 86400.0
 #: Maximum length of the platform's strings that are kept for display.
 TEXT_CHARS_MAX: Final = 200
@@ -102,15 +103,16 @@ class _Instance(msgspec.Struct, frozen=True):
 
 @attrs.define(eq=False)
 class _Change:
-    """The effect of one scheduled event on one member.
+    """The interruption that one Azure scheduled event causes for one cluster member.
 
-    :ivar source_id: the ID reported to the sink. It stays the same even if the event gets a new ID when it starts.
+    :ivar source_id: the ID under which the interruption is reported to the node. It stays the same even if Azure gives
+        the event a new ID when it starts.
     :ivar member: the affected member's node ID, or None for this node.
     :ivar approvable: whether the cluster has confirmed the absence, so that the event may be approved.
     :ivar approved: whether Azure has accepted the approval.
     :ivar approval_failures: the number of failed approval requests.
-    :ivar retry_at_s: when to retry the approval.
-    :ivar over: whether the change has ended, or had already ended when it was first seen.
+    :ivar retry_at_s: the reactor time at which to retry the approval.
+    :ivar over: whether the interruption has ended, or had already ended when it was first seen.
     """
 
     source_id: str
@@ -123,7 +125,9 @@ class _Change:
     over: bool = False
 
     def continues_as(self, event: ScheduledEvent, member: int | None) -> bool:
-        """Return whether an event with a different ID is a later version of this change's event."""
+        """Return whether ``event`` is the tracked event under a new ID: it has the same type and VMs, and the tracked
+        event has not started.
+        """
         before = self.event
         same = (before.event_type, set(before.resources)) == (event.event_type, set(event.resources))
         return same and member == self.member and not before.started
@@ -169,7 +173,10 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 @implementer(IChangeAdapter)
 class AzureAdapter:
-    """An adapter that reports this VM's scheduled events, and other members' events once they have started."""
+    """An adapter that reports Azure's scheduled maintenance events to the node.
+
+    Events for this VM are reported in advance. Events for other members' VMs are reported once they have started.
+    """
 
     kinds = ("freeze", "reboot", "redeploy", "custom")
 
@@ -195,7 +202,7 @@ class AzureAdapter:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
         settings = self._settings
-        # Each request has its own timeout. This one covers all requests of a poll.
+        # Each request has its own timeout. This timeout covers all requests of a poll.
         poll_s = settings.first_timeout_s + 2 * settings.timeout_s + 1.0
         self._poller = Poller(self._reactor, self._poll, settings.interval_s, poll_s, sink.lost)
         self._poller.start()
@@ -226,7 +233,7 @@ class AzureAdapter:
 
     async def _fetch_events(self) -> ScheduledEvents:
         # The very first request enables the service, which can take two minutes. So does the first request after a day
-        # without any. In that case this VM was stopped, which only the wall clock shows.
+        # without any. Such a gap means that this VM was stopped, so it must be measured by the wall clock.
         is_on = time.time() - self._last_poll_unix_s < SLEEPS_AFTER_S
         timeout_s = self._settings.timeout_s if is_on else self._settings.first_timeout_s
         query = {"api-version": self._settings.api_version}
@@ -250,8 +257,8 @@ class AzureAdapter:
         try:
             await self._metadata.request("POST", _EVENTS_PATH, _HEADERS, query, start)
         except PlatformUnreachable as error:
-            # The service can be down for up to 70 seconds during an update. Unapproved, the event waits until
-            # NotBefore.
+            # The service can be down for up to 70 seconds during an update. If the event is never approved, Azure
+            # starts it at NotBefore.
             change.retry_at_s = self._reactor.seconds() + polling.back_off_s(change.approval_failures)
             change.approval_failures += 1
             if change.approval_failures == 1:
@@ -341,9 +348,10 @@ class AzureAdapter:
         return before
 
     def _on_scheduled(self, change: _Change, sequence: int) -> None:
-        """Begin an approvable event as a deferrable change.
+        """Handle an event that Azure has scheduled for this VM but not yet started.
 
-        Announce any event ``lead`` before NotBefore at the latest.
+        If this node may approve the event, it is reported now as a deferrable VM change, which waits for the cluster's
+        confirmation. In any case, the absence is announced at least ``lead`` seconds before the event's NotBefore time.
         """
         not_before = parse_time(change.event.not_before)
         lead_s = self._settings.lead_s
@@ -356,7 +364,10 @@ class AzureAdapter:
         self._timers.schedule(change.source_id, free_s, partial(self._begin, change, lead_s))
 
     def _renew_later(self, change: _Change, free_s: float) -> None:
-        """Keep extending the estimate: an approved event may start at any time, or wait for other VMs' approvals."""
+        """Periodically renew the absence's expected duration during the next ``free_s`` seconds.
+
+        Azure may start an approved event at any time until NotBefore, because it also waits for other VMs' approvals.
+        """
         pause_s = self._settings.start_within_s / 2
         if free_s > 0:
             self._renewals.schedule(change.source_id, pause_s, partial(self._renew, change, free_s - pause_s))
@@ -366,9 +377,9 @@ class AzureAdapter:
         self._renew_later(change, free_s)
 
     def _may_approve(self, event: ScheduledEvent) -> bool:
-        """Return whether this node may approve an event.
+        """Return whether this node may approve an event, which lets Azure start it early.
 
-        An approval covers every VM listed, so there must be only one.
+        An approval applies to every VM that the event lists, so only events for a single VM are approved.
         """
         return self._settings.approve and event.event_type in APPROVABLE and len(event.resources) == 1
 
@@ -402,7 +413,7 @@ class AzureAdapter:
             self._sink.end(change.source_id, "done" if happened else "cancelled", sequence)
 
     def _facts(self, event: ScheduledEvent, wait_s: float) -> dict[str, object]:
-        """Return the estimator facts for an event that starts within ``wait_s`` seconds."""
+        """Return the inputs for the duration estimate of an event that starts within ``wait_s`` seconds."""
         return {
             "expected_s": wait_s + self._length_s(event),
             "event_type": event.event_type,

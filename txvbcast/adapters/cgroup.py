@@ -27,7 +27,7 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 #: Read size for ``cgroup.events``, which has two short lines.
 _EVENTS_BYTES_MAX: Final = 4096
-#: The timeout that the poller requires. A poll is only a single read.
+#: The timeout that ``Poller`` requires. Its value hardly matters, because a poll is a single file read.
 _POLL_TIMEOUT_S: Final = 10.0
 
 #: The directory in which systemd creates the cgroups of VMs.
@@ -171,7 +171,7 @@ class CgroupAdapter:
             self._sink.lost(str(error))
 
     def _read(self) -> _Events:
-        """Read ``cgroup.events``, opening it if necessary, and report any change to the sink."""
+        """Read ``cgroup.events``, opening it if necessary, and report a freeze or thaw to the node."""
         try:
             if self._events is None:
                 self._events = _Events(self._group(), self._reactor, self._on_change)

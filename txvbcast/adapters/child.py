@@ -21,8 +21,8 @@ log = Logger()
 #: Number of trailing bytes of stderr that are kept, so that a process's last error line can be reported.
 ERRORS_BYTES_MAX: Final = 4096
 
-#: Seconds after a process exits until its pipes are closed, since its children may hold them open. Also the time to
-#: wait for a killed process, so that an unkillable one cannot block the node.
+#: Seconds to keep reading a process's pipes after it has exited, since its children may hold them open. Also the time
+#: to wait for a killed process, so that an unkillable process cannot block the node.
 LINGER_S: Final = 2.0
 
 
@@ -175,7 +175,7 @@ class ChildProcess(ProcessProtocol):
             if timer.active():
                 timer.cancel()
         if self._exit is not None:
-            return  # it exited after it had been reported as unkillable
+            return  # the process exited after it had been reported as unkillable
         lines = self._errors.decode("utf-8", "replace").split("\n")
         self._exit = ExitStatus(code, description, next((line.strip() for line in reversed(lines) if line.strip()), ""))
         waiting, self._waiting = self._waiting, []

@@ -113,7 +113,7 @@ class MetadataClient:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._cloud = cloud
-        # No persistent connections: they would be dead after the very pauses that the adapters announce.
+        # Do not keep connections open: a pause of the VM, which is what the adapters watch for, would break them.
         pool = HTTPConnectionPool(reactor, persistent=False)
         self._agent = Agent(reactor, connectTimeout=timeout_s, pool=pool)
 
@@ -196,12 +196,13 @@ class _EncodedURL(URL):
 class _Body(Protocol):
     """A protocol that collects a response body of at most :data:`BODY_BYTES_MAX` bytes.
 
-    Unlike with :func:`treq.collect`, cancelling the result closes the connection, even if no more data arrives.
+    Cancelling the ``complete`` Deferred closes the connection even if no more data arrives, which :func:`treq.collect`
+    does not do.
     """
 
     def __init__(self, request_line: str) -> None:
         self.complete: Deferred[bytes] = Deferred(self._disconnect)
-        self._question = request_line
+        self._request_line = request_line
         self._parts: list[bytes] = []
         self._size_bytes = 0
 
@@ -210,7 +211,7 @@ class _Body(Protocol):
         self._size_bytes += len(data)
         if self._size_bytes > BODY_BYTES_MAX and not self.complete.called:
             self._parts.clear()
-            more = PlatformUnreachable(f"{self._question} returned more than {format_size(BODY_BYTES_MAX)}")
+            more = PlatformUnreachable(f"{self._request_line} returned more than {format_size(BODY_BYTES_MAX)}")
             self._disconnect(self.complete)
             self.complete.errback(more)
 
@@ -228,9 +229,9 @@ class _Body(Protocol):
 
 
 class ItemParser(Generic[Document]):
-    """A parser for list items that skips invalid ones, and logs each of them once.
+    """A parser for the items of a JSON list. It skips invalid items, and logs each invalid item once.
 
-    :param read: parses one item from JSON, and raises ValueError if it is invalid.
+    :param read: a function that parses one item from JSON, and raises ValueError if the item is invalid.
     :param what: a name for the items, used in the log.
     """
 

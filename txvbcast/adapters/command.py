@@ -1,7 +1,8 @@
-"""The ``command`` adapter: runs a program that reports VM changes as JSON lines on its stdout.
+"""The ``command`` adapter: runs a user's program that reports VM changes as JSON lines on its stdout.
 
 The program prints lines such as ``{"event": "begin", "id": "backup-7", "kind": "snapshot", "holdable": true, "hold":
-"10s"}``. On its stdin it receives lines such as ``{"event": "go", "id": "backup-7", "confirmed": true, "unsafe": ""}``.
+"10s"}``. When that change may proceed, the program receives a line such as ``{"event": "go", "id": "backup-7",
+"confirmed": true, "unsafe": ""}`` on its stdin.
 """
 
 from __future__ import annotations
@@ -123,7 +124,8 @@ class CommandAdapter:
         except PlatformUnreachable as error:
             self.on_end(str(error))
             return
-        # Send the changes that an earlier process began, so that this one can end those that are over.
+        # List the changes that earlier runs of the program began, so that the new process can end any that have
+        # finished.
         self._process.send({"event": "under_way", "ids": self._sink.in_progress()})
 
     # --- callbacks from the process ------------------------------------------------------
@@ -154,7 +156,7 @@ class CommandAdapter:
         self._sink.lost(f"the program {self._argv[0]}: {problem}")
 
     def _apply(self, event: _Begin | _Update | _End) -> None:
-        """Pass an event to the sink.
+        """Report a begin, update or end event from the program to the node.
 
         :raises ValueError: the event is invalid.
         """
@@ -192,7 +194,7 @@ class CommandAdapter:
 
 
 class _Process:
-    """One process of the program, whose output is split into lines and rate-limited."""
+    """One run of the configured program. Its output is split into lines, which are processed at a limited rate."""
 
     def __init__(self, reactor: Any, argv: tuple[str, ...], events_per_s: int, adapter: CommandAdapter) -> None:
         self._reactor = reactor

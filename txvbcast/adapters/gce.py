@@ -51,24 +51,28 @@ PREEMPTED: Final = "TRUE"
 NOT_PREEMPTED: Final = "FALSE"
 PREEMPTION_NOTICE_S: Final = 30.0
 
-#: The notice that a VM with a GPU gets before termination. Other VMs get a minute, and the notice does not say which
-#: applies.
+#: Seconds of notice that a VM with a GPU gets before it is terminated. Other VMs get one minute, and the metadata does
+#: not say which period applies.
 TERMINATION_NOTICE_S: Final = 3600.0
 
 
 class UpcomingMaintenance(msgspec.Struct, frozen=True):
-    """The content of ``upcoming-maintenance``, which some machine types have. Maintenance never precedes the window."""
+    """The content of the ``upcoming-maintenance`` metadata key, which only some machine types provide.
+
+    :ivar window_start_time: the earliest time at which the maintenance can start.
+    """
 
     window_start_time: str = ""
 
 
 @attrs.frozen
 class _Timing:
-    """The timing of one kind of maintenance.
+    """The timing of one kind of Compute Engine host maintenance.
 
-    :ivar notice_s: the maximum time from the notice to the start of the maintenance.
+    :ivar notice_s: the maximum time from Google's notice to the start of the maintenance.
     :ivar length_s: the maximum duration of the maintenance.
-    :ivar wait_s: the time from the notice to the announcement. If not positive, the announcement is immediate.
+    :ivar wait_s: the time from Google's notice until the node announces its absence. If it is not positive, the node
+        announces the absence immediately.
     """
 
     notice_s: float
@@ -97,7 +101,8 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
     lead_s = given.duration_s("lead", "60s")
     migration_s = given.duration_s("migration_notice", "60s")
     termination_s = given.duration_s("termination_notice", f"{TERMINATION_NOTICE_S:g}s")
-    # Delay the announcement only if the operator has configured the notice. Otherwise it may be just a minute.
+    # Delay the announcement only if the operator has configured the notice period, which may otherwise be just a
+    # minute.
     known_s = termination_s if "termination_notice" in options else 0.0
     timings = {
         "migrate_out": _Timing(migration_s, given.duration_s("migration_length", "60s"), migration_s - lead_s),
@@ -132,7 +137,7 @@ class _Watch:
         self._unavailable = unavailable
         self._on_result = on_result
         self._etag = NO_ETAG
-        # Each request has its own timeout, which expires before this one.
+        # Each request has its own timeout, which expires before this timeout for the whole poll.
         poll_s = settings.wait_s + 2 * settings.timeout_s + 1.0
         self._poller = Poller(reactor, self._poll, PAUSE_S, poll_s, partial(on_result, path))
 
@@ -172,7 +177,11 @@ class _Watch:
 
 @implementer(IChangeAdapter)
 class GceAdapter:
-    """An adapter that reports preemptions, and host maintenance from about its notice until the notice is cleared."""
+    """An adapter that reports Compute Engine preemptions and host maintenance to the node.
+
+    The absence for host maintenance begins shortly before the maintenance may start, and ends when
+    ``maintenance-event`` returns to ``NONE``.
+    """
 
     kinds = ("migrate_out", "redeploy")
 
@@ -205,7 +214,10 @@ class GceAdapter:
         self._timers.close()
 
     def _report_result(self, path: str, problem: str) -> None:
-        """Report a poll's result to the sink. The adapter is connected only while both watches succeed."""
+        """Report the result of a long poll to the node.
+
+        The adapter counts as connected only while the polls of both ``maintenance-event`` and ``preempted`` succeed.
+        """
         if problem:
             self._problems[path] = problem
             self._sink.lost(problem)
@@ -246,7 +258,10 @@ class GceAdapter:
         self._value, self._source_id, self._noticed_s = value, f"{value} {etag}", self._reactor.seconds()
 
     def _announce(self) -> None:
-        """Schedule the announcement. Each response renews it, since maintenance lasts as long as the value is set."""
+        """Schedule the announcement of the absence for any pending maintenance.
+
+        This runs after every response, so the expected duration is renewed for as long as ``maintenance-event`` is set.
+        """
         if self._value == NONE:
             return
         timing = self._settings.timings[KINDS[self._value]]

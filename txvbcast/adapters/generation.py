@@ -1,4 +1,7 @@
-"""Persist the VM generation that a node last saw, so that it can be compared after a restart."""
+"""Persist the VM generation that a node last saw, to detect after a restart that its VM was restored or cloned.
+
+The VM generation is a value that the hypervisor changes whenever it restores a VM from a saved state.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ class CorruptRecord(Exception):
 
 @attrs.frozen
 class MachineIdentity:
-    """The content of the generation record, stored as JSON.
+    """The content of the file that records the last seen VM generation, stored as JSON.
 
-    :ivar generations: for each source's path, a string that identifies the generation last seen there.
-    :ivar changed: the generation change for which an earlier version of txvbcast stopped the node permanently, or an
-        empty string.
+    :ivar generations: the generation last read from each source (the vmclock device or a configured file), by path.
+    :ivar changed: a description of the generation change for which an earlier version of txvbcast stopped the node
+        permanently, or an empty string.
     """
 
     generations: dict[str, str] = attrs.field(factory=dict)

@@ -35,7 +35,7 @@ MANAGER: Final = DBusAddress("/org/freedesktop/login1", NAME, f"{NAME}.Manager")
 PROPERTIES: Final = MANAGER.with_interface("org.freedesktop.DBus.Properties")
 
 #: For each inhibited operation: its signal, the equivalent property, the kind of VM change, and the outcome when it
-#: ends. A node only sees a shutdown end if the machine is still up, so that outcome is ``cancelled``.
+#: ends. A node sees the end of a shutdown only if the machine is still up, so that outcome is ``cancelled``.
 OPERATIONS: Final = {
     "sleep": ("PrepareForSleep", "PreparingForSleep", "suspend", "done"),
     "shutdown": ("PrepareForShutdown", "PreparingForShutdown", "reboot", "cancelled"),
@@ -43,18 +43,19 @@ OPERATIONS: Final = {
 
 #: The signal that gives the type of shutdown. It precedes PrepareForShutdown.
 WITH_METADATA: Final = "PrepareForShutdownWithMetadata"
-#: The equivalent property, available since systemd 257.
+#: The property with the same content as that signal, available since systemd 257.
 PREPARING_WITH_METADATA: Final = "PreparingForShutdownWithMetadata"
 #: Shutdown types after which the machine must be powered on again. All others are reboots of some kind.
 POWER_OFF: Final = ("power-off", "poweroff", "halt")
 TYPE_CHARS_MAX: Final = 50
-#: Expected duration of a power-off. The real one is unknown, so this exceeds any absence that the cluster allows for.
+#: Expected duration of a power-off. The real duration is unknown, so this value exceeds any absence that the cluster
+#: allows for.
 POWER_OFF_S: Final = 86400.0
 #: The kind of VM change for a power-off.
 POWER_OFF_KIND: Final = "redeploy"
 
 DELAY: Final = "InhibitDelayMaxUSec"
-#: Timeout for querying that property while logind's delay is already running.
+#: Timeout for querying logind's maximum delay. It is short because the delay is already running by then.
 DELAY_QUERY_TIMEOUT_S: Final = 0.25
 
 #: Maximum time that a node delays the operation, since logind can be configured to wait indefinitely.
@@ -84,7 +85,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
 @implementer(IChangeAdapter)
 class LogindAdapter:
-    """An adapter that maintains a connection to the system bus and holds a delay lock.
+    """An adapter that holds a systemd-logind delay lock, so that sleep and shutdown wait for the node's announcement.
 
     :param bus: the D-Bus address of the system bus.
     :param timeout_s: the time limit for connecting and acquiring the lock.
@@ -250,7 +251,7 @@ class LogindAdapter:
 
     def _refresh_delay(self) -> Deferred[None]:
         """Query logind's maximum delay again, because logind does not signal when it reloads its configuration."""
-        assert self._bus is not None  # it has just sent a signal
+        assert self._bus is not None  # the bus has just delivered a signal
         query = self._bus.call(PROPERTIES, "Get", "ss", MANAGER.interface, DELAY)
         query.addTimeout(DELAY_QUERY_TIMEOUT_S, self._reactor)
         refreshed = query.addCallback(lambda reply: self._set_hold(_value(reply.body[0], DELAY, "t")))
@@ -270,7 +271,7 @@ class LogindAdapter:
         clearance.addCallback(lambda _: self._release(lock))
 
     def _describe(self, operation: str) -> tuple[str, dict[str, object]]:
-        """Return the kind of VM change and the estimator facts for an operation."""
+        """Return the kind of VM change for a sleep or shutdown, and the inputs for its duration estimate."""
         kind = OPERATIONS[operation][2]
         if operation != "shutdown" or not self._shutdown:
             return kind, {}

@@ -1,8 +1,8 @@
 """The ``pause`` adapter: detects after the fact that this node was paused, restored from a VM snapshot or cloned.
 
-The node's core notices when its own ticks are late, and checks with its peers before it acts. This adapter detects
-events that the core's clock cannot show: a system suspend (CLOCK_BOOTTIME), a migration or restore (vmclock), a new VM
-generation, and a clone that has been given its own machine ID.
+The replication core already detects a pause that makes its timers fire late, and then checks with its peers before it
+acts. This adapter detects events that the core's monotonic clock cannot show: a system suspend (CLOCK_BOOTTIME), a
+migration or restore (the vmclock device), a new VM generation ID, and a clone that has been given its own machine ID.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _Source = TypeVar("_Source")
 VMCLOCK: Final = "/dev/vmclock0"
 #: The file in ``data_dir`` that records the last seen VM generation.
 RECORD: Final = "pause.json"
-#: The timeout that the poller requires. A poll is only a few reads.
+#: The timeout that ``Poller`` requires. Its value hardly matters, because a poll is only a few file reads.
 _POLL_TIMEOUT_S: Final = 10.0
 #: If reading both clocks takes longer than this, the process was interrupted and the reading is retried.
 _AT_ONCE_S: Final = 0.005
@@ -65,10 +65,11 @@ class Clocks:
 
 @attrs.frozen
 class PauseSettings:
-    """The parsed options, which are described in ``docs/adapters/pause.md``.
+    """The parsed options of the ``pause`` adapter, which are described in ``docs/adapters/pause.md``.
 
-    :ivar uevents_wanted: whether ``uevents`` was set explicitly. Only then is it an error if they are unavailable.
-    :ivar vmclock_wanted: whether ``vmclock`` was set explicitly. Only then is it an error if it is unavailable.
+    :ivar uevents_wanted: whether the ``uevents`` option was set explicitly. Only then are unavailable uevents an error.
+    :ivar vmclock_wanted: whether the ``vmclock`` option was set explicitly. Only then is an unavailable vmclock device
+        an error.
     """
 
     interval_s: float
@@ -114,7 +115,10 @@ def make(options: Mapping[str, object], context: AdapterContext) -> PauseAdapter
 
 @implementer(IChangeAdapter)
 class PauseAdapter:
-    """An adapter that collects evidence of unannounced pauses from several sources, and reports it in one call."""
+    """An adapter that detects unannounced pauses from the clocks, the vmclock device, uevents and configured files.
+
+    Evidence that several sources give for the same pause is combined into one report to the node.
+    """
 
     kinds: tuple[str, ...] = ()
 
@@ -174,7 +178,7 @@ class PauseAdapter:
         self._report()
 
     def _report(self) -> None:
-        """Report the evidence collected since the last call, with the pause's length according to the clocks."""
+        """Report any evidence of a pause found since the last call to the node, with the pause's measured length."""
         signs, self._evidence = self._evidence, []
         loaded, self._loaded = self._loaded, False
         before_s, self._ahead_s = self._ahead_s, self._clocks.ahead_s()
@@ -207,7 +211,10 @@ class PauseAdapter:
     # --- polling ---------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        """Check every source. One that cannot be read is reported, and does not prevent the other checks."""
+        """Check every source of pause evidence.
+
+        An unreadable source is reported, and does not prevent the other checks.
+        """
         problems = []
         for step in (
             self._check_vmclock,
@@ -233,7 +240,9 @@ class PauseAdapter:
         self._check_page()
 
     def _check_page(self) -> None:
-        """Compare the vmclock page with its previous reading."""
+        """Check whether the vmclock's disruption marker or generation counter has changed since the previous
+        reading.
+        """
         if self._page is None:
             return
         path, reading = self._settings.vmclock, self._page.read()
@@ -263,7 +272,7 @@ class PauseAdapter:
             self._uevents.check()
 
     def _on_uevent(self) -> None:
-        self._add_loaded("the kernel reported a new VM generation ID")
+        self._add_restore_evidence("the kernel reported a new VM generation ID")
         self._tick()
 
     def _check_machine_id(self) -> None:
@@ -290,11 +299,11 @@ class PauseAdapter:
         if before is None or switched_on:
             return
         if path == self._settings.vmclock:
-            self._add_loaded(f"the generation counter of {path} changed from {before} to {generation}")
+            self._add_restore_evidence(f"the generation counter of {path} changed from {before} to {generation}")
         else:
-            self._add_loaded(f"the content of {path} changed")
+            self._add_restore_evidence(f"the content of {path} changed")
 
-    def _add_loaded(self, sign: str) -> None:
+    def _add_restore_evidence(self, sign: str) -> None:
         self._evidence.append(sign)
         self._loaded = True
 
@@ -302,11 +311,14 @@ class PauseAdapter:
         try:
             self._record.load()
         except CorruptRecord as error:
-            self._add_loaded(f"{error}, so the previous VM generation is unknown")
+            self._add_restore_evidence(f"{error}, so the previous VM generation is unknown")
             self._record.note(MachineIdentity())
 
     def _report_legacy_change(self) -> None:
-        """Mark the disk as untrusted if an earlier version of txvbcast stopped the node for a generation change."""
+        """Mark the node's disk as untrusted if an earlier txvbcast version recorded a VM generation change.
+
+        Earlier versions stopped the node permanently in that case.
+        """
         seen = self._record.seen
         if seen.changed:
             self._sink.doubted(seen.changed)
@@ -325,9 +337,10 @@ class PauseAdapter:
 
 
 def _open_source(source: Callable[[], _Source], wanted: bool) -> _Source | None:
-    """Call ``source`` to open a source of evidence. Return None if it is unavailable and not ``wanted``.
+    """Open a source of pause evidence by calling ``source``. Return None if the source is unavailable and optional.
 
-    :raises PlatformUnreachable: the source is unavailable and ``wanted`` is true.
+    :param wanted: whether the operator configured the source explicitly, which makes it required.
+    :raises PlatformUnreachable: a required source is unavailable.
     """
     try:
         return source()
@@ -361,7 +374,7 @@ class _Steal:
             words = read_file(self._path).partition(b"\n")[0].split()
         except (FileNotFoundError, PlatformUnreachable):
             return None
-        # user nice system idle iowait irq softirq steal. The later fields are already included in the first two.
+        # The fields are: user nice system idle iowait irq softirq steal. Later fields are included in the first two.
         numbers = words[1:9]
         if words[:1] != [b"cpu"] or len(numbers) < 8 or not all(number.isdigit() for number in numbers):
             return None

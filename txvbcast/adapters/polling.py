@@ -15,8 +15,8 @@ from txvbcast.config.units import format_duration
 
 log = Logger()
 
-#: Maximum delay between retries, which start at about 1, 1.5, 2.2 ... seconds. It is low because the shortest notice
-#: that a cloud gives is 30 seconds, and the requests before and after the delay also take time.
+#: Maximum delay between retries, whose delays begin with about 1, 1.5 and 2.2 seconds. The maximum is low because a
+#: cloud may give only 30 seconds of notice, and the requests before and after the delay also take time.
 BACK_OFF_S_MAX = 10.0
 
 #: Limits for a retry delay that the platform requests.

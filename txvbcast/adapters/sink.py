@@ -1,4 +1,7 @@
-"""The sink through which an adapter reports VM changes to its node. It drops duplicate and stale reports."""
+"""The sink: the object through which an adapter reports VM changes to its node.
+
+It drops duplicate and stale reports.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ log = Logger()
 
 #: Maximum number of VM changes remembered per adapter, for detecting duplicate reports.
 CHANGES_MAX = 1000
-#: Maximum number of distinct contradictions reported per VM change.
+#: Maximum number of distinct events emitted about contradictory reports for one VM change.
 CONTRADICTIONS_MAX = 10
 
 
@@ -28,14 +31,14 @@ class AnnouncedChange(Protocol):
 
     @property
     def over(self) -> bool:
-        """Whether the change has ended, because the adapter ended it or it timed out."""
+        """Whether the VM change has ended, because the adapter reported its end or it timed out."""
 
     @property
     def go(self) -> Deferred[Clearance]:
         """A new Deferred that fires when the platform may proceed with the change."""
 
     def update(self, facts: Mapping[str, object]) -> None:
-        """Update the facts from which the change's duration is estimated."""
+        """Update the inputs, such as the remaining bytes, from which the VM change's duration is estimated."""
 
     def end(self, outcome: str) -> None:
         """End the change with the given outcome."""
@@ -45,14 +48,15 @@ class ChangeAnnouncer(Protocol):
     """The component that announces VM changes. Implemented by :class:`txvbcast.node.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> AnnouncedChange:
-        """Announce a VM change. A deferrable change first waits for an absence slot.
+        """Announce a VM change to the cluster. If the change can be deferred, first wait until few enough members are
+        absent.
 
-        :raises ValueError: the notice names an unknown member.
+        :raises ValueError: the notice refers to an unknown member.
         """
 
 
 class SinkHost(Protocol):
-    """The node as seen by a sink. Implemented by :class:`txvbcast.node.driver.Driver`."""
+    """The node operations that :class:`ChangeSink` needs. Implemented by :class:`txvbcast.node.driver.Driver`."""
 
     @property
     def absences(self) -> ChangeAnnouncer:
@@ -62,7 +66,10 @@ class SinkHost(Protocol):
         """Report an unannounced pause. ``loaded`` is true if the VM was restored from a VM snapshot."""
 
     def doubt(self, evidence: str) -> None:
-        """Mark the node's disk as untrusted, for example because the VM was cloned."""
+        """Mark the node's disk as untrusted, for example because the VM was cloned.
+
+        The cluster must then re-admit the node.
+        """
 
     def stop_for(self, reason: str) -> None:
         """Stop the node because it is not safe for it to continue."""
@@ -73,9 +80,9 @@ class SinkHost(Protocol):
 
 @attrs.define(eq=False)
 class _TrackedChange:
-    """A VM change that the sink tracks under the platform's ID for it.
+    """A VM change that an adapter has reported, remembered under the platform's ID to detect duplicate reports.
 
-    :ivar contradictions: the contradictions that have already been reported for this change.
+    :ivar contradictions: descriptions of the contradictory reports for which an event has already been emitted.
     """
 
     kind: str
@@ -87,12 +94,12 @@ class _TrackedChange:
 
 @implementer(IChangeSink)
 class ChangeSink:
-    """The :class:`IChangeSink` of one adapter.
+    """The :class:`IChangeSink` that receives one adapter's reports and forwards them to the node.
 
     :param source: the adapter's name, recorded as the source of its VM changes and events.
     :param kinds: the configured kinds of VM change. Other kinds are ignored.
-    :ivar state: ``starting``, ``connected`` or ``lost``.
-    :ivar since_s: when ``state`` last changed, according to ``seconds``.
+    :ivar state: the state of the adapter's connection to its platform: ``starting``, ``connected`` or ``lost``.
+    :ivar since_s: the time at which ``state`` last changed, read from the ``seconds`` clock.
     :ivar problem: why the platform is unreachable, or an empty string.
     :ivar counters: the number of reports, by how they were handled.
     """
@@ -207,7 +214,10 @@ class ChangeSink:
         return False
 
     def _report_contradiction(self, known: _TrackedChange, source_id: str, what: str) -> None:
-        """Report a contradiction. To be safe, the node stays inactive until the change ends or times out."""
+        """Emit an event because the adapter's reports about a VM change contradict each other.
+
+        To be safe, the node stays inactive until the change ends or times out.
+        """
         self.counters["contradicted"] += 1
         if what in known.contradictions or len(known.contradictions) >= CONTRADICTIONS_MAX:
             return
@@ -218,7 +228,10 @@ class ChangeSink:
         self._node.emit_event("adapter_contradiction", reason, {"adapter": self.source, "source_id": source_id})
 
     def _report_rejection(self, why: str) -> None:
-        """Report that the node rejected a change (for an unknown member, say), unless the reason is unchanged."""
+        """Emit an event because the node rejected a VM change, such as one for an unknown member.
+
+        Consecutive rejections for the same reason produce only one event.
+        """
         self.counters["passed_over"] += 1
         if why != self._last_rejection:
             self._last_rejection = why

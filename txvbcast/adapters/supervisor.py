@@ -25,7 +25,8 @@ PAUSE: Final = PluginConfig("pause", "pause")
 
 
 class AdapterSupervisor:
-    """A node's adapters: the configured ones, plus ``pause`` if it is not among them.
+    """The owner of a node's adapters, which creates, starts and stops them. It adds ``pause`` if that is not
+    configured.
 
     :raises ConfigError: an adapter cannot be loaded, or rejects its options or kinds.
     """
@@ -43,7 +44,10 @@ class AdapterSupervisor:
             self._adapters.append((name, each.kinds or tuple(adapter.kinds), adapter))
 
     def start(self, node: SinkHost, seconds: Callable[[], float]) -> None:
-        """Start the adapters in order. If one stops the node while starting, the rest are not started."""
+        """Start the adapters in order.
+
+        If an adapter stops the node while starting, the later adapters are not started.
+        """
         for name, kinds, adapter in self._adapters:
             if self._stopped:
                 return

@@ -1,7 +1,7 @@
 """Read ``/dev/vmclock0``, the memory page through which a hypervisor gives clock information to its guest.
 
 The layout and the sequence count protocol follow the specification UAPI.13 (VMClock) and ``linux/vmclock-abi.h``. Where
-the two differ (flag 8, offset 0x68), the header file wins.
+the two differ (flag 8, offset 0x68), this module follows the header file.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ _GENERATION: Final = struct.Struct("<Q")
 _GENERATION_AT: Final = 0x68
 _USED_BYTES: Final = 0x70
 
-#: Number of attempts to get a consistent read. An update takes well under a microsecond, an attempt a few.
+#: Number of attempts to get a consistent read. The hypervisor updates the page in well under a microsecond, and each
+#: attempt takes a few microseconds.
 _TRIES: Final = 100
 
 
@@ -95,7 +96,9 @@ class VmclockPage:
 
 
 def _mapped(path: str) -> mmap.mmap:
-    """Map the page into memory. The driver's ``read`` would spin for up to 100 ms if the hypervisor hangs."""
+    """Map the vmclock page into memory, because ``read()`` on the device can spin for 100 ms if the hypervisor
+    hangs.
+    """
     try:
         # Without O_NONBLOCK, opening a FIFO would block.
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)

@@ -29,7 +29,7 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 log = Logger()
 
-#: Maximum size of a reply. A real one is a few hundred bytes.
+#: Maximum size of a reply. Real replies are a few hundred bytes.
 REPLY_BYTES_MAX: Final = 64 * 1024
 
 #: Maximum number of consecutive requests in one poll. Each request returns at most one event.
@@ -119,7 +119,7 @@ class VmwareAdapter:
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        # Each request has its own timeout with a more specific message. This one only guards against bugs.
+        # Each request has its own timeout with a more specific message. The poll's timeout only guards against bugs.
         poll_timeout_s = self._timeout_s * (EVENTS_PER_POLL_MAX + 2)
         self._poller = Poller(self._reactor, self._poll, self._poll_s, poll_timeout_s, sink.lost)
         self._poller.start()
@@ -148,7 +148,7 @@ class VmwareAdapter:
         except HostRefused as error:
             if "token" not in str(error).lower():
                 raise
-            # The host does not know the token. Keep the old one until there is a new one, as it may become valid again.
+            # The host rejected the token. Keep it until registration yields a new token, as it may become valid again.
             self._token = await self._register()
             return True
         if reply.event_type:
@@ -251,7 +251,10 @@ class VmwareAdapter:
 
 
 def _left_s(reply: _Reply) -> float:
-    """Return how much longer the host will wait, or its full timeout if the two clocks disagree too much to tell."""
+    """Return the number of seconds for which the host will still wait for an acknowledgement.
+
+    If the host's and the guest's clocks disagree too much to calculate this, return the host's full timeout.
+    """
     if reply.event_gen_time_in_sec is None:
         return reply.notification_timeout_in_sec
     passed_s = time.time() - reply.event_gen_time_in_sec

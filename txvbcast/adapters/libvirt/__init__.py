@@ -1,8 +1,8 @@
 """The ``libvirt`` adapter: detects migrations, saves, snapshots and hot-plugging of a libvirt daemon's guests.
 
-It combines two sources. Events arrive quickly, but some things have none, such as the end of a cancelled or failed
-migration, or a new number of virtual CPUs. So the guests are also polled, each separately and in a thread, because
-libvirt does not respond about a busy guest. A poll can even see a migration before its first event, while the
+The adapter combines libvirt's events with polling. Events arrive quickly, but libvirt sends none for the end of a
+cancelled or failed migration, or for a new number of virtual CPUs. Each guest is polled separately and in a thread,
+because a query about a busy guest blocks. A poll can even detect a migration before its first event, while the
 destination is preparing.
 """
 

@@ -21,7 +21,7 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 #: Number of guests inspected concurrently. A daemon that has 5 outstanding requests on a connection (its default
 #: limit) stops reading from it, including keepalive messages.
 INSPECTIONS_AT_ONCE = 3
-#: Number of abandoned connections with hung calls at which no new connection is opened.
+#: The adapter stops reconnecting while this many abandoned connections still have a hung call.
 HUNG_MAX = 4
 #: Seconds that stopping the adapter waits for its connections to close.
 CLOSE_TIMEOUT_S = 1.0
@@ -90,7 +90,7 @@ class LibvirtAdapter:
         self._report_connected(session)
 
     def _report_connected(self, session: _Session) -> None:
-        """Report the connection to the sink, once.
+        """Report to the node that the adapter is connected, unless that has already been reported.
 
         :raises PlatformUnreachable: busy guests are blocking the queries about other guests.
         """
@@ -147,7 +147,7 @@ class LibvirtAdapter:
 
 @attrs.define(eq=False)
 class _Session:
-    """A connection and the threads that make its calls.
+    """A libvirt connection and the threads that make its blocking calls.
 
     :ivar inspections: the threads for queries about single guests, which block while a guest is busy.
     """

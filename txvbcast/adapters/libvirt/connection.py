@@ -36,12 +36,14 @@ class DomainEvent:
 
 @attrs.frozen
 class GuestState:
-    """The polled state of a running guest.
+    """The polled state of a running libvirt guest.
 
-    :ivar vcpus: 0 if the state was not requested or is unavailable. The other state fields are then meaningless.
-    :ivar job: the job statistics. Empty if there is no job; None if they are unavailable, as for a busy guest.
+    :ivar vcpus: the number of virtual CPUs. It is 0 if the state was not requested or is unavailable, and the other
+        state fields are then meaningless.
+    :ivar job: libvirt's job statistics. Empty if there is no job; None if they are unavailable, as for a busy guest.
     :ivar incoming: whether the guest is being migrated to this host.
-    :ivar left_behind: whether post-copy failed after the switchover, so that it runs at the destination or nowhere.
+    :ivar left_behind: whether a post-copy migration failed after the switchover, so that only a paused remnant of the
+        guest is left on this host.
     """
 
     uuid: str
@@ -55,9 +57,10 @@ class GuestState:
 
 
 class LibvirtConnection:
-    """A connection to libvirt. Every method blocks, and must be called through a ``Lane``.
+    """A connection to libvirt. Every method blocks, so call it in a worker thread (see ``Lane``).
 
-    :param events: receives each :class:`DomainEvent`, and the reason as a string when the connection is lost.
+    :param events: the queue that receives each :class:`DomainEvent`, and the reason as a string when the connection is
+        lost.
     :ivar refused: the :data:`EVENTS` that the daemon rejected, for example because it is older than the library.
     """
 
@@ -105,7 +108,7 @@ class LibvirtConnection:
         return [GuestState(uuid, domain.name()) for uuid, domain in self._domains.items()]
 
     def inspect(self, guest: GuestState) -> GuestState:
-        """Return a guest from the latest list, with its state filled in.
+        """Query the state of a guest that :meth:`list_guests` returned, and return a copy with that state filled in.
 
         For a busy guest, libvirt blocks for 30 s before it reports that the state is unavailable.
         """
@@ -142,7 +145,8 @@ _CLOSED = {
 def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
     """Read a guest's state, allowing for the guest to disappear at any time.
 
-    The job is read first, so that if it ends in between, the state shows its result (a saved guest, for example).
+    The job statistics are read before the state. If the job ends between the two calls, the state then shows the job's
+    result, such as a saved guest.
     """
     job, refusal = _job_of(domain)
     try:
@@ -151,7 +155,7 @@ def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
         left_behind = paused and domain.state() == _LEFT_BEHIND
     except libvirt.libvirtError:
         return guest
-    # the statistics of an incoming migration "are available only on the source host"
+    # libvirt rejects the query for an incoming migration, whose statistics "are available only on the source host".
     incoming = paused and refusal == libvirt.VIR_ERR_OPERATION_UNSUPPORTED
     return attrs.evolve(
         guest,
@@ -165,7 +169,11 @@ def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
 
 
 def _job_of(domain: libvirt.virDomain) -> tuple[dict[str, Any] | None, int]:
-    """Return a guest's job statistics (empty if it has no job) and 0, or None and libvirt's error code."""
+    """Query a guest's job statistics.
+
+    :return: ``(statistics, 0)``, with empty statistics if there is no job, or ``(None, code)`` with libvirt's error
+        code if the query failed.
+    """
     try:
         job = domain.jobStats(0)
     except libvirt.libvirtError as error:

@@ -12,9 +12,9 @@ from txvbcast.interfaces import AdapterContext
 
 @attrs.frozen
 class Subject:
-    """The node that a guest's VM changes affect.
+    """The cluster node that becomes absent when a libvirt guest is migrated, saved or otherwise changed.
 
-    :ivar is_host: True if the node hosts the guest, False if it runs inside the guest.
+    :ivar is_host: True if the node runs on the guest's host, False if it runs inside the guest.
     :ivar member: the node's ID, or None for this node.
     """
 
@@ -29,9 +29,9 @@ class Subject:
 
 @attrs.frozen
 class LibvirtSettings:
-    """The parsed options.
+    """The parsed options of the ``libvirt`` adapter.
 
-    :ivar hosted: names or UUIDs of the guests that this node hosts, or ``*``.
+    :ivar hosted: names or UUIDs of the guests that this node hosts, or ``*`` for all guests.
     :ivar member_guests: the node that runs inside each guest, by guest name or UUID.
     """
 
@@ -53,7 +53,7 @@ class LibvirtSettings:
 
 
 def read_settings(options: Mapping[str, object], context: AdapterContext) -> LibvirtSettings:
-    """Parse the options.
+    """Parse the options of the ``libvirt`` adapter.
 
     :raises ValueError: an option is unknown or invalid.
     """

@@ -1,8 +1,8 @@
 """Threads for libvirt's event loop and its blocking calls, so that the reactor never waits for libvirt.
 
-libvirt needs an event loop. The reactor cannot serve as one, because libvirt's callbacks take locks that a call in
-another thread may hold. So the loop runs in one thread per process, and each connection makes its calls in others.
-All are daemon threads, so a hung call neither blocks the node nor keeps its process alive.
+libvirt needs an event loop. The reactor cannot serve as that loop, because libvirt's callbacks take locks that a call
+in another thread may hold. So the loop runs in one thread per process, and each connection makes its calls in its own
+worker threads. All of these are daemon threads, so a hung call neither blocks the node nor keeps its process alive.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from twisted.internet.defer import Deferred, execute
 
 from txvbcast.runtime.threads import start_thread
 
-#: Maximum number of events waiting for the reactor. Further ones are dropped; the next poll makes up for them.
+#: Maximum number of libvirt events waiting for the reactor. Further events are dropped, and the next poll detects the
+#: changes that they reported.
 EVENTS_MAX = 1000
 
 Result = TypeVar("Result")
 
 
 class EventThread:
-    """The thread that runs libvirt's event loop while it has at least one user."""
+    """The thread that runs libvirt's event loop. It is reference-counted, and runs while any adapter needs it."""
 
     def __init__(self) -> None:
         self._users = 0
@@ -33,7 +34,7 @@ class EventThread:
         self.thread: threading.Thread | None = None
 
     def acquire(self) -> None:
-        """Add a user, starting the thread if necessary. Call this before opening a connection."""
+        """Increment the reference count, starting the thread if necessary. Call this before opening a connection."""
         if not self._registered:
             libvirt.virEventRegisterDefaultImpl()
             libvirt.registerErrorHandler(_ignore_error, None)  # libvirt would write each error to stderr as well
@@ -45,7 +46,7 @@ class EventThread:
             start_thread(self.thread)
 
     def release(self) -> None:
-        """Remove a user. After the last one the thread exits; this does not wait for it."""
+        """Decrement the reference count. At zero, signal the thread to exit, without waiting for it."""
         self._users -= 1
         if self._users == 0:
             self._stopping.set()
@@ -62,7 +63,7 @@ def _wake(timer: int, _: None) -> None:
 
 
 def _ignore_error(_: None, error: object) -> None:
-    """Ignore an error. libvirt also raises it as an exception, which is reported."""
+    """Discard a libvirt error instead of printing it. libvirt also raises the error as an exception."""
 
 
 #: libvirt supports only one event loop per process.

@@ -1,4 +1,4 @@
-"""Track VM changes from libvirt events and polled guest states, and report them to the sink."""
+"""Derive the VM changes in progress from libvirt events and polled guest states, and report them to the node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from txvbcast.adapters.libvirt.translation import (
 from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
 from txvbcast.interfaces import IChangeSink
 
-#: Maximum number of idle guests inspected per poll. The others take their turn in later polls.
+#: Maximum number of idle guests inspected per poll. The remaining guests are inspected in later polls.
 GUESTS_PER_POLL_MAX = 16
 
 #: Suspend reasons which mean that the guest runs, or is about to run, on another host.
@@ -37,7 +37,8 @@ _MOVING = (
 #: Stop reasons after which the guest may resume: later, or immediately when a snapshot is reverted.
 _STOPPED_FOR_NOW = (libvirt.VIR_DOMAIN_EVENT_STOPPED_SAVED, libvirt.VIR_DOMAIN_EVENT_STOPPED_FROM_SNAPSHOT)
 
-#: An incoming guest is running, but the rest of its memory will not arrive. Added in libvirt 8.5.0.
+#: The resume reason for an incoming guest whose post-copy failed: it runs, but the rest of its memory will not arrive.
+#: Added in libvirt 8.5.0.
 _RESUMED_POSTCOPY_FAILED = getattr(libvirt, "VIR_DOMAIN_EVENT_RESUMED_POSTCOPY_FAILED", 4)
 
 
@@ -45,8 +46,9 @@ _RESUMED_POSTCOPY_FAILED = getattr(libvirt, "VIR_DOMAIN_EVENT_RESUMED_POSTCOPY_F
 class GuestQuery:
     """An outstanding query to libvirt.
 
-    :ivar about: the guest's name.
-    :ivar superseded: IDs of the changes that were updated after the query began. Its response is stale for those.
+    :ivar about: the name of the queried guest.
+    :ivar superseded: IDs of the VM changes that were updated after the query began. The query's response is out of date
+        for these changes.
     """
 
     about: str
@@ -55,9 +57,10 @@ class GuestQuery:
 
 
 class ChangeTracker:
-    """The VM changes in progress on one daemon's guests, kept up to date from events and polls.
+    """The VM changes in progress on one libvirt daemon's guests, kept up to date from events and polls.
 
-    A change is identified by its kind and the guest's UUID, because a guest has only one of each kind at a time.
+    A change is identified by its kind and the guest's UUID, because a guest has at most one change of each kind at a
+    time.
     """
 
     def __init__(self, settings: LibvirtSettings, reactor: Any, sink: IChangeSink) -> None:
@@ -66,7 +69,7 @@ class ChangeTracker:
         self._sink = sink
         self._guests: dict[str, GuestState] = {}
         self._rotation: list[str] = []
-        self._settling: dict[str, IDelayedCall] = {}
+        self._hotplug_timers: dict[str, IDelayedCall] = {}
         self._facts: dict[str, Mapping[str, object]] = {}
         self._queries: dict[str, GuestQuery] = {}
         self._handlers: dict[str, Callable[[DomainEvent, Subject], None]] = {
@@ -83,9 +86,9 @@ class ChangeTracker:
 
     def stop(self) -> None:
         """Cancel the timers of hot-plug changes."""
-        for timer in self._settling.values():
+        for timer in self._hotplug_timers.values():
             timer.cancel()
-        self._settling.clear()
+        self._hotplug_timers.clear()
 
     # --- polls ---
 
@@ -111,7 +114,8 @@ class ChangeTracker:
         return [query.about for query in self._queries.values() if query.since_s < until_s]
 
     def choose(self, guests: Sequence[GuestState]) -> list[GuestState]:
-        """Select the guests to inspect: all that have a change in progress, and a rotating share of the others.
+        """Select the guests to inspect in this poll: all that have a VM change in progress, plus some idle guests in
+        rotation.
 
         Guests with an outstanding query are skipped.
         """
@@ -124,10 +128,10 @@ class ChangeTracker:
         return [guest for uuid, guest in mine.items() if uuid in wanted]
 
     def on_guest_list(self, guests: Sequence[GuestState], superseded: Container[str]) -> None:
-        """End the changes of guests that no longer run on this host.
+        """End the VM changes of guests that no longer run on this host.
 
         :param guests: all running guests.
-        :param superseded: IDs of changes to leave alone, because newer information exists.
+        :param superseded: IDs of the changes to skip, because they were updated after the guest list was requested.
         """
         running = {guest.uuid: guest for guest in guests}
         for source_id in self._sink.in_progress():
@@ -138,7 +142,11 @@ class ChangeTracker:
         self._guests = {uuid: before.get(uuid, guest) for uuid, guest in running.items()}
 
     def on_guest_state(self, guest: GuestState, superseded: Container[str]) -> None:
-        """Begin missed changes and end finished ones. A busy guest's state is unknown, so it is ignored."""
+        """Compare a guest's polled state with the tracked VM changes: begin any that were missed, and end any that have
+        finished.
+
+        A busy guest is skipped, because its state is unknown.
+        """
         subject = self._settings.subject(guest.uuid, guest.name)
         if subject is None or (guest.job is None and not guest.incoming):
             return
@@ -149,7 +157,7 @@ class ChangeTracker:
 
     def _end_gone(self, kind: str, uuid: str) -> None:
         """End a change of a guest that no longer runs on this host."""
-        if kind != "suspend":  # it may have been saved, and resume later
+        if kind != "suspend":  # a suspended guest may have been saved to a file, and may resume later
             self._end(kind, uuid, "done" if kind == "migrate_out" else "failed")
 
     def _reconcile(self, guest: GuestState, subject: Subject, superseded: Container[str]) -> None:
@@ -168,7 +176,7 @@ class ChangeTracker:
         if before is None or not before.vcpus or before.incoming or guest.incoming:
             return
         if guest.vcpus != before.vcpus:
-            self._settle("vcpu", guest.uuid, subject, {"vcpu_delta": guest.vcpus - before.vcpus})
+            self._begin_hotplug("vcpu", guest.uuid, subject, {"vcpu_delta": guest.vcpus - before.vcpus})
         if guest.memory_bytes != before.memory_bytes:
             self._resized(guest.uuid, subject, guest.memory_bytes)
 
@@ -203,7 +211,7 @@ class ChangeTracker:
         self._note_paused(uuid, False)
         self._end("suspend", uuid, "done")
         if detail == libvirt.VIR_DOMAIN_EVENT_RESUMED_POSTCOPY:
-            self._begin("migrate_in", uuid, subject)  # its memory is still arriving, or again after a failure
+            self._begin("migrate_in", uuid, subject)  # post-copy has begun or resumed, so memory is still arriving
         else:
             self._end("migrate_in", uuid, "failed" if detail == _RESUMED_POSTCOPY_FAILED else "done")
 
@@ -219,7 +227,8 @@ class ChangeTracker:
             self._end("migrate_out", uuid, "done")
 
     def _on_pm_suspended(self, uuid: str, subject: Subject, detail: int) -> None:
-        if subject.member is not None:  # a host is unaffected, and a node in the guest learns of it too late
+        # Only for another member: the host is unaffected, and this node's own guest is already paused.
+        if subject.member is not None:
             self._begin("suspend", uuid, subject)
 
     def _on_stopped(self, uuid: str, subject: Subject, detail: int) -> None:
@@ -232,10 +241,11 @@ class ChangeTracker:
             self._end("snapshot", uuid, "failed")
 
     def _on_migration_iteration(self, event: DomainEvent, subject: Subject) -> None:
-        """Begin an outgoing migration on the first pass over memory.
+        """Begin an outgoing migration when libvirt reports the first pass over the guest's memory.
 
-        A paused guest may be saving to a file instead, so a poll decides that case. Later passes are ignored: the last
-        one arrives after the guest was suspended, when a node inside it already considers the migration finished.
+        The same event occurs when a paused guest is saved to a file, so for a paused guest the next poll determines the
+        kind of job. Later passes are ignored: the event for the last pass arrives after the guest was suspended, when a
+        node inside the guest already considers the migration finished.
         """
         if event.facts[0] > 1:
             return
@@ -256,22 +266,22 @@ class ChangeTracker:
         self._resized(event.uuid, subject, event.facts[0] * 1024)
 
     def _on_device(self, event: DomainEvent, subject: Subject) -> None:
-        self._settle(device_kind(event.facts[0]), event.uuid, subject, {})
+        self._begin_hotplug(device_kind(event.facts[0]), event.uuid, subject, {})
 
     def _on_tunable(self, event: DomainEvent, subject: Subject) -> None:
         for kind in tunable_kinds(event.facts[0]):
-            self._settle(kind, event.uuid, subject, {})
+            self._begin_hotplug(kind, event.uuid, subject, {})
 
     def _on_memory_device(self, event: DomainEvent, subject: Subject) -> None:
-        self._settle("memory", event.uuid, subject, {})
+        self._begin_hotplug("memory", event.uuid, subject, {})
 
     def _on_vcpu_removed(self, event: DomainEvent, subject: Subject) -> None:
-        self._settle("vcpu", event.uuid, subject, {})
+        self._begin_hotplug("vcpu", event.uuid, subject, {})
 
     # --- changes ---
 
     def _begin(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object] | None = None) -> None:
-        """Begin a change, or update its facts."""
+        """Report a new VM change to the node, or update the details of a change that is already in progress."""
         source_id, known = f"{kind} {uuid}", dict(facts or {})
         self._supersede(source_id)
         if source_id not in self._sink.in_progress():
@@ -288,23 +298,23 @@ class ChangeTracker:
             self._sink.end(source_id, outcome)
 
     def _supersede(self, source_id: str) -> None:
-        """Mark the responses to all outstanding queries as stale for this change."""
+        """Record that a VM change was just updated, so that the responses to outstanding queries do not override it."""
         for query in self._queries.values():
             query.superseded.add(source_id)
 
-    def _settle(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object]) -> None:
-        """Begin or extend a hot-plug change, which ends after a quiet period."""
+    def _begin_hotplug(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object]) -> None:
+        """Begin or extend a hot-plug change, which ends once no event has arrived for the ``settle`` period."""
         if not self._settings.hotplug:
             return
         self._begin(kind, uuid, subject, facts)
-        timer = self._settling.pop(f"{kind} {uuid}", None)
+        timer = self._hotplug_timers.pop(f"{kind} {uuid}", None)
         if timer is not None:
             timer.cancel()
         settle_s = self._settings.settle_s + (RESIZED_EVERY_S if kind == "memory" else 0.0)
-        self._settling[f"{kind} {uuid}"] = self._reactor.callLater(settle_s, self._settled, kind, uuid)
+        self._hotplug_timers[f"{kind} {uuid}"] = self._reactor.callLater(settle_s, self._end_hotplug, kind, uuid)
 
-    def _settled(self, kind: str, uuid: str) -> None:
-        del self._settling[f"{kind} {uuid}"]
+    def _end_hotplug(self, kind: str, uuid: str) -> None:
+        del self._hotplug_timers[f"{kind} {uuid}"]
         self._end(kind, uuid, "done")
 
     def _resized(self, uuid: str, subject: Subject, memory_bytes: int) -> None:
@@ -313,7 +323,7 @@ class ChangeTracker:
         if guest is not None and guest.vcpus:
             facts["memory_delta_bytes"] = memory_bytes - guest.memory_bytes
             self._guests[uuid] = attrs.evolve(guest, memory_bytes=memory_bytes)
-        self._settle("memory", uuid, subject, facts)
+        self._begin_hotplug("memory", uuid, subject, facts)
 
     def _note_paused(self, uuid: str, paused: bool) -> None:
         if uuid in self._guests:

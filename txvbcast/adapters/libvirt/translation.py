@@ -12,9 +12,9 @@ from txvbcast.adapters.libvirt.settings import Subject
 
 #: Kinds of VM change that pause a guest or keep its host busy.
 PAUSES = ("migrate_out", "migrate_in", "snapshot", "suspend")
-#: Kinds that last as long as a libvirt job.
+#: Kinds of VM change that last as long as a libvirt job.
 JOB_KINDS = ("migrate_out", "snapshot")
-#: Kinds that libvirt reports only after the fact. They end after a quiet period.
+#: Kinds of VM change that libvirt reports only after the fact. They end once no more events arrive.
 HOTPLUG_KINDS = ("memory", "vcpu", "device", "network", "storage")
 
 
@@ -31,7 +31,9 @@ def job_kind(job: Mapping[str, Any], subject: Subject) -> str | None:
 
 
 def job_facts(job: Mapping[str, Any]) -> dict[str, object]:
-    """Convert job statistics to estimator facts, omitting values that libvirt does not know yet."""
+    """Convert libvirt's job statistics to inputs for the duration estimate, omitting values that are not yet
+    available.
+    """
     facts: dict[str, object] = {}
     if _number(job, "memory_total"):
         facts["memory_bytes"] = _number(job, "memory_total")
@@ -40,7 +42,7 @@ def job_facts(job: Mapping[str, Any]) -> dict[str, object]:
         facts["bandwidth_bytes_per_s"] = _number(job, "memory_bps") + _number(job, "disk_bps")
     if _number(job, "memory_dirty_rate"):
         facts["dirty_bytes_per_s"] = _number(job, "memory_dirty_rate") * _number(job, "memory_page_size")
-    if _number(job, "memory_iteration") > 1:  # before that it only repeats the limit
+    if _number(job, "memory_iteration") > 1:  # during the first pass, libvirt reports only the configured limit
         facts["downtime_s"] = _number(job, "downtime") / 1000
     if job.get("type") == libvirt.VIR_DOMAIN_JOB_BOUNDED and _number(job, "time_remaining"):
         facts["expected_s"] = _number(job, "time_remaining") / 1000
@@ -80,7 +82,9 @@ _ENDED_JOBS = (libvirt.VIR_DOMAIN_JOB_COMPLETED, libvirt.VIR_DOMAIN_JOB_FAILED, 
 
 
 def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, object]]:
-    """Return the facts of each VM change that a guest's polled state shows, by kind."""
+    """Return the VM changes that a guest's polled state shows, as a mapping from each kind to its inputs for the
+    duration estimate.
+    """
     if guest.left_behind:
         return {}
     job = guest.job or {}
@@ -101,5 +105,6 @@ def outcome_of(kind: str, guest: GuestState) -> str:
         return "done"
     if guest.left_behind:
         return "failed"
-    # A job is listed as failed only briefly, and the outcome must not depend on whether a poll catches that.
+    # libvirt lists a failed job only briefly. Report every incomplete job as cancelled, so that the outcome does not
+    # depend on the timing of polls.
     return "done" if (guest.job or {}).get("type") == libvirt.VIR_DOMAIN_JOB_COMPLETED else "cancelled"

@@ -1,4 +1,4 @@
-"""Keep a QMP connection to QEMU, and report migrations, pauses, suspends, VM snapshots and hot-plugging to the sink."""
+"""Keep a QMP connection to QEMU, and report migrations, pauses, suspends, VM snapshots and hot-plugging to the node."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from zope.interface import implementer
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.adapters.qmp.machine import (
+    HOTPLUG_KINDS,
     PAUSES,
-    PLUGS,
     Balloon,
     Job,
     Machine,
@@ -114,14 +114,14 @@ def _member(name: str, context: AdapterContext) -> int | None:
 class QmpAdapter:
     """An adapter that watches one QEMU virtual machine.
 
-    Events begin and end VM changes as soon as they are received. The adapter also polls QEMU's full state after
-    connecting, after each relevant event, and periodically.
+    VM changes are begun and ended as soon as the corresponding QMP event arrives. The adapter also polls QEMU's full
+    state after connecting, after each relevant event, and periodically.
 
     :ivar has_polled: whether the state has been polled on the current connection.
     """
 
     def __init__(self, settings: QmpSettings, reactor: Any) -> None:
-        self.kinds = PAUSES + PLUGS if settings.hotplug else PAUSES
+        self.kinds = PAUSES + HOTPLUG_KINDS if settings.hotplug else PAUSES
         self._settings = settings
         self._reactor = reactor
         self._machine = Machine(settings.hotplug, settings.settle_s)
@@ -191,7 +191,7 @@ class QmpAdapter:
         """Wait until the next poll is due, a relevant event arrives or the connection closes."""
         settings, machine = self._settings, self._machine
         wait_s = settings.poll_migrating_s if machine.migrates else settings.poll_idle_s
-        if machine.has_plugs:
+        if machine.has_hotplugs:
             wait_s = min(wait_s, settings.settle_s)
         self._woken = Deferred()
         timer = self._reactor.callLater(wait_s, self._wake)
@@ -263,7 +263,10 @@ class QmpAdapter:
             self._wake()
 
     def _report(self, at_us: int) -> None:
-        """Report the current changes. New ones begin before finished ones end, so consecutive changes leave no gap."""
+        """Report the VM changes that have begun, progressed or ended to the node.
+
+        New changes are reported before finished ones, so that the node stays absent between consecutive changes.
+        """
         changes = self._machine.changes(self._reactor.seconds())
         for name, change in changes.items():
             if name not in self._reported:
@@ -282,9 +285,9 @@ class QmpAdapter:
         self._reported = {name: change.facts for name, change in changes.items()}
 
     def _next_sequence(self, at_us: int) -> int:
-        """Return the event's timestamp, raised if necessary to stay increasing.
+        """Return a strictly increasing sequence number for a report to the node, based on the QMP event's timestamp.
 
-        QEMU sends each event once, in order.
+        QEMU sends each event once and in order, so no report should be dropped as a duplicate or as out of date.
         """
         self._sequence = max(self._sequence + 1, at_us)
         return self._sequence

@@ -21,7 +21,7 @@ from txvbcast.adapters.qmp.protocol import QmpEvent
 PAUSES: Final = ("migrate_out", "migrate_in", "freeze", "suspend", "snapshot")
 
 #: Kinds of hot-plug change, during which the guest keeps running.
-PLUGS: Final = ("memory", "vcpu", "device")
+HOTPLUG_KINDS: Final = ("memory", "vcpu", "device")
 
 #: Limits on the number of tracked jobs and hot-plug changes, and on the length of their names.
 _JOBS_MAX: Final = 100
@@ -34,7 +34,7 @@ _OVER: Final = ("none", *_OUTCOMES)
 
 #: Statuses of an interrupted post-copy: the guest has moved to the destination, but is waiting for its memory.
 _BROKEN_POSTCOPY: Final = ("postcopy-paused", "postcopy-recover-setup", "postcopy-recover")
-#: The interrupted status in which the source only waits for an operator to start recovery.
+#: The status of an interrupted post-copy in which the source does nothing until an operator starts recovery.
 _GIVEN_UP: Final = "postcopy-paused"
 
 #: Run states of a VM that is paused and expected to resume.
@@ -44,8 +44,8 @@ _DEAD: Final = ("guest-panicked", "internal-error", "shutdown")
 _SNAPSHOTS: Final = ("snapshot-save", "snapshot-load")
 _JOB_ACTIVE: Final = ("created", "running", "paused", "aborting")
 
-#: ACPI _OST codes: the source events of an ejection, and the "in progress" statuses. A status depends on the operation:
-#: for an ejection, 0x80 means "not supported". 0 is success, and any other status is a failure.
+#: ACPI _OST codes: the source events of an ejection, and the "in progress" statuses. The meaning of a status depends on
+#: the operation: for an ejection, 0x80 means "not supported". 0 is success, and any other status is a failure.
 _EJECTION_SOURCES: Final = (3, 0x103)
 _EJECTION_IN_PROGRESS: Final = 0x84
 _INSERTION_IN_PROGRESS: Final = 0x80
@@ -80,11 +80,11 @@ class Migration(msgspec.Struct, frozen=True, rename="kebab"):
     ram: Ram | None = None
 
     def facts(self) -> dict[str, object]:
-        """Return the migration's progress as estimator facts (see :data:`txvbcast.interfaces.FACTS`).
+        """Return the migration's progress as inputs for the duration estimate (see :data:`txvbcast.interfaces.FACTS`).
 
-        The bandwidth counts zero pages too, as ``remaining`` does, so it predicts the remaining time better than the
-        wire rate (``mbps``). The dirty rate and the expected downtime are included only from the second pass; before
-        that, QEMU reports configured values.
+        The bandwidth is calculated from the page rate, which counts zero pages just as ``remaining`` does. It therefore
+        predicts the remaining time better than the wire rate (``mbps``). The dirty rate and the expected downtime are
+        included only from the second pass over memory; before that, QEMU reports configured values.
         """
         if self.ram is None:
             return {}
@@ -147,7 +147,7 @@ class PollResult:
 
 @attrs.frozen
 class QemuChange:
-    """A VM change in progress, with its estimator facts."""
+    """A VM change in progress on a QEMU guest: its kind, and the inputs for its duration estimate."""
 
     kind: str
     facts: Mapping[str, object]
@@ -187,7 +187,8 @@ class _SlotStatus(msgspec.Struct, frozen=True):
 class _Plug:
     """A hot-plug change in progress.
 
-    :ivar until_s: when the change ends unless another event arrives. Infinity if an event will report its end.
+    :ivar until_s: the time at which the change ends unless another event extends it. Infinity if QEMU will report the
+        end with an event.
     """
 
     change: QemuChange
@@ -198,8 +199,8 @@ class _Plug:
 class Machine:
     """The last known state of a QEMU virtual machine.
 
-    :param settle_s: the quiet period after which a hot-plug change ends. For memory size changes, the period starts
-        when QEMU could have sent its next event.
+    :param settle_s: the time without events after which a hot-plug change ends. For memory size changes, QEMU's minimum
+        interval between events is added.
     :param plugs: whether to track hot-plug changes.
     """
 
@@ -240,12 +241,12 @@ class Machine:
         return self._migration.status not in _OVER and not (self._incoming and self._migration.status == "setup")
 
     @property
-    def has_plugs(self) -> bool:
+    def has_hotplugs(self) -> bool:
         """Whether a hot-plug change is in progress."""
         return bool(self._plugs)
 
     def changes(self, now_s: float) -> dict[str, QemuChange]:
-        """Return the VM changes in progress, by source ID."""
+        """Return the VM changes in progress, keyed by the ID under which each is reported to the node."""
         self._plugs = {name: plug for name, plug in self._plugs.items() if now_s < plug.until_s}
         kinds = [kind for kind, is_active in self._pauses().items() if is_active]
         changes = {kind: QemuChange(kind, self._facts(kind)) for kind in kinds}
@@ -274,7 +275,7 @@ class Machine:
         return known | self._migration.facts() if kind == "migrate_out" else known
 
     def outcome(self, name: str) -> str:
-        """Return the outcome of a change that :meth:`changes` no longer returns."""
+        """Return ``done``, ``cancelled`` or ``failed`` for a VM change that :meth:`changes` no longer lists."""
         if name in ("migrate_out", "migrate_in"):
             has_moved = name == "migrate_in" and self._run_state == "running"
             return "done" if has_moved else _OUTCOMES.get(self._migration.status, "failed")
@@ -390,7 +391,7 @@ class Machine:
     def _on_deleted(self, data: Mapping[str, object], now_s: float) -> None:
         device = _short(msgspec.convert(data, _Deleted).device)
         if not device:
-            return  # part of a device; the device itself has its own event
+            return  # only a part of a device was deleted; the whole device gets its own event
         for name in [name for name, plug in self._plugs.items() if plug.device == device]:
             self._unplug(name, "done")
             return

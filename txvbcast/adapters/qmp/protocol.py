@@ -30,7 +30,7 @@ Response = TypeVar("Response")
 
 
 class CommandFailed(Exception):
-    """QEMU rejected a command or does not know it. The message gives the reason."""
+    """QEMU rejected a command or does not support it. The message gives the reason."""
 
 
 class _Time(msgspec.Struct, frozen=True):
