@@ -43,7 +43,9 @@ def parse_address(text: str) -> Address:
 
 
 def _address_hint(text: str) -> str:
-    """Return a hint with the ``HOST:PORT`` that ``text`` starts with, or an empty string if there is none."""
+    """Return an error message suffix that suggests the ``HOST:PORT`` at the start of ``text``, or "" if there is
+    none.
+    """
     try:
         return f": write {parse_address(text.partition('/')[0])}"
     except ValueError:
@@ -105,11 +107,11 @@ def _check_host_name(host: str) -> None:
 
 
 def reached_by(advertised: str, host: str) -> str:
-    """Return the ``HOST:PORT`` at which other machines can reach an advertised address.
+    """Return the ``HOST:PORT`` at which other machines can reach an advertised listen address.
 
     :param advertised: the address that a remote process reported. It may be any string.
-    :param host: the host by which that process is known, which replaces a wildcard.
-    :return: an empty string if ``advertised`` is not a valid address.
+    :param host: that process's known host name or IP address, which replaces a wildcard such as ``0.0.0.0``.
+    :return: the address, or an empty string if ``advertised`` is not a valid address.
     """
     try:
         address = parse_address(advertised)

@@ -347,7 +347,10 @@ def _protocol(
 
 
 def _heartbeat(preset: str = "lan", **explicit: float) -> HeartbeatConfig:
-    """Apply explicit values to a preset. Without an explicit timeout, a long interval raises the timeout."""
+    """Build the heartbeat settings from a preset and the explicitly configured values.
+
+    Unless the timeout is set explicitly, it is raised to at least :data:`TIMEOUT_INTERVALS` intervals.
+    """
     chosen = attrs.evolve(HEARTBEAT_PRESETS[preset], **explicit)
     least_s = TIMEOUT_INTERVALS * chosen.interval_s
     if "timeout_s" in explicit or chosen.timeout_s >= least_s:

@@ -1,4 +1,4 @@
-"""Which settings can be reloaded while a node runs, and which require a restart.
+"""Lists of the settings that a running node can reload, and of the settings that require a restart.
 
 A setting is reloadable if the node reads it each time it is used.
 """

@@ -55,11 +55,13 @@ class ProblemReport:
         self._lines.setdefault(path, line)
 
     def note_alias(self, path: str, alias_path: str) -> None:
-        """Record that the file spells the key ``path`` as ``alias_path``."""
+        """Record that the file uses the alias ``alias_path`` for the key ``path``, so that errors can quote the
+        alias.
+        """
         self._aliases[path] = alias_path
 
     def as_written(self, path: str) -> str:
-        """Return the path of a key as the file spells it."""
+        """Return the path of a key as it is written in the file, which may use an alias."""
         return self._aliases.get(path, path)
 
     def line_of(self, path: str) -> int:
@@ -161,8 +163,9 @@ def _key_sections(kind: Kind, path: str = "") -> Iterator[tuple[str, str]]:
 
 
 class _Loader(yaml.SafeLoader):
-    """A YAML loader that rejects aliases and deep nesting, with which a short file could exhaust memory or the
-    stack.
+    """A YAML loader that rejects aliases and deep nesting.
+
+    A short file could use either to exhaust memory or the stack.
     """
 
     depth = 0
@@ -189,7 +192,7 @@ class _Loader(yaml.SafeLoader):
 
 
 def compose(text: str, where: str, kind: Kind) -> Location:
-    """Parse ``text`` as YAML, and return the location of its root, with an empty report.
+    """Parse ``text`` as YAML, and return its root value as a :class:`Location` with an empty problem report.
 
     :param where: the file's name.
     :param kind: the file's schema.
@@ -257,7 +260,10 @@ _COMMENT: Final = re.compile(r"(^|\s)#.*")
 
 
 def lookalike(source: str) -> str:
-    """Return a hint about the first lookalike character in a line, ignoring comments, or an empty string."""
+    """Return an error hint if a line has a character that only resembles YAML syntax, such as a curly quote.
+
+    Comments are ignored. Return an empty string if the line has no such character.
+    """
     found = next((character for character in _COMMENT.sub("", source) if character in _LOOKALIKES), None)
     if found is None:
         return ""
@@ -424,7 +430,7 @@ def one_or_more(kind: Kind) -> Kind:
 def section(keys: Mapping[str, Key]) -> Kind:
     """Return the schema of a mapping with fixed keys.
 
-    It is read as a dict by the keys' Python names. Invalid values are reported and omitted.
+    The mapping is parsed into a dict that is keyed by each key's Python name. Invalid values are reported and omitted.
     """
     wanted = f"a mapping with the keys {', '.join(keys)}"
     canonical = {alias: name for name, key in keys.items() for alias in key.aliases}
@@ -522,7 +528,7 @@ _FREE: Final = {
 
 
 def _read_or_report(kind: Kind, location: Location) -> tuple[object, ...]:
-    """Return the value in a 1-tuple, or report it as invalid and return an empty tuple."""
+    """Parse a value and return it in a 1-tuple. If it is invalid, report the problem and return an empty tuple."""
     try:
         return (kind.read(location),)
     except InvalidValue as error:

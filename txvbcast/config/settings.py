@@ -27,8 +27,8 @@ EVENT_KINDS = (
 #: The wildcard with which a hook matches all event kinds.
 ANY_EVENT: Final = "*"
 
-#: The upper limit for ``limits.flights`` on any node. The other nodes retain the payloads of this many outstanding
-#: flights per coordinator.
+#: The upper limit for ``limits.flights`` on any node. Every node retains the payloads of up to this many outstanding
+#: flights (transaction batches) from each other node.
 FLIGHTS_MAX = 256
 
 
@@ -78,10 +78,11 @@ TIMEOUT_INTERVALS: Final = 4
 
 @attrs.frozen
 class ResponseTimeoutConfig:
-    """How long a coordinator waits for a member's vote.
+    """Time limits for a member's vote on a 2PC or 3PC transaction.
 
-    :ivar normal_s: the time after which it reports a missing vote from a normal member.
-    :ivar inactive_s: the time after which it proceeds without the vote of an inactive member.
+    :ivar normal_s: the time after which the coordinating node reports that a normal member has not voted.
+    :ivar inactive_s: the time after which the coordinating node proceeds without the vote of a member that has
+        announced an absence.
     """
 
     normal_s: float = 1.0
@@ -92,9 +93,11 @@ class ResponseTimeoutConfig:
 class InactivityConfig:
     """Limits on announced absences.
 
-    :ivar margin: the factor by which an absence may exceed its announced duration. The heartbeat timeout is added.
+    :ivar margin: the factor by which an absence may exceed its announced duration. The member is marked as failed after
+        that time plus one heartbeat timeout.
     :ivar max_s: the longest absence that this node can announce.
-    :ivar at_once: a deferrable VM change waits while this many other members are absent.
+    :ivar at_once: the number of members that may be absent at the same time. A VM change that can be deferred waits
+        while this many other members are absent.
     """
 
     margin: float = 1.5
@@ -104,9 +107,10 @@ class InactivityConfig:
 
 @attrs.frozen
 class QuorumConfig:
-    """Rules for shrinking the quorum.
+    """Rules for shrinking the set of voters while members are absent.
 
-    :ivar planned_floor: the minimum number of voters that announced absences must leave.
+    :ivar planned_floor: the minimum number of voters that must remain when absent members give up their votes.
+    :ivar last_man_standing: whether members that fail unannounced also lose their votes.
     """
 
     planned_floor: int = 1
@@ -115,10 +119,10 @@ class QuorumConfig:
 
 @attrs.frozen
 class MasterConfig:
-    """Settings for returning mastership to the preferred node.
+    """Settings for returning mastership to the preferred node, which is the voter with the lowest ID.
 
-    :ivar handback: whether to hand mastership back to the lowest node ID once all members have returned.
-    :ivar handback_delay_s: the delay before that handback.
+    :ivar handback: whether to transfer mastership to that node once all absent members have returned.
+    :ivar handback_delay_s: the delay before that transfer.
     """
 
     handback: bool = True
@@ -135,9 +139,9 @@ class QueueConfig:
 
 @attrs.frozen
 class LeasesConfig:
-    """Lease settings.
+    """Settings for key-value leases.
 
-    :ivar hold_max_s: the longest time for which a lease is suspended during a member's announced absence.
+    :ivar hold_max_s: the longest time for which lease expiry is suspended during a member's announced absence.
     """
 
     hold_max_s: float = 60.0
@@ -145,14 +149,15 @@ class LeasesConfig:
 
 @attrs.frozen
 class LimitsConfig:
-    """Admission and size limits.
+    """Admission and size limits. A flight is a batch of transactions that becomes one log entry.
 
     :ivar pending: the maximum number of client transactions waiting on this node.
-    :ivar pending_bytes: the maximum size of the transactions that are not yet in a flight.
-    :ivar wait_s: how long transactions may queue, while others complete, before new ones are rejected.
-    :ivar payload: the maximum size of one payload, in bytes.
-    :ivar flight_bytes: the maximum size of one flight.
-    :ivar flights: the maximum number of outstanding flights per coordinator.
+    :ivar pending_bytes: the maximum total size of the transactions that are not yet in a flight.
+    :ivar wait_s: the queueing delay above which a node that is committing steadily rejects new transactions as
+        overloaded.
+    :ivar payload: the maximum size of one transaction's payload, in bytes.
+    :ivar flight_bytes: the maximum size of one flight, in bytes.
+    :ivar flights: the maximum number of flights that this node may have outstanding.
     :ivar clients: the maximum number of connections to the native client port.
     """
 
@@ -183,7 +188,9 @@ class ListenConfig:
 
 @attrs.frozen
 class PluginConfig:
-    """A resource manager or adapter: its plugin's name and options."""
+    """The configuration of one resource manager or adapter: its name, the plugin that implements it, and its
+    options.
+    """
 
     name: str
     plugin: str
@@ -249,11 +256,11 @@ class LogConfig:
     """Logging settings for ``twistd``. An application that embeds a node configures logging itself.
 
     :ivar level: the minimum level to log.
-    :ivar file: the log file. If None, a daemon logs next to its configuration file, and a foreground process to the
-        terminal.
+    :ivar file: the log file. If None, a daemon logs to a file next to its configuration file, and a foreground process
+        logs to the terminal.
     :ivar levels: the levels of individual components, by key of :data:`LOG_PARTS`.
-    :ivar format: one of :data:`LOG_FORMATS`.
-    :ivar to: one of :data:`LOG_STREAMS`, for a foreground process without a log file.
+    :ivar format: the line format, one of :data:`LOG_FORMATS`.
+    :ivar to: the output stream of a foreground process without a log file, one of :data:`LOG_STREAMS`.
     """
 
     level: str = "info"
@@ -264,7 +271,10 @@ class LogConfig:
 
     @property
     def has_flights(self) -> bool:
-        """Whether each step of each flight is logged. This is so verbose that only ``levels`` can enable it."""
+        """Whether every replication step of every flight (transaction batch) is logged.
+
+        This is so verbose that only ``levels: {core: debug}`` enables it, and ``level: debug`` does not.
+        """
         return self.levels.get("core") == "debug"
 
 

@@ -1,4 +1,4 @@
-"""Event loop helpers: clock interfaces, end-of-turn callbacks and a reactor thread check."""
+"""Event loop helpers: clock interfaces, callbacks that run at the end of a reactor turn, and a reactor thread check."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class Clock(Protocol):
 
 
 class MonotonicClock:
-    """A reactor's timers combined with the time of CLOCK_MONOTONIC, whichever clock the reactor itself uses.
+    """A clock that schedules calls on a reactor, but reads the time from CLOCK_MONOTONIC.
 
-    If the reactor uses the wall clock, a timer may fire early or late.  Code that must not act early compares
+    If the reactor uses the wall clock, a timer may fire early or late. Code that must not act early compares
     :meth:`seconds` with its deadline.
     """
 
@@ -54,8 +54,8 @@ class EndOfTurnQueue:
     One timer serves the whole queue. Callbacks may queue further callbacks, and all of them run before the reactor
     polls its sockets again.
 
-    Network sends take priority, because other nodes are waiting for them. The disk thread is woken afterwards, because
-    it then takes the GIL.
+    There are two priorities. Network sends run first (:meth:`at_end_first`), because other nodes are waiting for them.
+    Waking the disk thread comes afterwards (:meth:`at_end`), because that thread then competes for the GIL.
     """
 
     def __init__(self, clock: Clock) -> None:

@@ -20,7 +20,10 @@ def signs(paths: Sequence[str] = IDENTIFIER_PATHS) -> dict[str, str]:
 
 
 def difference(before: Mapping[str, str], now: Mapping[str, str]) -> str:
-    """Describe the first identifier that has changed. Return an empty string if all that are in both sets match."""
+    """Describe the first machine identifier that differs between two readings, or return an empty string if none does.
+
+    Identifiers that are missing from either reading are ignored.
+    """
     for path, text in before.items():
         if path in now and now[path] != text:
             return f"{path} was {text!r} and is {now[path]!r}"

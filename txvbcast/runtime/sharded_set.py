@@ -29,5 +29,5 @@ class ShardedSet:
             count -= len(self.sets.pop())
 
     def without(self, keys: Iterable[str]) -> tuple[str, ...]:
-        """Return the members of ``keys`` that are not in this set."""
+        """Return the keys from ``keys`` that are not in this set."""
         return tuple([key for key in keys if key not in self.sets[hash(key) % SHARDS]])

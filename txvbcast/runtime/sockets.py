@@ -22,13 +22,14 @@ def prepare(transport: Any) -> None:
 
 
 def send(transport: Any, data: bytes) -> None:
-    """Write ``data`` to a connection's socket now, and leave whatever does not fit to the reactor.
+    """Write ``data`` to a connection's socket immediately, and let the reactor send any bytes that do not fit.
 
-    ``transport.write`` only buffers, which costs each hop of a transaction one reactor turn. Calling ``writeSomeData``
-    directly gains up to 9 % of throughput. (Calling ``doWrite`` after ``write`` would cost two more system calls.)
+    ``transport.write`` only buffers, which delays each network hop of a transaction by one reactor turn. Calling
+    ``writeSomeData`` directly raises throughput by up to 9 %. (Calling ``doWrite`` after ``write`` would cost two more
+    system calls.)
 
-    :param transport: an ITransport provider. Falls back to ``transport.write`` if it is not a plain socket (TLS, for
-        example), still has buffered data, or is disconnecting.
+    :param transport: an ITransport provider. If it is not a plain socket (TLS, for example), still has buffered data,
+        or is disconnecting, ``transport.write`` is used instead.
     """
     view = memoryview(data)
     if _is_idle(transport):
@@ -42,8 +43,9 @@ def send(transport: Any, data: bytes) -> None:
 
 
 def _is_idle(transport: Any) -> bool:
-    """Return whether the transport is a connected socket without buffered output, which would make it a reactor
-    writer.
+    """Return whether the transport is a connected socket that has no buffered output.
+
+    A transport with buffered output is registered with the reactor as a writer.
     """
     return (
         isinstance(transport, FileDescriptor)

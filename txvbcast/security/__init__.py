@@ -1,1 +1,1 @@
-"""Authentication, authorization and encryption: certificates, TLS, users and roles, and sealed datagrams."""
+"""Authentication, authorization and encryption: certificates, TLS, users and roles, and encrypted UDP datagrams."""

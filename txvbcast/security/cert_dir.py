@@ -113,7 +113,10 @@ class CertDirectory:
         write_certificates(self.ca, [authority.certificate])
 
     def _install(self, authority: CertificateAuthority, others: Iterable[x509.Certificate]) -> None:
-        """Write the certificates before the key, so that the old key stays usable if writing the new one fails."""
+        """Write a new issuing CA's certificate and key, keeping the CAs in ``others`` trusted.
+
+        The certificates are written first, so that the old key stays usable if writing the new key fails.
+        """
         write_certificates(self.ca, [authority.certificate, *others])
         write_key(self.ca_key, authority.key)
 

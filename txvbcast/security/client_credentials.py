@@ -142,7 +142,10 @@ class ClientCredentials:
             raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, str(error)) from error
 
     def _latest(self) -> _LoadedFiles:
-        """Reload the files if they have changed. Keep the old contents while they are unusable, such as mid-copy."""
+        """Return the credential files' contents, reloading them if the files have changed.
+
+        While the files are unusable, for example in the middle of being copied, the previous contents are returned.
+        """
         stamps = self._stat_files()
         if stamps != self._stamps:
             with suppress(ConfigError):

@@ -48,7 +48,11 @@ def peer_of(transport: Any) -> Principal | None:
 
 
 class _Connections:
-    """Base class that creates connections from one OpenSSL context, which is replaced rather than modified."""
+    """Base class that creates TLS connections from a shared OpenSSL context.
+
+    To change credentials, subclasses replace the context instead of modifying it, so existing connections are
+    unaffected.
+    """
 
     _context: SSL.Context
 

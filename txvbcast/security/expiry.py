@@ -52,8 +52,9 @@ class ExpiryMonitor:
             self._loop.stop()
 
     def to_json(self) -> dict[str, object]:
-        """Return the expiry time of the node's certificate and its remaining validity, which is negative once
-        expired.
+        """Return a JSON object with the expiry time of the node's certificate and its remaining validity.
+
+        The remaining validity is negative once the certificate has expired.
         """
         end = self._credentials.chain[0].not_valid_after_utc
         remaining = end - now()

@@ -95,7 +95,10 @@ def read_certificates(path: Path) -> tuple[x509.Certificate, ...]:
 
 
 def _parse_fully(certificate: x509.Certificate) -> None:
-    """Force parsing of the lazily parsed fields, and let OpenSSL's parser, which differs, check them too."""
+    """Parse the certificate fields that ``cryptography`` parses lazily, so that a corrupt certificate fails now.
+
+    OpenSSL has its own parser, so it checks the certificate too.
+    """
     certificate.public_key()
     certificate.extensions  # noqa: B018 - raises
     crypto.X509.from_cryptography(certificate)

@@ -9,12 +9,12 @@ from typing import Final
 #: After this interval, every key may be logged again.
 RESET_INTERVAL_S: Final = 3600.0
 
-#: The maximum number of distinct keys per interval, so that a client cannot flood the log with ever new ones.
+#: The maximum number of distinct keys per interval, so that a client cannot flood the log by varying the key.
 KEYS_MAX: Final = 256
 
 
 class LogOnce:
-    """A filter that lets each distinct key be logged at most once per interval.
+    """A rate limiter for log messages. Each message has a key, and each key is logged at most once per interval.
 
     :param seconds: a monotonic clock.
     """

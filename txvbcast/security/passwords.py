@@ -109,7 +109,9 @@ class Passwords:
         return found
 
     async def compare(self, password: str, stored: bytes) -> bool:
-        """Return whether ``password`` matches the hash ``stored``. An empty hash never matches, but takes just as long.
+        """Return whether ``password`` matches the hash ``stored``.
+
+        An empty ``stored`` (no such user, or no password) never matches, but takes just as long to check.
 
         :raises Overloaded: if too many hash operations are queued.
         """

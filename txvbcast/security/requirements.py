@@ -55,14 +55,14 @@ OWN_PASSWORD: Final = Requirement(
     f"{ADMIN.description}; to change your own password, the current password is enough", NOTHING.check
 )
 
-#: Returns the names of the keys attached to a lease.
+#: The type of a function that returns the names of the keys attached to a lease.
 KeysOf = Callable[[int], Collection[str]]
 
 
 def check_manager(rm: str) -> None:
-    """Reject client transactions for the resource manager names that only the nodes themselves may use.
+    """Reject a client transaction that is addressed to an internal resource manager, which only the nodes may use.
 
-    :raises ValueError: if ``rm`` is reserved for user management or for corruption checks.
+    :raises ValueError: if the name ``rm`` is reserved for user management or for corruption checks.
     """
     if rm == USERS_MANAGER:
         raise ValueError(

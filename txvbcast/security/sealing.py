@@ -45,7 +45,8 @@ OVERHEAD_BYTES: Final = HEADER_BYTES + TAG_BYTES
 #: The size of the replay window. A datagram that is older than this many datagrams is treated as a replay.
 WINDOW: Final = 2048
 
-#: The maximum number of receive keys kept per peer. Several links can come and go before a datagram arrives.
+#: The maximum number of receive keys kept per peer. Several links may be opened and closed while a datagram is in
+#: transit.
 KEYS_MAX: Final = 4
 
 #: The maximum size of a sealed datagram.
@@ -66,7 +67,7 @@ class UnknownKey(RemoteProtocolError):
 
 
 class _Sealer:
-    """The sending side of one key."""
+    """The encrypter of outgoing datagrams for one key. It numbers the datagrams to give each a unique nonce."""
 
     def __init__(self, key_id: bytes, key: bytes) -> None:
         self._prefix = MAGIC + key_id
@@ -81,7 +82,7 @@ class _Sealer:
 
 
 class _Opener:
-    """The receiving side of one key, with replay protection."""
+    """The decrypter of incoming datagrams for one key, with replay protection."""
 
     def __init__(self, peer: int, key: bytes) -> None:
         self.peer = peer
@@ -118,7 +119,9 @@ class _Opener:
 
 
 class Seals:
-    """The datagram keys that one node shares with each of its peers."""
+    """The keys with which a node encrypts and authenticates (seals) the UDP datagrams that it exchanges with each
+    peer.
+    """
 
     def __init__(self) -> None:
         self._sealers: dict[int, _Sealer] = {}
@@ -126,7 +129,7 @@ class Seals:
         self._key_ids: dict[int, list[bytes]] = {}  # by peer, oldest first
 
     def renew(self, peer: int, material: bytes, dialled: bool) -> None:
-        """Start sealing datagrams to ``peer`` with the keys of a new link.
+        """Start encrypting datagrams to ``peer`` with keys derived from a new TLS link.
 
         The peer's previous keys remain valid for receiving until the first datagram under the new key arrives. Call
         this after the peer's first message has arrived on the link, because both ends have the keys by then.
@@ -155,7 +158,8 @@ class Seals:
         self._drop(key_ids, len(key_ids))
 
     def seal(self, peer: int, message: bytes) -> bytes:
-        """Seal ``message`` for ``peer``. The datagram is :data:`OVERHEAD_BYTES` longer than the message.
+        """Encrypt and authenticate ``message`` for ``peer``, and return the datagram, which is :data:`OVERHEAD_BYTES`
+        longer.
 
         :raises LocalProtocolError: if no link to the peer has been established yet.
         """
@@ -195,8 +199,9 @@ class Seals:
 
 
 def _derive(material: bytes) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
-    """Derive a (key ID, key) pair for each direction: first the one that the link's client seals with, then the
-    server's.
+    """Derive a (key ID, key) pair for each direction of a link.
+
+    The first pair is for datagrams that the TLS client sends, and the second for those that the TLS server sends.
     """
     one = _KEY_ID_BYTES + _KEY_BYTES
     derived = HKDF(SHA256(), 2 * one, salt=None, info=_INFO).derive(material)

@@ -28,7 +28,8 @@ from txvbcast.runtime.sockets import send
 #: The size of a TLS record header: type, version and length.
 _HEADER_BYTES: Final = 5
 
-#: The size of the largest alert record, such as close_notify. This is TLS 1.2's, with its explicit nonce and tag.
+#: The size of the largest TLS alert record, such as close_notify. It occurs in TLS 1.2, which adds an explicit nonce
+#: and a tag.
 _ALERT_BYTES: Final = _HEADER_BYTES + 8 + 2 + 16
 
 #: The maximum overhead of one record, and the maximum amount of plaintext in one record.
@@ -90,9 +91,11 @@ class _Transport(TLSMemoryBIOProtocol):
         self.transport = _ImmediateWriter(transport)
 
     def dataReceived(self, data: bytes) -> None:
-        """Decrypt received data, with one OpenSSL call per record as long as no record can be an alert.
+        """Decrypt received data with one OpenSSL call per TLS record.
 
-        Twisted's implementation reads until OpenSSL raises an error, and then also polls it for pending output.
+        This is faster than Twisted's implementation, which reads until OpenSSL raises an error and then polls it for
+        pending output. Twisted's implementation still handles the handshake, and any data with a record that is small
+        enough to be an alert.
         """
         sizes = self._records.end(data)
         if self._is_ready() and all(size > _ALERT_BYTES for size in sizes):

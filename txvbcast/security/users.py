@@ -107,7 +107,10 @@ class Users:
         return self._owners.get(digest)
 
     def recheck_held(self) -> None:
-        """Recheck all held permissions after users or roles change, and revoke those that are no longer granted."""
+        """Recheck the permissions of long-running operations, such as watches, after users or roles have changed.
+
+        Each operation that has lost its permission is notified through the callback that it passed to :meth:`hold`.
+        """
         self._permissions.clear()
         for held in tuple(self._held):
             error = self._find_denial(held.auth, held.action, held.key_range)
