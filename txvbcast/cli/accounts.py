@@ -19,7 +19,7 @@ Document = Mapping[str, Any]
 
 @attrs.frozen
 class Accounts:
-    """A client for either the users or the roles of a cluster.
+    """Lists, adds, modifies and removes either the users or the roles of a cluster through the HTTP API.
 
     :ivar kind: ``"user"`` or ``"role"``.
     :ivar describe: returns the text that is printed after the name of a user or role.

@@ -124,7 +124,7 @@ def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
     return _details(header), printable(_as_of(header)) + _warning(header)
 
 
-# --- helpers ------- -------------------------------------------------------------------------------
+# --- helpers ---------------------------------------------------------------------------------------
 
 
 def _receive(chunks: Iterable[bytes], out: IO[bytes]) -> tuple[BackupHeader, int]:

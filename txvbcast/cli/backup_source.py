@@ -9,8 +9,9 @@ import attrs
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import SHORT_S, Api
 
-#: Linearizable reads for nodes below feature level 8, which do not check their backups against a quorum.  The first
-#: needs the role admin, the second a key-value store.
+#: Paths for a linearizable read, which shows that a node is up to date. They are used for nodes below feature level 8,
+#: which do not check their backups against a quorum. The first path needs the admin role, and the second needs a
+#: key-value store.
 _LINEARIZABLE_READS = ("/v1/roles", "/v1/leases")
 _READ_TIMEOUT_MS = 3000
 
@@ -31,7 +32,9 @@ class BackupSource:
 
 
 def choose_source(nodes: Sequence[Api]) -> BackupSource:
-    """Return the first of ``nodes`` that is up to date, or else the one that has applied the most."""
+    """Return the first of ``nodes`` that a quorum confirms to be up to date, or else the one with the highest applied
+    seq.
+    """
     sources = []
     for api in nodes:
         source = _examine(api)

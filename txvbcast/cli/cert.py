@@ -24,7 +24,7 @@ _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(p
 _DAYS: Final = click.option(
     "--days", metavar="N", type=click.IntRange(1, 36500), help="Days valid. Default: 730 for nodes, 365 for users."
 )
-#: Display text for the values of ``state`` whose JSON form is not meant for people.
+#: Replacements for those certificate states of the JSON output that are worded differently in the table.
 _STATE_TEXTS: Final = {"in order": "valid"}
 
 

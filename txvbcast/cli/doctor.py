@@ -51,7 +51,8 @@ SLEPT_S_MIN = 1.0
 RECENT_MS = 3_600_000
 
 PROC_STAT = Path("/proc/stat")
-#: With these bases, the expected duration is a per-kind value that the configuration can set.
+#: The values of an estimate's ``basis`` field for which the expected duration comes from the ``estimates`` setting or
+#: its default.
 _PER_KIND_BASES = ("fixed", "configured")
 _COMPARE = "compare the two configurations, correct the wrong one, and restart that node"
 
@@ -116,7 +117,9 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
 
 
 def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
-    """Return the findings that follow from a node's status."""
+    """Run the doctor's checks on a node's status (cluster, security, disk, adapters, hooks), and return the
+    findings.
+    """
     identity = f"node {status['node_id']} ({status.get('name')})"
     findings = [Finding(OK, "node", f"{url} is {identity}")]
     findings += _cluster(status)
@@ -134,7 +137,10 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
 
 
 def _cluster(status: dict[str, Any]) -> list[Finding]:
-    """Check the master, the quorum and the members. Without a master, standings are unknown and not reported."""
+    """Check the master, the quorum and the members.
+
+    The members are skipped if there is no master to report their status.
+    """
     master, refused = master_of(status), refusals(status)
     findings = [_refusal(node_id, reason, node_id in diverged(status)) for node_id, reason in refused.items()]
     findings += [_difference(node_id, reason) for node_id, reason in differences(status).items()]
@@ -215,11 +221,13 @@ def _member(member: dict[str, Any]) -> Finding:
     return Finding(OK, about, detail)
 
 
-# --- security ------ ---------------------------------------------------------------------------
+# --- security ----------------------------------------------------------------------------------
 
 
 def _security(document: object) -> list[Finding]:
-    """Check whether TLS is required and whether the certificate expires soon. Older versions report neither."""
+    """Check whether TLS is required and whether the certificate expires soon. Nodes of older versions report neither,
+    and are skipped.
+    """
     if not isinstance(document, dict):
         return []
     found = [_tls_mode(document)]
@@ -264,7 +272,7 @@ def _plaintext_clients(status: dict[str, Any]) -> list[Finding]:
     ]
 
 
-# --- disk --- ----------------------------------------------------------------------------------
+# --- disk --------------------------------------------------------------------------------------
 
 
 def _disk(disk: object) -> list[Finding]:
@@ -283,7 +291,7 @@ def _disk(disk: object) -> list[Finding]:
 
 
 def _corruption_check(check: object) -> list[Finding]:
-    """Report the latest corruption check, if the node knows of one."""
+    """Report the result of the latest corruption check, if the node's status includes one."""
     if not isinstance(check, dict):
         return []
     if check.get("reason"):
@@ -296,7 +304,7 @@ def _corruption_check(check: object) -> list[Finding]:
     return [Finding(WARNING, "data", f"{detail}, but could not compare every node", advice)]
 
 
-# --- adapters ------------ ---------------------------------------------------------------------
+# --- adapters ----------------------------------------------------------------------------------
 
 
 def _adapters(documents: object) -> list[Finding]:
@@ -347,7 +355,10 @@ def _hook(about: str, document: dict[str, Any]) -> Finding:
 
 
 def of_history(fetch_history: Callable[[], ApiResponse]) -> list[Finding]:
-    """Return the findings that follow from a node's absence history, which ``fetch_history`` requests."""
+    """Check a node's past absences for unsafe ones and for inaccurate announced durations, and return the findings.
+
+    :param fetch_history: a function that requests the node's absence history.
+    """
     try:
         response = fetch_history()
         margin, absences = response.field("margin", float), response.objects("absences")
@@ -362,7 +373,7 @@ def of_history(fetch_history: Callable[[], ApiResponse]) -> list[Finding]:
 
 
 def _unsafe(absences: list[dict[str, Any]]) -> Finding:
-    """Report absences that went ahead although they were unsafe."""
+    """Report VM changes that went ahead although the cluster had reported that the node's absence was unsafe."""
     done = [absence for absence in absences if absence.get("outcome") == "done"]
     unsafe = [absence for absence in done if absence.get("unsafe")]
     detail = f"absences recorded: {len(absences)}"
@@ -400,7 +411,7 @@ def _prediction(prediction: Prediction, margin: float) -> Finding:
 
 
 def _longer(prediction: Prediction) -> str:
-    """Return advice for announced durations that are too short."""
+    """Suggest which setting to raise when absences take longer than announced."""
     if prediction.basis in (*_PER_KIND_BASES, "told"):
         return f"{_setting(prediction)} {_enough(prediction)}, or more"
     margin = min(math.ceil(10 * prediction.needed_margin) / 10, MARGIN_MAX)
@@ -424,7 +435,7 @@ def _enough(prediction: Prediction) -> str:
 
 
 def of_machine() -> list[Finding]:
-    """Return the findings about the machine that runs this command."""
+    """Check the machine that runs this command for system sleep and CPU steal time, and return the findings."""
     return [_clock(Clocks()), _steal(PROC_STAT)]
 
 

@@ -26,7 +26,7 @@ class ExitCode(enum.IntEnum):
     OUTPUT_CLOSED = 141
 
 
-#: The exit code for each kind of problem document.
+#: The exit code for each error type in the HTTP API's problem documents (RFC 9457).
 CODES: dict[str, ExitCode] = {
     "bad-request": ExitCode.USAGE,
     "unauthenticated": ExitCode.REFUSED,
@@ -60,7 +60,9 @@ class CommandError(click.ClickException):
         self.document: dict[str, Any] = {"type": TYPE_PREFIX + kind, "detail": detail, **(fields or {})}
 
     def with_detail(self, detail: str, **fields: Any) -> CommandError:
-        """Return a copy of this error with a new message, and with ``fields`` added to its problem document."""
+        """Return a copy of this error with a new message, and with ``fields`` added to the JSON object that ``--json``
+        prints.
+        """
         known = {name: value for name, value in self.document.items() if name not in ("type", "detail")}
         return CommandError(self.kind, detail, {**known, **fields}, self.code)
 

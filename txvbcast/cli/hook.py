@@ -27,18 +27,22 @@ from txvbcast.config.units import format_duration
 
 #: Default script path. libvirt 6.5.0 and later run every script in this directory.
 INSTALL_AT = "/etc/libvirt/hooks/qemu.d/vbcast"
-#: Fraction of ``--bound`` reserved for overhead. The node may wait for a confirmation for the rest.
+#: Fraction of ``--bound`` reserved for overhead. The node may spend the remaining time waiting for the cluster to
+#: confirm the announcement.
 _OVERHEAD = 0.2
 #: Timeout for ending an announcement.
 END_S = 2.0
-#: Time that the node's libvirt adapter gets to take over. After it, the hook's announcement is left to expire.
+#: Time to wait for the node's libvirt adapter to announce the same migration. If it does not, the hook's announcement
+#: is left to expire.
 HANDOVER_S = 30.0
 HANDOVER_PAUSE_S = 0.2
 #: Maximum number of bytes of domain XML that are read.
 XML_BYTES_MAX = 4 * 1024 * 1024
-#: An older note is stale: the daemon or the node has lost track of the change.
-NOTE_S_MAX = 600.0
-#: Maximum age of a ``.coming`` file. libvirt prepares an incoming guest as soon as all hook scripts have exited.
+#: Maximum age of a guest's state file. An older file is ignored, because libvirt or the node has lost track of the VM
+#: change.
+SAVED_AGE_S_MAX = 600.0
+#: Maximum age of a ``.coming`` file, in which the hook script records that a guest is about to arrive. It is short
+#: because libvirt prepares an incoming guest as soon as all hook scripts have exited.
 COMING_S_MAX = 30.0
 #: Exit status that reports a veto to the installed script. It cannot be 1, which Python also returns on a crash.
 REFUSED_STATUS = 99
@@ -130,7 +134,7 @@ def _state(chosen: Path | None) -> Path:
 
 
 @attrs.frozen
-class Note:
+class SavedAnnouncement:
     """The state saved between two runs of the hook: the announced change, and the operation that triggered it.
 
     :ivar moment: libvirt's operation and suboperation, such as ``migrate begin``.
@@ -159,7 +163,8 @@ class LibvirtHook:
     """One run of the libvirt hook.
 
     :ivar veto_status: the exit status for a rejected guest, or None if guests are never rejected.
-    :ivar state: the directory with a :class:`Note` for each announced guest, and the script's ``.coming`` files.
+    :ivar state: the directory for the state files that are kept between runs: ``GUEST.json`` for each announced guest,
+        and ``GUEST.coming`` for each guest that the hook script has seen arriving.
     """
 
     session: CommandSession
@@ -171,23 +176,23 @@ class LibvirtHook:
     def on_operation(self, guest: str, moment: str) -> int:
         """Handle one libvirt operation, such as ``migrate begin``, and return the exit code.
 
-        :raises OSError: if the note cannot be saved.
+        :raises OSError: if the guest's state file cannot be saved.
         """
         if moment == "prepare begin":
             moment = self._coming(guest)
         if moment in _BEGINS:
             return self._begin(guest, moment)
-        note = self._load_note(guest)
-        if note is not None and moment in _ENDS:
-            self._end(guest, note, "failed")
-        elif note is not None and moment == "started begin":
-            self._on_started(guest, note)
+        saved = self._load_saved(guest)
+        if saved is not None and moment in _ENDS:
+            self._end(guest, saved, "failed")
+        elif saved is not None and moment == "started begin":
+            self._on_started(guest, saved)
         return ExitCode.DONE
 
     # --- begin ---
 
     def _begin(self, guest: str, moment: str) -> int:
-        before = self._load_note(guest)
+        before = self._load_saved(guest)
         try:
             verdict = within(self.bound_s, lambda: self._announce(guest, before))
         except CommandError as failed:
@@ -201,13 +206,13 @@ class LibvirtHook:
         if not verdict.confirmed:
             warn(f"{guest} is starting anyway: {why}")
         self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._path(guest).write_text(json.dumps(attrs.asdict(Note(verdict.change_id, moment))))
+        self._path(guest).write_text(json.dumps(attrs.asdict(SavedAnnouncement(verdict.change_id, moment))))
         return ExitCode.DONE
 
-    def _announce(self, guest: str, before: Note | None) -> Verdict:
+    def _announce(self, guest: str, before: SavedAnnouncement | None) -> Verdict:
         """Announce the incoming guest, and wait for the cluster's response.
 
-        :param before: the note of an earlier announcement for this guest, if any.
+        :param before: the saved state of an earlier announcement for this guest, if any.
         :raises CommandError: if the request to the node fails.
         """
         if before is not None and self._reuse(before):
@@ -217,20 +222,20 @@ class LibvirtHook:
         is_veto = bool(unsafe) and self.veto_status is not None and self._has_quorum()
         return Verdict(response.field("change_id", int), response.field("confirmed", bool), unsafe, is_veto)
 
-    def _reuse(self, note: Note) -> bool:
+    def _reuse(self, saved: SavedAnnouncement) -> bool:
         """Try to reuse an open announcement after libvirt has restarted the operation. Return whether that worked.
 
         A confirmed announcement is extended to its full duration. An unconfirmed one is cancelled.
         """
         changes = self.session.api.get("/v1/inactive").objects("changes")
-        wanted = {"change_id": note.change_id, "source": "hook", "outcome": None}
+        wanted = {"change_id": saved.change_id, "source": "hook", "outcome": None}
         same = [each for each in changes if wanted.items() <= each.items()]
         if same and same[0].get("confirmed"):
             expected_ms = same[0].get("announced_ms") if self.expect_s is None else to_ms(self.expect_s)
-            self.session.api.send("PATCH", f"/v1/inactive/{note.change_id}", body={"expected_ms": expected_ms})
+            self.session.api.send("PATCH", f"/v1/inactive/{saved.change_id}", body={"expected_ms": expected_ms})
             return True
         if same:
-            end_change(self.session, note.change_id, "cancelled")
+            end_change(self.session, saved.change_id, "cancelled")
         return False
 
     def _has_quorum(self) -> bool:
@@ -248,30 +253,34 @@ class LibvirtHook:
     def _path(self, guest: str) -> Path:
         return self.state / f"{guest}.json"
 
-    def _load_note(self, guest: str) -> Note | None:
-        """Return the saved note for a guest, or None if it is missing, stale or malformed."""
+    def _load_saved(self, guest: str) -> SavedAnnouncement | None:
+        """Return the announcement state that an earlier run of the hook saved for a guest.
+
+        Return None if the state file is missing, stale or malformed.
+        """
         try:
-            return Note(**json.loads(_recent(self._path(guest), NOTE_S_MAX)))
+            return SavedAnnouncement(**json.loads(_recent(self._path(guest), SAVED_AGE_S_MAX)))
         except (ValueError, TypeError):
             return None
 
     def _coming(self, guest: str) -> str:
-        """Consume the guest's ``.coming`` file.
+        """Read and delete the ``.coming`` file in which the hook script recorded an incoming guest.
 
-        Return the operation in it, or an empty string if it is stale or missing.
+        Return the libvirt operation in it, such as ``migrate begin``, or an empty string if the file is stale or
+        missing.
         """
         path = self.state / f"{guest}.coming"
         moment = _recent(path, COMING_S_MAX).strip()
         path.unlink(missing_ok=True)
         return moment
 
-    def _on_started(self, guest: str, note: Note) -> None:
+    def _on_started(self, guest: str, saved: SavedAnnouncement) -> None:
         """Handle the start of the guest's process. A restore is complete by now, but a migration is only beginning."""
-        if note.moment == "restore begin":
-            self._end(guest, note, "done")
+        if saved.moment == "restore begin":
+            self._end(guest, saved, "done")
             return
         if not _receives_memory():  # migrated offline, and then started immediately
-            self._end(guest, note, "cancelled")
+            self._end(guest, saved, "cancelled")
             return
         # libvirt calls no hook when a migration succeeds. If the node has a libvirt adapter, that adapter's
         # announcement takes over. Wait for it in a detached process, so that libvirt is not blocked.
@@ -282,20 +291,21 @@ class LibvirtHook:
         )
 
     def hand_over(self, guest: str) -> None:
-        """End the hook's announcement once the node's adapter has made its own. Otherwise leave it to expire.
+        """End the hook's announcement once the node's libvirt adapter has announced the same migration. If the adapter
+        does not do so in time, leave the announcement to expire.
 
-        :raises OSError: if the note cannot be read.
+        :raises OSError: if the guest's state file cannot be read.
         """
         until_s = time.monotonic() + HANDOVER_S
-        while (note := self._load_note(guest)) is not None:
-            if self._is_taken_over(note):
-                self._end(guest, note, "done")
+        while (saved := self._load_saved(guest)) is not None:
+            if self._is_taken_over(saved):
+                self._end(guest, saved, "done")
             elif time.monotonic() > until_s:
                 self._path(guest).unlink(missing_ok=True)
             else:
                 time.sleep(HANDOVER_PAUSE_S)
 
-    def _is_taken_over(self, note: Note) -> bool:
+    def _is_taken_over(self, saved: SavedAnnouncement) -> bool:
         try:
             changes = self.session.api.get("/v1/inactive").field("changes", list)
         except CommandError:
@@ -304,15 +314,15 @@ class LibvirtHook:
             isinstance(change, dict)
             and change.get("kind") == "migrate_in"
             and str(change.get("source")).startswith("libvirt")
-            and change.get("change_id", 0) > note.change_id
+            and change.get("change_id", 0) > saved.change_id
             for change in changes
         )
 
     # --- end ---
 
-    def _end(self, guest: str, note: Note, outcome: str) -> None:
+    def _end(self, guest: str, saved: SavedAnnouncement, outcome: str) -> None:
         self._path(guest).unlink(missing_ok=True)
-        self._send_end(guest, note.change_id, outcome)
+        self._send_end(guest, saved.change_id, outcome)
 
     def _send_end(self, guest: str, change_id: int, outcome: str) -> None:
         try:

@@ -396,7 +396,7 @@ def _describe_server(beginning: str) -> str:
 
 
 def _code_of(status: int, changes: bool) -> ExitCode:
-    """Return the exit code for a kind of problem that this version does not know."""
+    """Derive an exit code from the HTTP status, for an error type that this version does not recognize."""
     if status < 500:
         return ExitCode.REFUSED
     return ExitCode.UNKNOWN if changes else ExitCode.UNREACHABLE

@@ -202,7 +202,7 @@ def announce(
 
 
 def _cancel(session: CommandSession, change_id: int) -> None:
-    """Cancel an unconfirmed change, unless it has already timed out."""
+    """Cancel an announcement that the cluster did not confirm, unless it has already timed out."""
     try:
         end_change(session, change_id, "cancelled")
     except CommandError as failed:

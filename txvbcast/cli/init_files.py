@@ -32,7 +32,7 @@ NODES_MAX: Final = 1000
 #: Name of the certificate directory, next to the configuration files.
 CERTS: Final = "certs"
 
-#: The bootstrap permit in a data directory, and its text.
+#: The name and text of the file in a data directory that allows a node without data to bootstrap a new cluster.
 PERMIT: Final = "bootstrap-permit"
 _PERMIT_TEXT: Final = (
     "This file allows the node to start a new, empty cluster. The node deletes it once it has joined one.\n"
@@ -106,7 +106,7 @@ DEFAULT_HEARTBEAT: Final = """\
 class ClusterSpec:
     """The settings that all nodes of a generated cluster share.
 
-    :ivar mode: the security mode, a key of :data:`_MODES`.
+    :ivar mode: the security mode: ``tls``, ``plain`` (no TLS) or ``both``.
     :ivar heartbeat: the YAML text of the ``heartbeat`` section.
     :ivar is_new: whether the cluster has yet to be bootstrapped.
     """
@@ -177,9 +177,10 @@ def write_nodes(
 ) -> list[Path]:
     """Write the configuration files and data directories of the given nodes.
 
-    :param data: as for :func:`write_cluster`.
+    :param data: the directory in which each node creates its data directory on startup, or None to create the data
+        directories now, in ``directory``.
     :return: the paths of the configuration files.
-    :raises ConfigError: as for :func:`write_cluster`.
+    :raises ConfigError: if ``data`` is a relative path, or a file already exists or cannot be written.
     """
     if data is not None and not data.is_absolute():
         raise ConfigError(f"--data must be an absolute path, such as /var/lib/txvbcast, got {data}")

@@ -300,7 +300,10 @@ class LocalCluster:
         return time.monotonic() - began_s
 
     def wait_settled(self, timeout_s: float = TIMEOUT_S) -> float:
-        """Wait until :meth:`settled` is true, and return the elapsed time in seconds."""
+        """Wait until all nodes are normal, agree on a master and have applied the same entries.
+
+        Return the seconds waited.
+        """
         return self.wait("every node is normal and has applied the same entries", self.settled, timeout_s)
 
     def settled(self) -> bool:

@@ -52,9 +52,7 @@ def wants_json(context: click.Context, as_json: bool) -> bool:
 
 @contextlib.contextmanager
 def failing_in_json(as_json: bool) -> Iterator[None]:
-    """If ``as_json`` is set, print the problem document of a :class:`CommandError` in the block before re-raising
-    it.
-    """
+    """Print a :class:`CommandError` raised in the block as JSON if ``as_json`` is set, and re-raise it."""
     try:
         yield
     except CommandError as failed:
@@ -64,7 +62,7 @@ def failing_in_json(as_json: bool) -> Iterator[None]:
 
 
 def json_command(command: Command) -> Command:
-    """Add ``--json`` to a command. Its ``as_json`` argument is also true if ``vbcast`` itself got the option."""
+    """Add ``--json`` to a command. Its ``as_json`` argument is also true if the option precedes the command's name."""
 
     @functools.wraps(command)
     @click.pass_context

@@ -58,7 +58,7 @@ def _watch(session: CommandSession, interval_s: float) -> None:
 
 
 def _document(session: CommandSession) -> dict[str, Any]:
-    """Return the node's status, or the problem document if the request fails, so that a watcher sees failures."""
+    """Return the node's status, or the error as a JSON object if the request fails, so that ``--watch`` can show it."""
     try:
         return fetch(session).to_json()
     except CommandError as failed:

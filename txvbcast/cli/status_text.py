@@ -50,7 +50,7 @@ def others(api: Api, document: dict[str, Any]) -> dict[int, Api]:
 
 
 def view(document: dict[str, Any]) -> RenderableType:
-    """Render a status, or a problem document, for display."""
+    """Render a node's status for display, or the error message if ``document`` describes a failed request."""
     if "members" not in document:
         return Text(f"{time.strftime('%H:%M:%S')} {printable(document['detail'])}", style="red")
     master = master_of(document)
@@ -128,7 +128,7 @@ def bar(fraction: float) -> str:
 
 
 def _head(document: dict[str, Any], master: object) -> Text:
-    """Render the headline: the master and the quorum, or first of all the reason why there is no master."""
+    """Render the headline with the master and the quorum. If there is no master, begin with the reason."""
     quorum, epoch = document["quorum"], f"epoch {document.get('epoch_text')}"
     node = f"node {document['node_id']} ({document.get('name')})"
     if master is None:
@@ -157,10 +157,11 @@ def voters(quorum: dict[str, Any]) -> int:
 
 
 def standing(member: dict[str, Any], master: object) -> object:
-    """Return the text of a member's "standing" column.
+    """Return the text of a member's "standing" column, such as ``normal``, ``inactive`` or ``unreachable``.
 
-    A member is shown as normal only if it is linked and there is a master; without a master only its reachability is
-    known. The standing in the log applies only to the member's registered disk.
+    A member is shown as normal only if this node is connected to it and there is a master. Without a master, only its
+    reachability is known. A member that runs on a data directory other than its registered one is flagged instead,
+    because the standing recorded in the log does not apply to that directory.
     """
     if member.get("has_joined") is False:
         return "not joined yet"
@@ -174,7 +175,9 @@ def standing(member: dict[str, Any], master: object) -> object:
 
 
 def refusals(document: dict[str, Any]) -> dict[object, str]:
-    """Return, by node id, why a member has no link: one side rejects the other, or their logs have diverged."""
+    """Return, by node id, why this node is not connected to a member: one side rejects the other, or their logs have
+    diverged.
+    """
     return _rejections(document, are_linked=False) | diverged(document)
 
 
@@ -185,7 +188,7 @@ def diverged(document: dict[str, Any]) -> dict[object, str]:
 
 
 def differences(document: dict[str, Any]) -> dict[object, str]:
-    """Return, by node id, the settings in which a linked member differs from this node."""
+    """Return, by node id, the settings in which a connected member differs from this node."""
     return _rejections(document, are_linked=True)
 
 
@@ -198,7 +201,7 @@ def _rejections(document: dict[str, Any], are_linked: bool) -> dict[object, str]
 
 
 def repairs(document: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return a description and advice for each folder of corrupt files that the node has set aside."""
+    """Return a description and advice for each folder of corrupt files that a repair has moved aside."""
     disk = document.get("disk")
     folders = disk.get("set_aside") if isinstance(disk, dict) else None
     return [_repair(folder) for folder in (folders if isinstance(folders, list) else ()) if isinstance(folder, dict)]

@@ -41,7 +41,10 @@ class PolledStatus:
 
 
 class Rate:
-    """A meter for transactions per second, based on the applied count of one incarnation of one node."""
+    """Computes transactions per second from successive samples of a node's count of applied transactions.
+
+    The measurement starts over when a sample comes from another node, or the node has restarted.
+    """
 
     def __init__(self) -> None:
         self._incarnation: tuple[object, object] = (None, None)
@@ -104,7 +107,11 @@ class StatusScreen:
         return PolledStatus(document, api, self._clock())
 
     def _follow_master(self, seen: PolledStatus) -> None:
-        """Switch to the master if it is reachable, because only it knows the queue sizes. Try each master once."""
+        """Poll the master from now on if it is reachable, because only the master reports how many entries each member
+        lacks.
+
+        The switch is attempted only once for each new master.
+        """
         master = seen.document.get("master")
         if master in (seen.document["node_id"], self._tried):
             return
@@ -125,7 +132,7 @@ class StatusScreen:
             if member.get("standing") == "catching_up"
         }
 
-    # --- drawing ----- -----------------------------------------------------------------------
+    # --- drawing -----------------------------------------------------------------------------
 
     def draw(self) -> RenderableType:
         """Render the current view."""

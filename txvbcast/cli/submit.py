@@ -76,7 +76,9 @@ def submit(
 
 
 def _refusal(document: Mapping[str, Any]) -> str:
-    """Return the reason if the result is a key-value store's rejection, and an empty string otherwise."""
+    """Return why the key-value store rejected a committed transaction, or an empty string if the result is no
+    rejection.
+    """
     try:
         result = decode_result(base64.b64decode(document["result_b64"]))
     except (KeyError, ValueError):

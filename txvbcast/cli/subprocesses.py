@@ -1,4 +1,4 @@
-"""Run child commands, and end the change of ``vbcast inactive run`` however its command exits."""
+"""Run child commands, and end the absence that ``vbcast inactive run`` announced, however its command exits."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from txvbcast.cli.session import CommandSession
 #: The shell's exit codes for a command that is not found or not executable.
 NOT_FOUND = 127
 NOT_RUNNABLE = 126
-#: The node may still be unreachable when the command exits, so ending the change is retried for this long.
+#: The node may still be unreachable when the command exits, so the request that ends the absence is retried for this
+#: long.
 REPORT_TIMEOUT_S = 30.0
 RETRY_PAUSE_S = 0.5
 
 
 def end_change(session: CommandSession, change_id: int, outcome: str) -> dict[str, Any]:
-    """Report the end of a change to the node, and return its response.
+    """Report the end of an announced VM change to the node, and return its response.
 
     :raises CommandError: if the node is unreachable or has no such change in progress.
     """
@@ -33,7 +34,7 @@ def end_change(session: CommandSession, change_id: int, outcome: str) -> dict[st
 
 
 def run_command(session: CommandSession, change_id: int, command: Sequence[str]) -> int:
-    """Run ``command``, end the change, and return the command's exit code (128 + N if signal N killed it).
+    """Run ``command``, end the announced VM change, and return the command's exit code (128 + N if signal N killed it).
 
     The change is ended even after Ctrl-C or SIGTERM: the signal goes to the command, and this process waits for it.
     """
@@ -43,7 +44,7 @@ def run_command(session: CommandSession, change_id: int, command: Sequence[str])
 
 
 class CommandRun:
-    """A child command that inherits this process's standard streams and is forwarded its SIGTERM.
+    """A child command that inherits this process's standard streams. SIGTERM is forwarded to it.
 
     :param output_on_stderr: redirect the command's stdout to stderr.
     :param environment: variables to add to this process's environment.
@@ -87,7 +88,7 @@ class CommandRun:
 
 
 def _report_end(session: CommandSession, change_id: int, outcome: str) -> None:
-    """Report the end of a change, with retries. If that fails, print the command that ends it by hand."""
+    """Report the end of an announced VM change, with retries. If that fails, print the command that ends it by hand."""
     try:
         _end_with_retries(session, change_id, outcome)
     except (CommandError, KeyboardInterrupt) as error:

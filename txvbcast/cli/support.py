@@ -90,7 +90,7 @@ def support(session: CommandSession, file: str) -> None:
 
 
 def _gather(named: Sequence[Api]) -> list[NodeReport]:
-    """Collect one report from each given node, and from each further node that they know of."""
+    """Collect a diagnostic report from each given node, and from the other members that their statuses list."""
     reports = _fetch_all(named)
     found = {node_id: api for report in reports for node_id, api in others(report.api, report.status).items()}
     reported = {report.status.get("node_id") for report in reports}
@@ -119,7 +119,7 @@ def _name(report: NodeReport) -> str:
 
 
 def _missing(reports: Iterable[NodeReport]) -> dict[str, str]:
-    """Return the reason for each address that failed and each member that is missing from the bundle."""
+    """Return the reason why each unreachable address or member is missing from the diagnostic bundle."""
     documents = [report.status for report in reports]
     members = {member.get("node_id") for document in documents for member in document.get("members") or ()}
     silent = members - {document.get("node_id") for document in documents}

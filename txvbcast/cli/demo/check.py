@@ -11,7 +11,7 @@ from txvbcast.cli.demo.load import DemoWrite, WriteOutcome
 from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry
 
-#: Maximum number of findings of one kind that are listed individually.
+#: Maximum number of failed checks of one kind that are listed individually.
 _LISTED_MAX = 5
 
 #: A node's keys, each mapped to its value and version.
@@ -20,7 +20,7 @@ State = Mapping[str, tuple[str, int]]
 
 @attrs.frozen
 class Comparison:
-    """The result of comparing all logs, keys and client results.
+    """The result of the demo's final check, which compares the nodes' logs and keys with the clients' results.
 
     :ivar entries: number of entries in each log.
     :ivar committed: number of writes that were acknowledged as committed.
@@ -69,7 +69,10 @@ def different_logs(logs: Mapping[int, Sequence[Entry]]) -> list[str]:
 
 
 def changed_logs(before: Mapping[int, Sequence[Entry]], after: Mapping[int, Sequence[Entry]]) -> list[str]:
-    """Describe how the nodes' logs changed during shutdown. Appended standing entries are allowed."""
+    """Describe how the nodes' logs changed during shutdown.
+
+    New entries that only record a member's status are allowed.
+    """
     found = []
     for node_id, entries in before.items():
         seq = _first_difference(entries, after[node_id][: len(entries)])
@@ -141,6 +144,6 @@ def _unexpected(by_outcome: Mapping[WriteOutcome, Iterable[DemoWrite]], states: 
 
 
 def shortened(found: Sequence[str]) -> list[str]:
-    """Truncate a list of findings, and end it with the number of omitted ones."""
+    """Truncate a list of error descriptions, and append a line that says how many were omitted."""
     more = len(found) - _LISTED_MAX
     return list(found) if more <= 0 else [*found[:_LISTED_MAX], f"and {more} more like these"]

@@ -155,7 +155,7 @@ def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
         process.wait()
 
 
-# --- --keep ----- ----------------------------------------------------------------------
+# --- --keep ----------------------------------------------------------------------------
 
 
 def usage_hints(cluster: LocalCluster) -> str:

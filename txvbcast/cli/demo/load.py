@@ -37,7 +37,8 @@ CLIENT_TIMEOUT_S = 15.0
 #: Pause between two rounds of retries.
 RETRY_PAUSE_S = 0.1
 
-#: Response kinds that leave the outcome unknown. Any other kind except "committed" means that the write failed.
+#: Error types after which a write's outcome is unknown. Any other response except "committed" means that the write
+#: failed.
 _IN_DOUBT = ("outcome-unknown", "internal-error")
 
 
@@ -104,7 +105,7 @@ class Commit:
 class WriteResponse:
     """The result of one attempt to write.
 
-    :ivar kind: ``committed``, ``unreachable`` (the request was never sent), or the kind of a problem document.
+    :ivar kind: ``committed``, ``unreachable`` (the request was never sent), or the error type that the node returned.
     """
 
     kind: str
@@ -188,7 +189,7 @@ class DemoLoad:
         for thread in self._threads:
             thread.join()
 
-    # --- results ------- ---------------------------------------------------------------
+    # --- results -----------------------------------------------------------------------
 
     def created(self, begin_s: float, end_s: float) -> list[DemoWrite]:
         """Return the writes scheduled from ``begin_s`` up to, but not including, ``end_s``."""
@@ -235,13 +236,15 @@ class DemoLoad:
                 waiting.put(None)
 
     def _serve(self, home: int) -> None:
-        """Run one client thread of node ``home``."""
+        """Run one client thread, which sends the writes assigned to the node with id ``home``."""
         client = DemoClient(self._nodes, self._timeout_s)
         while (write := self._waiting[home].get()) is not None:
             self._send_with_retries(client, write)
 
     def _send_with_retries(self, client: DemoClient, write: DemoWrite) -> None:
-        """Retry a write until its outcome is known or time runs out, trying its home node first and then the others."""
+        """Retry a write until its outcome is known or it times out, trying its assigned node first and then the other
+        nodes.
+        """
         others = sorted(set(self._nodes) - {write.home})
         give_up_at_s = time.monotonic() + self._timeout_s
         in_doubt = False

@@ -1,4 +1,4 @@
-"""The script of ``vbcast demo``: start a cluster and its load, run each absence, and compare the results."""
+"""The main sequence of ``vbcast demo``: start a cluster and its load, run each absence, and compare the results."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ _HEADINGS = (
 
 
 def plans(nodes: int) -> list[DemoStep]:
-    """Return the demo's steps in order. Node 2 is the announced follower, and the last node the unannounced one."""
+    """Return the demo's steps in order: three freezes, and then a kill of the master.
+
+    Node 2 is the follower that announces its freeze, and the last node is the follower that is frozen unannounced.
+    """
     return [
         DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True),
         DemoStep("b", 2, AbsenceKind.ANNOUNCED, is_master=False),
@@ -77,7 +80,7 @@ class Demo:
         return self.comparison is not None and not self.broken
 
     def run(self) -> None:
-        """Run all steps and the final comparison. The nodes are left running."""
+        """Run every step of the demo, then compare the nodes' logs and keys. The nodes are left running."""
         self._poller.start()
         try:
             with self._view.shown():
@@ -89,7 +92,9 @@ class Demo:
             self._poller.end()
 
     def compare_stopped(self) -> None:
-        """After the nodes have exited, check that their logs on disk still match the compared ones."""
+        """After the nodes have exited, check that their logs on disk still match the logs read while they were
+        running.
+        """
         if self.comparison is None:
             return
         try:
@@ -113,7 +118,7 @@ class Demo:
             console.print(Text("All checks passed.", style="green"))
 
     def strays(self) -> list[str]:
-        """Describe the writes that did not commit although all nodes were normal."""
+        """Describe the writes that did not commit although no node was frozen, killed or catching up at the time."""
         bad = [write for write in self.load.writes if write.outcome is not WriteOutcome.COMMITTED]
         return shortened(
             [

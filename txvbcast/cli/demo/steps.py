@@ -61,7 +61,7 @@ class DemoStep:
 
 @attrs.frozen
 class StepCost:
-    """The measured cost of one absence. The field names are keys of the JSON report.
+    """The measured effect of freezing or killing one node in the demo. The field names are keys of the JSON report.
 
     :ivar absent_ms: time from the freeze or kill to the thaw or restart.
     :ivar commits: number of commits that the other nodes acknowledged during that time.
@@ -94,7 +94,7 @@ class StepCost:
 
 
 class StepRunner:
-    """The runner for one :class:`DemoStep` on a cluster under load.
+    """Runs one step of the demo: freezes or kills a node under load, brings it back, and measures the effect.
 
     :ivar writes: the writes scheduled during the step. Set by :meth:`run`.
     """
@@ -206,7 +206,7 @@ class StepRunner:
         self._view.narrate(f"Node {self._plan.node_id} {done}.")
 
     def _wait_for_recovery(self, since_s: float) -> None:
-        """Wait until all nodes see each other as normal and the lowest id is master again."""
+        """Wait until all nodes see each other as normal and the node with the lowest id is master again."""
         master = min(self._cluster.nodes)
 
         def has_recovered() -> bool:
@@ -232,7 +232,7 @@ class StepRunner:
             time.sleep(POLL_INTERVAL_S)
         return writes
 
-    # --- results ------- ---------------------------------------------------------------
+    # --- results -----------------------------------------------------------------------
 
     def _events(self) -> dict[int, list[dict[str, Any]]]:
         """Return each node's events since the step began. A killed node is left out."""
@@ -246,7 +246,9 @@ class StepRunner:
         self._broken.append(f"({self._plan.letter}) {failure}")
 
     def _catch_up_ms(self, events: dict[int, list[dict[str, Any]]], took_s: float, back_unix_s: float) -> int | None:
-        """Return the time from the node's return until all others saw it as normal, or None if they never did."""
+        """Return the milliseconds from the node's return until all other nodes saw it as normal, or None if they never
+        did.
+        """
         if not self._recovered:
             return None
         seen_s = [_normal_at_s(events[node_id], self._plan.node_id, back_unix_s) for node_id in self._others]

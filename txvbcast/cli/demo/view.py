@@ -50,7 +50,7 @@ class StatusSample:
 
 
 class StatusPoller:
-    """A poller that fetches every node's status in its own thread, so that a frozen node delays no other.
+    """Polls each node's status in a separate thread, so that a frozen node does not delay the other polls.
 
     :ivar samples: the latest status of each node, by node id.
     """
@@ -190,7 +190,7 @@ def _in_words(row: Sequence[object]) -> str:
 
 
 def _member_entry(node_id: int, fresh: Mapping[int, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return a member's entry from the most authoritative status: the newest epoch's, preferably the master's."""
+    """Return a member's entry from the status with the newest epoch, preferring the status that the master sent."""
     documents = sorted(
         fresh.values(), key=lambda document: (document["epoch"], document["master"] == document["node_id"])
     )

@@ -90,7 +90,10 @@ class KeyWriter:
                 self.written += 1
 
     def _failure(self, keys: int) -> CommandError:
-        """Return the error with the highest exit code, which is the least certain one, extended with the progress."""
+        """Return the error to report for a failed import, with the number of keys set so far added to its message.
+
+        Of several errors, the one with the highest exit code is chosen, because its outcome is the least certain.
+        """
         worst = max(self._failures, key=lambda failed: failed.code)
         so_far = f"{self.written} of {keys} keys are set"
         if self.left_alone:

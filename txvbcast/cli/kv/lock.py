@@ -68,7 +68,9 @@ class CommandLock:
         return position.token
 
     def _position(self, conditions: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]) -> LockPosition:
-        """Run ``steps`` if the conditions hold, and return this key's position in the queue."""
+        """Run the operations in ``steps`` if ``conditions`` hold, and return this key's position in the lock's
+        queue.
+        """
         list_queue = {"list": f"{self._name}/"}
         body = {"if": conditions, "then": [*steps, list_queue], "else": [list_queue]}
         query = {"request_id": new_request_id()}
@@ -170,5 +172,5 @@ def _without_dashes(command: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _end(number: int, frame: FrameType | None) -> NoReturn:
-    """Exit on SIGTERM while waiting, so that the queue position is released as it is on Ctrl-C."""
+    """Exit on SIGTERM while waiting for the lock, so that this process leaves the lock's queue as it does on Ctrl-C."""
     sys.exit(128 + number)

@@ -34,7 +34,8 @@ class KeyEvents:
     has_begun: bool = False
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
-        """Yield events until the node ends the stream. An entry that arrives in parts is merged into one event.
+        """Yield events until the node ends the stream. The changes of one log entry are yielded as one event, even if
+        they arrive in several messages.
 
         :raises CommandError: if the node is unreachable, rejects the watch or stops sending keep-alives.
         """
