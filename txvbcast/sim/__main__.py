@@ -22,9 +22,9 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.progress import CampaignProgress, rate_of
 from txvbcast.sim.trace import Trace
 
-#: Default number of events to print before a violation (``--events``).
+#: Default number of events to print before an invariant violation (``--events``).
 EVENTS_SHOWN = 60
-#: Maximum number of false alarms to print.
+#: Maximum number of false alarms (failure reports in a healthy cluster) that ``--noise`` prints.
 ALARMS_SHOWN = 20
 #: How many virtual seconds at the end of a failing run are traced to list its last events.
 TRACED_S = 20.0
@@ -73,7 +73,10 @@ class DiagramWindow:
     to_s: float | None
 
     def of(self, result: Result) -> tuple[float, float]:
-        """Return the start and end of the diagram for ``result``, filling in the defaults."""
+        """Return the start and end time of the diagram of a run.
+
+        By default it ends at the violation, if there is one.
+        """
         if self.to_s is not None:
             to_s = self.to_s
         elif self.from_s is not None and not result.violation:
@@ -216,9 +219,10 @@ class DiagramRequest:
 
 
 def replay(seed: int, soak: bool, events: int | None, drawing: DiagramRequest | None) -> int:
-    """Run one seed, print a report and return the exit status.
+    """Simulate one seed, print a report and return the exit status.
 
-    The first run is not traced, because the interesting time range is only known afterwards.
+    The seed is first simulated without tracing, because the time range of interest is only known afterwards. It is
+    simulated again if events or a diagram are needed.
     """
     _print_section(f"seed {seed}{' --soak' if soak else ''}", options_lines(Options.draw(seed, soak)))
     result = campaign.run_seed(seed, soak)
@@ -275,7 +279,7 @@ def _draw(result: Result, drawing: DiagramRequest) -> None:
 
 
 def report(done: CampaignResult, events: int, marks: bool) -> int:
-    """Print the summary of a campaign and the details of each failing run. Return the exit status."""
+    """Print the totals of a multi-seed run and the details of each failing seed. Return the exit status."""
     _print_section("summary", summary_lines(done))
     _print_section("coverage probes", done.reached.report())
     for result in done.failing:
@@ -291,7 +295,7 @@ def report(done: CampaignResult, events: int, marks: bool) -> int:
 
 
 def report_failing(result: Result, events: int) -> None:
-    """Print a failing run's options, its violation and, if it finished, its last events."""
+    """Print a failing seed's options, the violated invariant and, if the simulation finished, its last events."""
     _print_section(f"seed {result.seed}", options_lines(Options.draw(result.seed, result.soak)))
     click.echo(f"\nVIOLATION\n{_indented(result.violation)}")
     if events and not result.lost:
@@ -300,7 +304,7 @@ def report_failing(result: Result, events: int) -> None:
 
 
 def summary_lines(done: CampaignResult) -> Iterator[str]:
-    """Yield the totals of a campaign as aligned lines."""
+    """Yield the totals over all simulated seeds as aligned lines."""
     yield from _columns(
         {
             "seeds": f"{len(done.results)} of {done.asked}, {len(done.failing)} with a violation",
@@ -320,7 +324,7 @@ def summary_lines(done: CampaignResult) -> Iterator[str]:
 
 
 def report_noise(result: NoiseResult, timeout_s: float) -> int:
-    """Print the result of a noise run and return the exit status."""
+    """Print the result of a ``--noise`` run, which tests for false failure reports. Return the exit status."""
     _print_section("summary", noise_lines(result, timeout_s))
     if not result.alarms:
         click.echo("\nNo false alarms.")
@@ -331,7 +335,7 @@ def report_noise(result: NoiseResult, timeout_s: float) -> int:
 
 
 def noise_lines(result: NoiseResult, timeout_s: float) -> Iterator[str]:
-    """Yield the statistics of a noise run as aligned lines."""
+    """Yield the statistics of a ``--noise`` run, such as stall counts and the longest silence, as aligned lines."""
     stalls = ", ".join(f">= {step_ms} ms {count}" for step_ms, count in result.stalls.items())
     yield from _columns(
         {

@@ -1,4 +1,4 @@
-"""Run many random simulations in worker processes.
+"""Run a campaign: many random simulations, one per seed, in worker processes.
 
 A worker receives one seed at a time, so the parent can report the seed if the worker dies or hangs.
 """
@@ -29,7 +29,7 @@ from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.trace import TraceCounters
 from txvbcast.sim.watch import Watcher
 
-#: Garbage collection threshold of a worker, in new objects.
+#: Garbage collection threshold of a worker process, in newly allocated objects.
 GARBAGE_OBJECTS = 100_000
 #: Seconds after which a worker without a result is killed and its seed is reported as failed.
 TIMEOUT_S = 1800.0
@@ -46,8 +46,8 @@ class Result:
     :ivar steps: the number of calls that the virtual clock ran.
     :ivar outcomes: the number of transactions with each outcome.
     :ivar faults: the number of injected faults of each kind.
-    :ivar standings: the number of reported standing changes of each kind.
-    :ivar marks: the coverage probes that the run hit.
+    :ivar standings: the number of reported changes of a member's status, by new status.
+    :ivar marks: the coverage probes (markers in rare code paths) that the run hit.
     """
 
     seed: int
@@ -86,7 +86,7 @@ class CampaignResult:
 
     @property
     def failing(self) -> tuple[Result, ...]:
-        """The results that have a violation."""
+        """The results of the seeds that violated an invariant or did not finish."""
         return tuple(result for result in self.results if result.violation)
 
     @property
@@ -108,7 +108,7 @@ class CampaignResult:
 
     @property
     def reached(self) -> CoverageReport:
-        """The number of runs that hit each coverage probe."""
+        """A report of how many runs hit each coverage probe, a marker in a rare code path."""
         reached = CoverageReport((CoverageProbe,))
         for result in self.results:
             reached.add(result.marks)
@@ -184,7 +184,7 @@ def _work(pipe: Connection, soak: bool, task: Task) -> None:
     """Run a worker's main loop: receive seeds and send results until the pipe closes."""
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
     gc.freeze()  # exclude the imported modules from garbage collection
-    gc.set_threshold(GARBAGE_OBJECTS)  # collect rarely, since each world is discarded as a whole
+    gc.set_threshold(GARBAGE_OBJECTS)  # collect rarely, since each simulated cluster is freed as a whole
     with suppress(EOFError):
         while True:
             pipe.send(task(pipe.recv(), soak))
@@ -267,7 +267,7 @@ class _Campaign:
     begun: int = 0
 
     def run(self) -> None:
-        """Run seeds until all are done or the limit on violations is reached."""
+        """Simulate seeds until all are done, or ``failures_max`` of them have violated an invariant."""
         self._assign_seeds()
         while self.busy:
             due_s = min(worker.since_s for worker in self.busy.values()) + self.timeout_s

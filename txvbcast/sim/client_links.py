@@ -1,4 +1,4 @@
-"""Simulated connections from clients to the nodes' real native ports, with delays, resets and stalls."""
+"""Simulated connections between clients and the nodes' production client-port code, with delays, resets and stalls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.client_messages import ClientMessage, NodeLine
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 
-#: Offset that keeps client IDs apart from node IDs in the trace hash.
+#: Offset added to client IDs, so that they differ from node IDs in the hash of all traffic that identifies a run.
 CLIENT_IDS = 1000
 #: Template for a node's client address. These addresses are never dialled.
 ADDRESS = "192.0.2.{}:8411"
@@ -77,7 +77,7 @@ class SimConnection:
 
 
 class ClientLinks(Watcher):
-    """The native ports of all simulated nodes, and the network between them and their clients."""
+    """The client ports of all simulated nodes, and the network between them and their clients."""
 
     def __init__(self, random: Random, conditions: ClientConditions) -> None:
         self.random = random
@@ -91,7 +91,7 @@ class ClientLinks(Watcher):
         return [f"tcp:{ADDRESS.format(node_id)}" for node_id in self.world.nodes]
 
     def on_life(self, node: SimNode) -> None:
-        """Open the node's native port."""
+        """Start accepting simulated client connections when a node starts."""
         config = node.driver.config
         context = node.driver.replica.context
 
@@ -134,7 +134,7 @@ class ClientLinks(Watcher):
             connection.up = False
 
     def stop_faults(self) -> None:
-        """Stop injecting faults, and close the connections that still lead to a dead host."""
+        """Stop injecting faults, and close the connections whose node crashed without the client noticing."""
         self.conditions = attrs.evolve(self.conditions, link_break=0.0, clog=0.0, silent_death=0.0)
         for connection in self._connections.values():
             if not connection.up:
@@ -215,7 +215,7 @@ class ClientLinks(Watcher):
     # --- the network ------------------------------------------------------------------------------
 
     def _can_carry(self, connection: SimConnection) -> bool:
-        """Return whether the connection carries the next message, after randomly resetting or stalling it."""
+        """Randomly inject a connection reset or stall, and return whether the next message can still be sent."""
         if not connection.up:
             return False
         chance, conditions = self.random.random(), self.conditions

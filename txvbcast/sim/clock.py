@@ -71,7 +71,7 @@ class SimClock:
 
 
 class NodeClock:
-    """The clock of one node's process, which holds calls back while the process is frozen.
+    """The clock of one node's process, which postpones scheduled calls while the process is frozen.
 
     When the process resumes, overdue calls run before any network input, as in a real event loop. A hypervisor may also
     stop the guest's clock. The guest then cannot see the pause, and its calls are delayed by the length of the pause.
@@ -106,7 +106,7 @@ class NodeClock:
             call.run()
 
     def freeze(self) -> None:
-        """Hold back all calls until :meth:`thaw`."""
+        """Postpone all scheduled calls until :meth:`thaw`, as if the process were paused."""
         self._frozen_at_s = self._world.seconds()
 
     def thaw(self, clock_stood: bool = False) -> None:

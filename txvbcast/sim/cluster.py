@@ -1,4 +1,4 @@
-"""A whole simulated cluster: the production core and driver, virtual time, network and disks."""
+"""A simulated cluster, which runs the production protocol code with virtual time, a simulated network and disks."""
 
 from __future__ import annotations
 
@@ -31,9 +31,11 @@ class Cluster:
     :param watchers: the callbacks to notify of every event.
     :param disk_s: the minimum and maximum duration of a log store write.
     :param vote_delay: returns how long a resource manager takes to vote. None makes it vote immediately.
-    :param upgraded: whether the cluster was bootstrapped at feature level 1, so that its log registers no disks.
+    :param upgraded: whether the cluster was bootstrapped by an old version (feature level 1), so that its log records
+        no disk IDs.
     :param witnesses: the IDs of the witness nodes.
-    :ivar further_managers: creates the resource managers that each node has in addition to its recorder.
+    :ivar further_managers: creates the resource managers that each node has in addition to the one that records applied
+        transactions.
     :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar given_up: the members whose disk an operator has declared lost.
@@ -99,7 +101,7 @@ class Cluster:
         return node
 
     def config_of(self, node_id: int) -> ProtocolConfig:
-        """Return a node's configuration, which lists the members at the time it was written."""
+        """Return a node's configuration. Its member list is the one from when the configuration was created."""
         members = self._joined.get(node_id, self.config.members)
         return attrs.evolve(self.config, node_id=node_id, members=members, witness=node_id in self.witnesses)
 
@@ -118,7 +120,7 @@ class Cluster:
             hook(subject)
 
     def violated(self, violation: Violation) -> None:
-        """Raise ``violation`` from the clock, where no Deferred can swallow it."""
+        """Raise ``violation`` in a separate call from the virtual clock, so that no Deferred can swallow it."""
         self.clock.post(0.0, _raise, violation)
 
     def note(self, fault: str) -> None:
@@ -215,14 +217,19 @@ class Cluster:
         self.disks[node_id] = disk
 
     def change_member(self, asked: int, change: ChangeMember) -> Deferred[None]:
-        """Request a membership change on node ``asked``. An added member is started once the change succeeds."""
+        """Request a membership change through the node with ID ``asked``. An added member is started once the change
+        succeeds.
+        """
         done = self.nodes[asked].driver.change_member(change)
         if change.what is MemberChange.ADD:
             done.addCallback(lambda _: self.begin_member(asked, change.member))
         return done
 
     def begin_member(self, asked: int, node_id: int) -> None:
-        """Configure a new member from node ``asked``'s member list and start it, unless it already exists."""
+        """Start a new member, configured with the member list of the node with ID ``asked``.
+
+        Do nothing if it exists.
+        """
         if node_id in self.nodes:
             return
         self.configure(node_id, asked)
@@ -231,17 +238,17 @@ class Cluster:
         self._create(node_id).start()
 
     def configure(self, node_id: int, asked: int) -> None:
-        """Rewrite a node's configuration to list the members that node ``asked`` knows."""
+        """Rewrite a node's configuration with the current member list of the node with ID ``asked``."""
         lines = self.nodes[asked].driver.replica.context.members
         self._joined[node_id] = tuple(MemberConfig(line.id, line.name, parse_address(line.peer)) for line in lines)
 
     def retire(self, node_id: int) -> None:
-        """Terminate a node that has learned of its removal."""
+        """Terminate a node that has been notified of its removal from the cluster."""
         self.removed.add(node_id)
         self.crash(node_id)
 
     def quarantine(self, node_id: int, reason: str) -> None:
-        """End a node whose log has diverged.  As an operator would, give it an empty disk for its next start."""
+        """Kill a node whose log has diverged, and give it an empty disk for its next start, as an operator would."""
         self.quarantined.append((node_id, reason))
         self.crash(node_id)
         self.change_disk(node_id, Disk(f"{NEW_DISK}after-quarantine-{len(self.quarantined)}"))
@@ -283,7 +290,7 @@ class Cluster:
         return not any(self._unsettled())
 
     def _unsettled(self) -> Sequence[str]:
-        """Return the reasons why the cluster is not settled."""
+        """Return the reasons why the nodes are not yet all normal, under one master and at the same applied seq."""
         replicas = {node.node_id: node.driver.replica for node in self.alive}
         found = [f"node {node_id} is not running" for node_id in self.present if node_id not in replicas]
         if not self.master():
@@ -305,7 +312,10 @@ class Cluster:
         return found
 
     def waiting_for(self) -> Sequence[str]:
-        """Return the reasons why the cluster is not :meth:`quiet`, or an empty list if it is."""
+        """Describe everything that is still in progress, such as catch-up or unanswered requests.
+
+        Empty if all is idle.
+        """
         found = list(self._unsettled())
         waiting = [outcome.payload for outcome in self.outcomes if outcome.answer is None]
         if waiting:
@@ -324,7 +334,9 @@ class Cluster:
         return found
 
     def quiet(self) -> bool:
-        """Return whether the cluster is settled, every client has a response, and nothing is prepared or pending."""
+        """Return whether the cluster is idle: all nodes are normal and caught up, and no request or transaction is
+        pending.
+        """
         return not self.waiting_for()
 
     def logs(self) -> dict[int, list[Entry]]:

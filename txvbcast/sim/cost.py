@@ -1,4 +1,4 @@
-"""Count the messages, bytes and replica steps per flight and per heartbeat in idle clusters of various sizes."""
+"""Count the messages, bytes and replica steps that a log entry or a heartbeat round costs at various cluster sizes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Message, Mode
 
 #: The cluster sizes in the table in docs/reference/performance.md.
 SIZES = (2, 3, 5, 7, 15, 31, 51, 101)
-#: Number of consecutive single-transaction flights to average over, and their payload size.
+#: Number of transactions to average over, each in its own flight (log entry), and their payload size.
 FLIGHTS, PAYLOAD_BYTES = 4, 128
 #: Virtual seconds to wait for a flight's traffic to end, and virtual seconds over which heartbeats are counted.
 REST_S, BEATS_S = 0.5, 2.0
@@ -53,7 +53,10 @@ class Traffic(Watcher):
         self.steps: Counter[int] = Counter()
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-        """Count a delivered message as sent, since this network loses nothing."""
+        """Count a delivered message against its sender.
+
+        This network loses nothing, so every sent message is counted.
+        """
         if isinstance(message, _BEATS) is self.beats:
             data = encode_frame(message) if by_link else encode_datagram(sender, CLUSTER_ID, message)
             self.messages[type(message).__name__] += 1
@@ -61,7 +64,7 @@ class Traffic(Watcher):
             self.sent_bytes[sender] += len(data)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Count a step. Steps caused by heartbeat messages or ticks count as heartbeat traffic."""
+        """Count one event processed by a replica. Heartbeat messages and timer ticks count as heartbeat traffic."""
         of_beats = isinstance(event.message, _BEATS) if isinstance(event, Received) else _is_tick(event)
         if of_beats is self.beats:
             self.steps[node.node_id] += 1
@@ -73,7 +76,7 @@ def _is_tick(event: Input) -> bool:
 
 @attrs.frozen
 class Cost:
-    """The average cost of one flight or of one round of heartbeats.
+    """The average cost of committing one log entry or of one round of heartbeats.
 
     ``messages`` (by type), ``sent``, ``sent_bytes`` and ``steps`` are totals over all nodes. Each ``busiest_`` field is
     the maximum on any one node.
@@ -89,7 +92,7 @@ class Cost:
 
     @classmethod
     def of(cls, traffic: Traffic, count: int) -> Cost:
-        """Average ``traffic`` over ``count`` flights or heartbeat rounds."""
+        """Divide the counters in ``traffic`` by ``count``, the number of log entries or heartbeat rounds measured."""
         counters = (traffic.sent, traffic.sent_bytes, traffic.steps)
         messages = {name: number / count for name, number in sorted(traffic.messages.items())}
         totals = [sum(counter.values()) / count for counter in counters]
@@ -106,7 +109,7 @@ class QuietCluster:
         self.world.run(self.world.config.heartbeat.interval_s / 5)  # counting begins and ends between two ticks
 
     def flight(self, mode: Mode, coordinator: int) -> Cost:
-        """Measure the cost of a flight with one transaction."""
+        """Measure the average cost of committing one transaction that is submitted on the node ``coordinator``."""
         self._flights.reset()
         for _ in range(FLIGHTS):
             outcome = self.world.submit(coordinator, b"x" * PAYLOAD_BYTES, mode)
@@ -125,10 +128,10 @@ class QuietCluster:
 
 
 def flight_messages(nodes: int, mode: Mode, coordinator: int) -> dict[str, int]:
-    """Return the expected number of messages of each type for a single flight in a healthy cluster.
+    """Return the expected number of messages of each type for committing one log entry in a healthy cluster.
 
     A node never sends to itself. The master announces a commit to all members immediately. It sends the fully
-    replicated watermark immediately to a coordinator that waits for it, and to the others after a delay (see
+    replicated watermark immediately to a coordinator that waits for it, and to the other members after a delay (see
     :class:`txvbcast.core.master_term.MasterTerm`). With two nodes, a committed entry is already fully replicated.
     """
     others = nodes - 1

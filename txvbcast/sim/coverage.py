@@ -1,7 +1,7 @@
-"""Track which coverage probes a campaign of simulation runs has hit.
+"""Track which coverage probes, markers in rare code paths, a series of simulation runs has hit.
 
-A campaign proves nothing about a branch that it never takes. Each run yields the set of probes that it hit, and the
-campaign reports those that no run hit. The idea comes from FoundationDB's code probes.
+Simulation proves nothing about a branch that it never takes. Each run yields the set of probes that it hit, and the
+final report lists the probes that no run hit. The idea comes from FoundationDB's code probes.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ class CoverageWatcher(Watcher):
         self._probe_sets: list[Set[CoverageProbe]] = []
 
     def on_life(self, node: SimNode) -> None:
-        """Keep a reference to the new replica's set of hit probes."""
+        """Keep a reference to the set in which a starting node records the coverage probes that it hits."""
         self._probe_sets.append(node.driver.replica.context.reached)
 
     @property
     def reached(self) -> frozenset[CoverageProbe]:
-        """The probes that the run has hit so far."""
+        """The coverage probes that the run has hit so far."""
         return frozenset().union(*self._probe_sets)
 
 
 @attrs.define
 class CoverageReport:
-    """The number of runs in a campaign that hit each coverage probe.
+    """The number of runs of a multi-seed simulation that hit each coverage probe.
 
     :ivar kinds: the enums that define the probes, in reporting order.
     :ivar runs: the total number of runs.
@@ -52,22 +52,22 @@ class CoverageReport:
     counts: Counter[Enum] = attrs.field(factory=Counter)
 
     def add(self, marks: Iterable[Enum]) -> None:
-        """Record the probes that one run hit. Duplicates count once."""
+        """Record the coverage probes that one run hit. Duplicates count once."""
         self.runs += 1
         self.counts.update(set(marks))
 
     @property
     def marks(self) -> tuple[Enum, ...]:
-        """All probes that the campaign should hit."""
+        """All coverage probes that the runs are expected to hit."""
         return tuple(probe for kind in self.kinds for probe in kind)
 
     @property
     def missing(self) -> tuple[Enum, ...]:
-        """The probes that no run has hit."""
+        """The coverage probes that no run has hit."""
         return tuple(probe for probe in self.marks if not self.counts[probe])
 
     def report(self) -> list[str]:
-        """Return report lines: the number of probes hit, the rarest probes, and those never hit."""
+        """Return report lines: the number of coverage probes hit, the rarest probes, and the probes never hit."""
         marks, missing = self.marks, self.missing
         reached = sorted((probe for probe in marks if self.counts[probe]), key=lambda probe: self.counts[probe])
         lines = [f"{len(reached)} of {len(marks)} coverage probes were hit in {self.runs} runs"]

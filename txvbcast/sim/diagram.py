@@ -1,6 +1,6 @@
 """Draw a run as a space-time diagram, with one lane per node, time running downwards and messages as arrows.
 
-Busy periods are stretched and idle periods compressed, so that a 2 ms flight is readable next to a 2 s absence. The
+Busy periods are stretched and idle periods compressed, so that a 2 ms commit is readable next to a 2 s absence. The
 left margin shows the time.
 """
 
@@ -30,7 +30,7 @@ _ROW = 14.0
 _LANE, _TERM, _STOPPED = 12.0, 20.0, 30.0
 _TIME_WIDTH, _EDGE, _TEXT_WIDTH = 86.0, 34.0, 470.0
 
-#: Lane colour for each of a node's own states, in the order of an absence.
+#: Lane colour for each state that a node can be in, in the order in which it passes through them during an absence.
 OWN = {
     "normal": "#7cbf7c",
     "leaving": "#f4a95c",
@@ -38,7 +38,7 @@ OWN = {
     "returning": "#f2d14e",
     "catching_up": "#74abdf",
 }  # fmt: skip
-#: Colour of the lane's border for each mastership role.
+#: Colour of the lane's border for each role that a node can have in an election or as master.
 TERMS = {
     "master": "#27335e",
     "starting": "#8794cf",
@@ -67,7 +67,8 @@ _FAMILY_OF = {
     for name, (_, codes) in FAMILIES.items()
     if opcode in codes
 }
-#: Kinds of event that get a text row. The first report of each standing change also gets one.
+#: Kinds of event that are described in a row of text beside the lanes. The first report of each change in a member's
+#: status also gets a row.
 _ROW_KINDS = (
     "fault",
     "cut",
@@ -121,7 +122,11 @@ class _Scale:
     """The mapping from virtual time to vertical position."""
 
     def __init__(self, rows: Counter[float], top: float) -> None:
-        """:param rows: the number of text rows needed at each event time."""
+        """Assign a vertical position to each event time.
+
+        :param rows: the number of text rows needed at each event time.
+        :param top: the vertical position at which the lanes start.
+        """
         self._times = sorted(rows)
         self._ys: list[float] = []
         y, free = top, top
@@ -202,13 +207,16 @@ class _Part:
 
 
 def _latest_s(times: Iterable[float], count: int) -> float:
-    """Return the earliest start time that leaves at most ``count`` of ``times``."""
+    """Return the earliest time from which the diagram can start if it may show at most ``count`` of ``times``."""
     ordered = sorted(times)
     return math.nextafter(ordered[-count - 1], math.inf) if len(ordered) > count else 0.0
 
 
 def _rows(trace_events: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
-    """Yield the events that get a text row. If several nodes report the same standing, yield only the first."""
+    """Yield the events to describe in text.
+
+    If several nodes report the same status change, yield only the first report.
+    """
     seen: dict[int, str] = {}
     for each in trace_events:
         if each.kind in STANDINGS:
@@ -344,14 +352,14 @@ class _Diagram:
     # --- lanes ------------------------------------------------------------------------------
 
     def _spans(self, node_id: int) -> Iterator[tuple[Phase, float, float]]:
-        """Yield each visible phase of a node, with its top and bottom positions."""
+        """Yield each period of constant state in a node's lane, with its top and bottom positions."""
         phases = list(self.trace.phases.get(node_id, ()))
         for phase, to_s in zip(phases, [*(each.at_s for each in phases[1:]), self.part.to_s], strict=True):
             if to_s >= self.part.from_s:
                 yield phase, self.scale.y(phase.at_s), self.scale.y(to_s)
 
     def draw_lane(self, node_id: int) -> None:
-        """Draw a node's lane."""
+        """Draw the vertical lane that shows a node's state over time."""
         self.drawing.begin("node", f"node {node_id}")
         spans = list(self._spans(node_id))
         for phase, y1, y2 in spans:
@@ -376,7 +384,7 @@ class _Diagram:
             self.drawing.rect("stripe", x + _TERM / 2 + 1.0, y1, 3.0, y2 - y1, tooltip, _epoch_colour(phase.epoch))
 
     def draw_change(self, x: float, before: Phase, after: Phase, y: float) -> None:
-        """Mark a crash, restart or epoch change between two phases."""
+        """Mark a crash, restart or epoch change at the boundary between two sections of a node's lane."""
         if before.incarnation and not after.incarnation:
             for dx in (-6.0, 6.0):
                 self.drawing.line("crash", (x - dx, y - 6.0, x + dx, y + 6.0), "killed")

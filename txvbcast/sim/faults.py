@@ -21,7 +21,8 @@ from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Role
 
-#: Number of handovers in the ``restless`` fault. It exceeds the number of epochs that a START can list.
+#: Number of handovers in the ``restless`` fault. It exceeds the number of epochs that fit in the START message with
+#: which a new master describes its log.
 MOVES = 2 * RUNS_MAX
 
 #: Cluster size at which the ``joined`` fault stops adding members.
@@ -103,7 +104,9 @@ class FaultInjector:
                 self.end(node_id, int(str(record["change_id"])))
 
     def operate(self) -> None:
-        """Act as an operator: start new members, and give up lost disks that block an election."""
+        """Do what an operator would: start newly added members, and declare lost any missing disk that blocks an
+        election.
+        """
         known = self.newest.driver.replica.journal.applied_table
         for node_id in {member.node_id for member in known.members} - self.world.nodes.keys():
             self.world.begin_member(self.newest.node_id, node_id)
@@ -129,7 +132,7 @@ class FaultInjector:
         return self.world.nodes[node_id].able
 
     def knows(self, asked: int, node_id: int) -> bool:
-        """Return whether node ``asked`` is running and considers ``node_id`` a member."""
+        """Return whether the node with ID ``asked`` is running and has ``node_id`` in its member list."""
         return self.able(asked) and self.world.nodes[asked].driver.replica.context.is_member(node_id)
 
     def others(self, node_id: int) -> list[int]:
@@ -144,7 +147,7 @@ class FaultInjector:
         then: Callable[[ChangeReceipt], None],
         member: int | None = None,
     ) -> None:
-        """Announce an absence of a running node, or of ``member`` by proxy, and pass the receipt to ``then``."""
+        """Make a running node announce an absence, its own or that of ``member``, and call ``then`` with the result."""
         if self.knows(node_id, member or node_id) and not self.faults_stopped:
             begun = self.world.nodes[node_id].driver.absences.begin(
                 "migrate_out", expected_s, holdable=holdable, wait_s=1.0, member=member
@@ -168,7 +171,7 @@ class FaultInjector:
                 then()
 
     def end(self, node_id: int, change_id: int, outcome: str = "done") -> None:
-        """End a VM change, if the node is running and the change is still open."""
+        """End an announced absence, if the node is running and the absence has not already ended."""
         if self.able(node_id):
             driver = self.world.nodes[node_id].driver
             if any(
@@ -217,13 +220,13 @@ class FaultInjector:
 
     @property
     def disks_are_registered(self) -> bool:
-        """Whether every node's current disk is registered in the newest log."""
+        """Whether the most up-to-date log lists every node's current disk as that node's registered disk."""
         newest = self.newest.driver.replica.journal.table
         return all(newest[node_id].disk_id == self.world.disks[node_id].disk_id for node_id in self.world.present)
 
     @property
     def newest(self) -> SimNode:
-        """The node whose disk has the newest log."""
+        """The node whose disk has the most up-to-date log, by epoch and then by length."""
         return max(self.world.present.values(), key=_log_of)
 
     def new_disk_id(self) -> str:
@@ -324,7 +327,7 @@ def cancelled(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def overlapping(injector: FaultInjector, node_id: int) -> None:
-    """Begin two overlapping VM changes that update their estimates and end independently."""
+    """Announce two overlapping absences of one node, which update their expected durations and end independently."""
     random = injector.random
 
     def begin(expected_s: float) -> None:
@@ -376,7 +379,7 @@ def lingering(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def in_turn(injector: FaultInjector, node_id: int) -> None:
-    """Make several nodes wait for an absence slot. Each pauses when it gets one, or when its wait times out."""
+    """Make several nodes queue for permission to be absent. Each pauses when permitted, or when its wait times out."""
     random = injector.random
     for each in random.sample(list(injector.world.nodes), random.randint(2, len(injector.world.nodes))):
         injector.later(random.uniform(0.0, 0.05), _hold, injector, each, random.uniform(0.2, 2.0))
@@ -403,7 +406,7 @@ def _hold(injector: FaultInjector, node_id: int, expected_s: float) -> None:
 
 @_fault
 def told(injector: FaultInjector, node_id: int) -> None:
-    """Announce a node's absence by proxy. The node may or may not pause, and the absence may never be ended."""
+    """Make another node announce this node's absence. The node may not pause, and the absence may never be ended."""
     random = injector.random
     proxy, expected_s = random.choice(injector.others(node_id)), random.uniform(0.2, 3.0)
     away_s = expected_s * random.choice([0.0, 0.2, 0.9, 2.0])
@@ -430,13 +433,13 @@ def frozen(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def clock_stopped(injector: FaultInjector, node_id: int) -> None:
-    """Pause a guest together with its clock, so that it cannot detect the pause."""
+    """Pause a node's VM together with its clock, so that it cannot detect the pause."""
     injector.freeze(node_id, injector.random.choice([0.1, 0.5, 1.5, 5.0]), clock_stands=True)
 
 
 @_fault
 def noticed(injector: FaultInjector, node_id: int) -> None:
-    """Pause a guest together with its clock, then report the pause to it as an adapter would."""
+    """Pause a node's VM together with its clock, then report the pause to the node as a platform adapter would."""
     seconds, node = injector.random.choice([0.1, 0.5, 1.5]), injector.world.nodes[node_id]
     notice = partial(_notice, node, seconds)
     injector.freeze(node_id, seconds, notice, clock_stands=True)
@@ -538,8 +541,8 @@ def _set_back(injector: FaultInjector, node_id: int, past: Disk) -> None:
 def cloned(injector: FaultInjector, node_id: int) -> None:
     """Replace a node with a clone for a while, then bring the original back.
 
-    The original cannot detect that the clone has made newer promises. The fault is skipped if there already is a clone
-    or the cluster has a single voter, because no protocol could detect those cases.
+    The original cannot detect that the clone has voted in later elections. The fault is skipped if there already is a
+    clone or the cluster has a single voter, because no protocol could detect those cases.
     """
     is_alone = len(injector.newest.driver.replica.journal.table.voters) < 2
     if injector.originals or is_alone or not injector.disks_are_registered or not injector.is_expendable(node_id):
@@ -559,7 +562,8 @@ def _remove_clone(injector: FaultInjector, node_id: int) -> None:
 def rolled_back(injector: FaultInjector, node_id: int) -> None:
     """Make some disks silently lose their latest entries, committed or not, without their nodes noticing.
 
-    The other nodes are killed as well and start later, so they neither object nor supply the lost entries in time.
+    The other nodes are killed as well and start later, so they can neither detect the loss nor supply the lost entries
+    in time.
     """
     world, random = injector.world, injector.random
     victims = random.sample(sorted(world.nodes), random.randint(1, len(world.nodes) - 1))
@@ -655,10 +659,10 @@ def slow_link(injector: FaultInjector, node_id: int) -> None:
     pair = (node_id, injector.random.choice(injector.others(node_id)))
     network.slow_s.update(dict.fromkeys([pair, pair[::-1]], injector.random.choice([0.02, 0.1, 0.5])))
     for each in (pair, pair[::-1]):
-        injector.later(3.0, _quicken, network, each)
+        injector.later(3.0, _remove_delay, network, each)
 
 
-def _quicken(network: SimNetwork, pair: tuple[int, int]) -> None:
+def _remove_delay(network: SimNetwork, pair: tuple[int, int]) -> None:
     network.slow_s.pop(pair, None)
 
 
@@ -678,7 +682,7 @@ def contested(injector: FaultInjector, node_id: int) -> None:
     for one in world.nodes:
         for other in injector.others(one):
             world.network.slow_s[one, other] = random.choice([0.0, 0.05, 0.3, 1.0])
-            injector.later(random.uniform(2.0, 4.0), _quicken, world.network, (one, other))
+            injector.later(random.uniform(2.0, 4.0), _remove_delay, world.network, (one, other))
     injector.freeze(master, random.uniform(1.0, 4.0))
 
 
@@ -720,15 +724,15 @@ def moved(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def restless(injector: FaultInjector, node_id: int) -> None:
-    """Crash a node, then move mastership so often that one START cannot list all the epochs that it missed."""
+    """Crash a node, then change masters so often that the epochs it missed do not fit in the master's START message."""
     if injector.restless or not injector.world.nodes[node_id].running:
         return
     injector.restless = True
     injector.world.crash(node_id)
-    _move_on(injector, node_id, MOVES)
+    _repeat_handovers(injector, node_id, MOVES)
 
 
-def _move_on(injector: FaultInjector, absent: int, moves: int) -> None:
+def _repeat_handovers(injector: FaultInjector, absent: int, moves: int) -> None:
     if moves == 0 or not injector.restless:
         injector.restless = False
         injector.revive(absent)
@@ -738,4 +742,4 @@ def _move_on(injector: FaultInjector, absent: int, moves: int) -> None:
     if injector.able(to) and to in world.serving:
         moved(injector, to)
         world.submit(to, b"%.6f" % world.clock.seconds())
-    injector.later(injector.world.config.heartbeat.interval_s, _move_on, injector, absent, moves - 1)
+    injector.later(injector.world.config.heartbeat.interval_s, _repeat_handovers, injector, absent, moves - 1)

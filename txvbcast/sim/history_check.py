@@ -1,8 +1,9 @@
 """Check an operation history against the log, which supplies the order of the operations.
 
-No search is needed, because every completed operation reports its position in the log. The log is replayed on a model,
-which must give the same responses. No operation may precede one that returned before it was called. The check takes O(n
-log n) time. It complements :mod:`txvbcast.sim.linearizability`, which uses only the clients' observations.
+No search is needed, because every completed operation reports its position in the log. The log is replayed on a
+sequential model of the store, which must give the same responses. No operation may precede one that returned before it
+was called. The check takes O(n log n) time. It complements :mod:`txvbcast.sim.linearizability`, which uses only the
+clients' observations.
 
 The functions are pure and return a list of problems, which is empty on success. Times may be in any unit, but must come
 from one clock.
@@ -20,7 +21,8 @@ from txvbcast.sim.linearizability import NEVER, Action, Operation, RegisterRead,
 #: A position in the log: the entry's seq, and the index within the entry.
 Place = tuple[int, int]
 
-#: The index of a read that saw a whole entry. It is greater than any transaction's index.
+#: The index within a log entry that is assigned to a read, which sees the whole entry. It is greater than any
+#: transaction's index.
 AFTER_ALL: Final = 1 << 62
 
 #: Maximum number of problems of one kind to report. The rest are only counted.
@@ -225,7 +227,10 @@ def _differences(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[s
 
 
 def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
-    """Replay the log on the model and report responses that differ. A read follows the whole entry that it saw."""
+    """Replay the log on a model of the store, and report the clients' responses that differ from the model's.
+
+    A read is placed after all transactions of the last entry that it saw.
+    """
     writers = {operation.name: operation for operation in history if isinstance(operation.request, Set)}
     steps: list[tuple[Place, Logged | ClientCall]] = [(entry.place, entry) for entry in log]
     steps += [
@@ -250,7 +255,7 @@ def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list
 
 
 def _reversals(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
-    """Report operations that the log orders before one that had returned before they were called.
+    """Report real-time order violations: operation A returned before B was called, yet the log puts B first.
 
     Two reads may share a position. A write without a response also counts if it is in the log.
     """

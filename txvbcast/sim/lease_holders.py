@@ -27,7 +27,7 @@ from txvbcast.wire.messages import Entry, LeaseTime, Mode, Standing
 
 #: The TTL of every lease. Holders renew three times per TTL.
 TTL_S: Final = 3
-#: The longest time for which a lease can be suspended.
+#: The longest time for which a lease's expiry can be suspended while its holder's node is absent.
 HOLD_MAX_S: Final = 8.0
 #: The longest time that the master may take to commit an expiry that it decided before the holder's absence began.
 DECIDED_S: Final = 2.5

@@ -76,7 +76,8 @@ class Linearizability(Enum):
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
-    #: The step limit was reached. This fails the run, whose workload must be designed so that it can be checked.
+    #: The search reached its step limit. This counts as a test failure, because workloads must be small enough to
+    #: check.
     NOT_DECIDED = "not decided"
 
 

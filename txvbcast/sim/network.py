@@ -52,7 +52,9 @@ class Host(Protocol):
         """Call ``handle`` for incoming data now or, if the process is frozen, when it resumes."""
 
     def deliver_datagram(self, handle: Callable[..., None], *args: Any) -> None:
-        """Call ``handle`` for a datagram like :meth:`deliver`. A resuming process may discard queued datagrams."""
+        """Call ``handle`` for a datagram now or, if the process is frozen, when it resumes, unless it discards the
+        datagram.
+        """
 
     def on_message(self, peer: int, message: Message) -> None:
         """Handle a message from a peer."""
@@ -67,7 +69,7 @@ class Host(Protocol):
         """Return why the peer's log conflicts with this host's, or None."""
 
     def on_diverged(self, peer: int, identity: Identity, reason: str) -> None:
-        """Handle a link that was rejected because of such a conflict."""
+        """Handle a link that was rejected because the peer's log conflicts with this host's."""
 
     def dismisses(self, peer: int) -> bool:
         """Return whether this host tells the peer that it was removed from the cluster."""
@@ -147,7 +149,10 @@ class SimNetwork:
             self.clock.post(self._delay(), self._try, pair)
 
     def digest(self) -> str:
-        """Return the trace hash in hex. It covers every byte sent, with its sender, receiver and time."""
+        """Return a hex hash of every byte sent, with its sender, receiver and time.
+
+        Identical runs have the same hash.
+        """
         return self._digest.hexdigest()
 
     # --- links ---------------------------------------------------------------------------
@@ -177,7 +182,10 @@ class SimNetwork:
             self._arrive(link, peer.node_id, host, host.on_link, peer.node_id, peer.identity())
 
     def _is_unwanted(self, one: Host, other: Host) -> bool:
-        """Return whether either node rejects the link, and deliver any divergence report or removal notice."""
+        """Return whether either node rejects the link.
+
+        If their logs conflict or one was removed, notify them of that.
+        """
         sides = ((one, other, other.identity()), (other, one, one.identity()))
         for host, peer, identity in sides:
             if reason := host.conflict(peer.node_id, identity):
@@ -254,7 +262,10 @@ class SimNetwork:
             self.clock.post(2 * self._delay(), self._probe, host, peer)
 
     def _probe(self, host: Host, peer: int) -> None:
-        """Simulate the connect probe after a lost link. The host of a crashed process refuses the connection."""
+        """Simulate a node's check whether a peer still listens after a lost link.
+
+        A crashed peer refuses the connection.
+        """
         pair = (host.node_id, peer)
         is_dead = not self.hosts[peer].running and not self._is_cut(pair)
         if host.running and (is_dead or pair in self.refused):
@@ -287,7 +298,7 @@ class SimNetwork:
         host.on_message(sender, message)
 
     def note(self, sender: int, to: int, by_link: bool, data: bytes) -> None:
-        """Add sent data to the trace hash."""
+        """Add sent data to the hash of all traffic, which is used to verify that a run is deterministic."""
         self._digest.update(_DIGEST_HEADER.pack(self.clock.seconds(), sender, to, by_link))
         self._digest.update(data)
 

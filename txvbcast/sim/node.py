@@ -51,10 +51,10 @@ class NodeWorld(Protocol):
         """Return the next value of a counter of process starts that all nodes share."""
 
     def retire(self, node_id: int) -> None:
-        """Terminate a node that has learned of its removal."""
+        """Terminate a node that has been notified of its removal from the cluster."""
 
     def quarantine(self, node_id: int, reason: str) -> None:
-        """End a node whose log has diverged."""
+        """Kill a node whose log has diverged, and give it an empty disk for its next start."""
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
         """Return a function that draws the duration of the next write to a node's log store."""
@@ -72,7 +72,8 @@ class NodeWorld(Protocol):
 class WatchedResourceManagers(ResourceManagers):
     """Resource managers that notify the watchers before each apply and restore."""
 
-    #: Simulated retries use different payloads, to show which attempt took effect, so all digests must compare equal.
+    #: Simulated retries use different payloads, to show which attempt took effect. All payloads get the same digest, so
+    #: that request deduplication still recognizes a retry.
     digest = staticmethod(lambda payload: 0)
 
     def __init__(
@@ -245,12 +246,12 @@ class SimNode:
     # --- as a host of the network -----------------------------------------------------
 
     def deliver(self, handle: Callable[..., None], *args: Any) -> None:
-        self._take(False, handle, args)
+        self._deliver_or_queue(False, handle, args)
 
     def deliver_datagram(self, handle: Callable[..., None], *args: Any) -> None:
-        self._take(True, handle, args)
+        self._deliver_or_queue(True, handle, args)
 
-    def _take(self, datagram: bool, handle: Callable[..., None], args: tuple[Any, ...]) -> None:
+    def _deliver_or_queue(self, datagram: bool, handle: Callable[..., None], args: tuple[Any, ...]) -> None:
         if not self.running:
             return
         if self.frozen or self.deaf:
@@ -272,7 +273,7 @@ class SimNode:
         return self.driver.conflict(peer, identity)
 
     def on_diverged(self, peer: int, identity: Identity, reason: str) -> None:
-        """Handle a link that was rejected because of such a conflict."""
+        """Handle a link that was rejected because the peer's log conflicts with this node's."""
         self.driver.peer_diverged(peer, identity, reason)
 
     def dismisses(self, peer: int) -> bool:

@@ -59,7 +59,7 @@ class Noise:
 
 @attrs.frozen
 class NoiseResult:
-    """The result of a noise run.
+    """The result of running a healthy cluster under random process stalls, to test its failure detector.
 
     :ivar alarms: the virtual time and description of each false alarm and each transaction that did not commit.
     :ivar outcomes: the number of transactions with each outcome.
@@ -96,7 +96,7 @@ class Silences(Watcher):
         self.nearest = 0.0
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Measure the silences at each tick, which is when timeouts are detected."""
+        """At each timer tick, when timeouts are detected, record how long the node has not heard from each peer."""
         if not isinstance(event, TimerFired) or event.key != TICK:
             return
         replica = node.driver.replica

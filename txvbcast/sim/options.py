@@ -25,9 +25,10 @@ from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.wire.messages import Mode
 
-#: Membership changes, which ``comings`` enables independently of the other faults.
+#: The faults that add and remove members. ``Options.comings`` enables them independently of the other faults.
 MEMBER_FAULTS = frozenset({"joined", "left"})
-#: The fault that loses committed entries, the faults of the runs that have it, and the share of those runs.
+#: The fault that makes disks lose committed entries, the kinds of fault injected in runs that include it, and the
+#: fraction of all runs that include it.
 LOSSY_FAULT = "rolled_back"
 LOSSY_RUN_FAULTS = ("crashed", "isolated", LOSSY_FAULT, "split")
 LOSSY_SHARE = 0.06
@@ -48,8 +49,9 @@ class Options:
     :ivar vote_s: the maximum time that a vote takes.
     :ivar retries: the probability that a client gives a transaction a request ID and retries it on another node.
     :ivar reads: the number of linearizable reads per transaction.
-    :ivar programs: the number of clients that use real sessions over faulty connections. Together they double the load.
-    :ivar upgraded: whether the cluster was bootstrapped at feature level 1.
+    :ivar programs: the number of clients that run the production client code over faulty connections. Together they
+        double the load.
+    :ivar upgraded: whether the cluster was bootstrapped by an old version (feature level 1).
     :ivar window: the number of log entries that nodes transfer at a time.
     :ivar state_bytes: the amount of log between two snapshots.
     :ivar queue_bytes: the amount of log that is retained for absent members.
@@ -136,7 +138,10 @@ class Options:
         return LOSSY_FAULT in self.faults
 
     def with_lossy_disks(self) -> Options:
-        """Return a copy with lossy disks, and without the features that rely on IDs never being reused."""
+        """Return a copy of these options in which disks lose committed entries.
+
+        Features that rely on IDs never being reused are turned off, because a rolled-back disk reuses them.
+        """
         return attrs.evolve(
             self, faults=LOSSY_RUN_FAULTS, modes=(Mode.BROADCAST,), programs=0, comings=False, upgraded=False
         )

@@ -1,4 +1,4 @@
-"""Show a campaign's progress: a bar on a terminal, otherwise periodic lines."""
+"""Show the progress of a multi-seed simulation: a bar on a terminal, otherwise periodic lines."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def rate_of(virtual_s: float, processor_s: float) -> float:
 
 
 class CampaignProgress:
-    """A context manager that shows a campaign's progress on stderr."""
+    """A context manager that shows the progress of a multi-seed simulation on stderr."""
 
     def __init__(self, seeds: int, jobs: int) -> None:
         self._seeds = seeds

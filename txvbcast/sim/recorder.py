@@ -48,7 +48,7 @@ class Recorder:
         self.held: list[tuple[Deferred[bool | Refused], Tx]] = []
 
     def prepare(self, tx: Tx) -> bool | Refused | Deferred[bool | Refused]:
-        """Vote immediately, after a delay, or when :meth:`answer` is called."""
+        """Vote on a transaction: immediately, after a delay, or when :meth:`answer` releases the withheld votes."""
         self.voting.add((tx.flight, tx.index))
         if not self.holding and self.later is None:
             return self._vote(tx)
@@ -60,7 +60,7 @@ class Recorder:
         return deferred
 
     def answer(self) -> None:
-        """Cast the votes that were withheld."""
+        """Cast the votes on transactions that were withheld while ``holding`` was true."""
         held, self.held = self.held, []
         for deferred, tx in held:
             deferred.callback(self._vote(tx))

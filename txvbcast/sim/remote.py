@@ -34,9 +34,9 @@ STOPPED, STOPPED_S = 0.02, 2.0
 
 
 class RemoteClient:
-    """One simulated client with a real session.
+    """One simulated client that runs the production client's session logic.
 
-    :ivar outcomes: the outcomes of each submitted batch, by ticket.
+    :ivar outcomes: the outcomes of each submitted batch, by the batch's sequence number.
     """
 
     def __init__(
@@ -93,18 +93,18 @@ class RemoteClient:
     # --- connection and timer events --------------------------------------------------------------
 
     def opened(self, link: int) -> None:
-        self._happens(self.session.opened, link)
+        self._dispatch(self.session.opened, link)
 
     def closed(self, link: int, reason: str) -> None:
-        self._happens(self.session.closed, link, reason)
+        self._dispatch(self.session.closed, link, reason)
 
     def received(self, link: int, message: ClientMessage) -> None:
-        self._happens(self.session.received, link, message)
+        self._dispatch(self.session.received, link, message)
 
-    def _happens(self, method: Any, *args: object) -> None:
+    def _dispatch(self, method: Any, *args: object) -> None:
         now_s = self._world.clock.seconds()
         if now_s < self._stopped_until_s:
-            self._world.clock.post(self._stopped_until_s - now_s, self._happens, method, *args)
+            self._world.clock.post(self._stopped_until_s - now_s, self._dispatch, method, *args)
         else:
             self._do(method(now_s, *args))
 
@@ -128,7 +128,7 @@ class RemoteClient:
         if self._timer is not None:
             self._timer.cancel()
         delay_s = max(0.0, at_s - self._world.clock.seconds())
-        self._timer = self._world.clock.callLater(delay_s, self._happens, self.session.due)
+        self._timer = self._world.clock.callLater(delay_s, self._dispatch, self.session.due)
 
     # --- results --------------------------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class RemoteClient:
 
 @attrs.frozen
 class RemoteLoad:
-    """The workload of the remote clients.
+    """The workload of the simulated clients that connect over the network.
 
     :ivar programs: the number of clients.
     :ivar rate: the number of transactions per second, for all clients together.
@@ -171,7 +171,7 @@ class RemoteLoad:
 
 
 class RemoteClients(Watcher):
-    """A group of remote clients that share a workload. :meth:`stop` ends the workload and the connection faults."""
+    """The simulated clients that connect over the network. :meth:`stop` ends their workload and connection faults."""
 
     def __init__(self, load: RemoteLoad, random: Random, conditions: ClientConditions) -> None:
         self.load = load

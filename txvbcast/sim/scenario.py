@@ -76,7 +76,11 @@ class Player:
         self.world.run(parse_duration(duration))
 
     def do_until(self, what: str, *words: str) -> None:
-        """``until settled``, ``until master 2``, ``until answered NAME``, ``until held 2``: wait for a condition."""
+        """Advance virtual time until a condition holds.
+
+        The forms are ``until settled`` (the cluster is idle), ``until master 2``, ``until answered NAME`` (that
+        transaction has a result) and ``until held 2`` (node 2 is withholding a vote).
+        """
         conditions: dict[str, Callable[[], bool]] = {
             "settled": self.world.quiet,
             "master": lambda: self.world.master() == int(words[0]),

@@ -1,8 +1,8 @@
 """Transition tables of the core's state machines, covering every input in every state.
 
-The tables are derived from the machines, for ``docs/design/state-machines.md`` and for the test that no case is left
-undecided. Automat has no public introspection API, so this module uses its internals. Nothing here depends on set
-order, so the page is the same under any hash seed.
+The tables are derived from the machines, for ``docs/design/state-machines.md`` and for the test that no combination of
+state and input is left undecided. Automat has no public introspection API, so this module uses its internals. Nothing
+here depends on set order, so the page is the same under any hash seed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from txvbcast.core.flight_machines import CoordinatorInputs, CoordinatorMachine,
 from txvbcast.core.mastership import MastershipInputs, MastershipMachine
 from txvbcast.core.standing import OwnInputs, OwnMachine, PeerInputs, PeerMachine
 
-#: Automat's name for the behaviour of ``.returns(None)``.
+#: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
 _NO_BEHAVIOUR = "returns(None)"
 
 
@@ -48,7 +48,8 @@ class Cell:
 
     :ivar to: the next state, or an empty string if the input is forbidden.
     :ivar behaviour: the name of the function that is called, or an empty string.
-    :ivar never: for a forbidden input, the number of the table's reason, starting at 1. Otherwise 0.
+    :ivar never: for a forbidden input, the position of the explanation in ``StateTable.never``, starting at 1.
+        Otherwise 0.
     """
 
     state: str

@@ -22,13 +22,14 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
-#: The cluster must settle within this many heartbeat timeouts after the faults end.
+#: All nodes must be normal and caught up within this many heartbeat timeouts after the faults end.
 SETTLE_TIMEOUTS = 75
 #: A run with disks that lose entries is watched for this many heartbeat timeouts after the faults have ended.
 LOSSY_END_TIMEOUTS = 15
 #: The fraction of faults that are membership changes, in runs that enable them.
 MEMBERS_CHANGE = 0.4
-#: While the cluster settles, an operator checks one time fewer than this whether it is waiting for a lost disk.
+#: While the cluster recovers, a simulated operator checks ``OPERATOR_CHECKS - 1`` times whether it is waiting for a
+#: lost disk.
 OPERATOR_CHECKS = 5
 #: The quality of remote clients' connections while faults are injected.
 CLIENT_CONDITIONS = ClientConditions(link_break=0.002, clog=0.002)
@@ -37,7 +38,7 @@ POLL_INTERVAL_S = 0.05
 
 
 class _Windows(Watcher):
-    """A watcher that sets the log transfer window on every process that starts."""
+    """A watcher that limits how many log entries each node transfers at a time during catch-up."""
 
     def __init__(self, entries: int) -> None:
         self._entries = entries
@@ -46,7 +47,9 @@ class _Windows(Watcher):
         node.driver.replica.server.window = self._entries
 
     def stop_faults(self) -> None:
-        """Restore the production defaults for the log transfer window and the queue size."""
+        """Restore the production defaults for the entries per log transfer, and for the log retained for absent
+        members.
+        """
         self._entries, queue = WINDOW_ENTRIES, QueueConfig()
         self.world.config = attrs.evolve(self.world.config, queue=queue)
         for node in self.world.nodes.values():
@@ -88,7 +91,7 @@ class Swarm:
         self._faults_stopped = False
 
     def run(self) -> World:
-        """Inject faults, let the cluster recover, run the final checks, and return the world.
+        """Inject faults, let the cluster recover, run the final checks, and return the simulated cluster.
 
         :raises Violation: if an invariant is violated, or the cluster makes no progress after the faults end.
         """
@@ -106,7 +109,7 @@ class Swarm:
             world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
             return world
         self._settle("a settled cluster and a response for every client")
-        self._demand_progress()
+        self._check_progress()
         world.check()
         return world
 
@@ -137,7 +140,7 @@ class Swarm:
         except AssertionError as error:
             raise Violation(f"invariant 15: {error}") from error
 
-    def _demand_progress(self) -> None:
+    def _check_progress(self) -> None:
         """Check that every node can serve a read and commit a transaction in every mode."""
         world = self.world
         asked = [

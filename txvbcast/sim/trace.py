@@ -18,7 +18,7 @@ from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, Heartbeat, HeartbeatReply, Message
 
-#: Kinds of event that report a member's standing.
+#: Kinds of event that report a change in a member's status.
 STANDINGS = ("node_normal", "node_inactive", "node_catching_up", "node_failed")
 #: Maximum number of messages, and of other events, in a trace. The latest ones are kept.
 KEPT_MAX = 100_000
@@ -27,7 +27,7 @@ _HEARTBEATS = (Heartbeat, HeartbeatReply)
 
 
 class TraceCounters(Watcher):
-    """A watcher that counts the faults, outcomes, standing changes and epochs of a run.
+    """A watcher that counts the faults, transaction outcomes, member status changes and epochs of a run.
 
     :ivar faults: the number of injected faults of each kind.
     """
@@ -46,7 +46,9 @@ class TraceCounters(Watcher):
 
     @property
     def standings(self) -> Counter[str]:
-        """The number of times that any node saw a member enter each standing."""
+        """The number of times that any node reported a member as normal, inactive, catching up or failed, by event
+        kind.
+        """
         kinds = (event["kind"] for _, _, event in self.world.events)
         return Counter(str(kind) for kind in kinds if kind in STANDINGS)
 
@@ -94,11 +96,11 @@ class TraceEvent:
 
 @attrs.frozen
 class Phase:
-    """A node's state from ``at_s`` until its next phase.
+    """A node's state from ``at_s`` until the state next changes.
 
     :ivar incarnation: the node's incarnation, or 0 while it is down.
-    :ivar own: the state of its ``OwnMachine``.
-    :ivar role: the state of its ``MastershipMachine``.
+    :ivar own: its absence state, such as ``normal``, ``leaving`` or ``inactive``.
+    :ivar role: its election role, such as ``follower`` or ``master``.
     :ivar epoch: its log epoch.
     """
 
@@ -272,7 +274,7 @@ class Trace(Watcher):
         return traced.sender, traced.to, traced.sent_s, traced.by_link, traced.message
 
     def _update_phase(self, node: SimNode) -> None:
-        """Start a new phase if the node's state has changed."""
+        """Append the node's current state to its timeline, if the state has changed."""
         now_s = self.world.clock.seconds()
         if now_s > self.to_s:
             return

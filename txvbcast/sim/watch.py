@@ -30,7 +30,7 @@ class Watcher:
         """Called when a new incarnation of a node is about to start, initially or after a crash."""
 
     def on_members(self, node: SimNode) -> None:
-        """Called when a node has learned the current member list."""
+        """Called when a node's list of cluster members has been updated."""
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         """Called after a node's replica has processed ``event``, before its ``effects`` are carried out."""
@@ -41,7 +41,8 @@ class Watcher:
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         """Called before a node applies a committed entry.
 
-        ``dead`` is true if its flight is fenced and has no effect.
+        ``dead`` is true if the entry's transactions were fenced (invalidated before they were ordered), so they have no
+        effect.
         """
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
@@ -72,4 +73,4 @@ class Watcher:
         """Called with a one-line description of an injected fault, or with ``peace`` when all faults end."""
 
     def on_end(self) -> None:
-        """Called for final checks, after the run has ended and the cluster has settled."""
+        """Called for final checks, after the run has ended and the cluster has recovered from all faults."""

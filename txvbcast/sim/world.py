@@ -43,7 +43,7 @@ class World(Cluster):
         self.start()
 
     def check(self) -> None:
-        """Run the checks that apply once the cluster has settled.
+        """Run the final checks, such as that all logs are equal. Call this once the cluster is idle and caught up.
 
         :raises Violation: if an invariant is violated.
         """

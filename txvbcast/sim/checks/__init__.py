@@ -27,7 +27,8 @@ __all__ = ["Agreement", "Violation", "all_checks", "check_outcomes"]
 def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
     """Create a new set of all invariant checks for one simulated cluster.
 
-    :param lossy: whether its disks may silently lose committed entries. Only invariant 23 is checked then.
+    :param lossy: whether its disks may silently lose committed entries. The only invariant checked then is that nodes
+        with diverged logs never join or serve side by side (23).
     """
     if lossy:
         return (SingleHistory(),)

@@ -27,18 +27,20 @@ from txvbcast.wire.messages import (
     StandingEntry,
 )
 
-#: The only kind of fault that must never cause a failure report or an election.
+#: The fault that simulates an ideal announced absence. It is the only kind that must never cause a failure report or an
+#: election.
 CALM_FAULT = "punctual"
-#: The highest delay and datagram loss rate at which the network counts as calm.
+#: The highest network delay and datagram loss rate at which the network cannot be blamed for a failure report or an
+#: election.
 CALM_DELAY_S = 0.005
 CALM_LOSS = 0.02
 
 
 @attrs.define
 class Announcement:
-    """One node's knowledge of a member's announced absence.
+    """The information that one node has received about a member's announced absence.
 
-    :ivar by_proxy: whether the absence was announced only by proxy.
+    :ivar by_proxy: whether the absence was announced only by another node, on the member's behalf.
     :ivar over: the (incarnation, change ID) of the last absence that has ended according to the log.
     """
 
@@ -50,7 +52,8 @@ class Announcement:
 
 @attrs.define
 class ObservedAnnouncements:
-    """The contacts and announcements that one incarnation of a node has received, timed by its local clock.
+    """A record of when a node last heard from each peer, and of the absence announcements that it has received. It
+    covers one incarnation of the node, and uses the node's local clock.
 
     :ivar awake_s: the time since which the node has run without a long pause.
     """
@@ -61,12 +64,14 @@ class ObservedAnnouncements:
     announcements: dict[int, Announcement] = attrs.field(factory=dict)
 
     def announcement(self, member: int) -> Announcement:
-        """Return the record for ``member``, creating it if necessary."""
+        """Return the record of ``member``'s announced absence, creating an empty one if necessary."""
         return self.announcements.setdefault(member, Announcement())
 
 
 class AbsenceCheck(Check):
-    """A check that each failure report is justified by the messages and announcements that the node has received."""
+    """A check that a master marks a member as failed only after a real timeout, and never during an announced
+    absence.
+    """
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
@@ -79,8 +84,8 @@ class AbsenceCheck(Check):
             TimerFired: self._on_timer,
             PeerUp: self._on_peer_up,
             Inactive: self._on_inactive,
-            Resumed: self._on_back,
-            Normal: self._on_back,
+            Resumed: self._on_returned,
+            Normal: self._on_returned,
             AbsenceOver: self._on_over,
             SnapshotLoaded: self._on_snapshot,
         }
@@ -96,7 +101,7 @@ class AbsenceCheck(Check):
         }
 
     def on_life(self, node: SimNode) -> None:
-        """Start an empty record for the new incarnation."""
+        """Reset the record of received messages and announcements when a node starts."""
         now_s = node.clock.seconds()
         self._observed[node.node_id] = ObservedAnnouncements(now_s, now_s)
 
@@ -105,7 +110,9 @@ class AbsenceCheck(Check):
         self._observed[to].heard_s[sender] = self.world.nodes[to].clock.seconds()
 
     def on_fault(self, what: str) -> None:
-        """Track whether the run has had only the calm kind of fault."""
+        """Track whether all faults injected so far were ideal announced absences, which must not cause failure
+        reports.
+        """
         kind = what.split(" ", 1)[0]
         if kind != "peace":
             self._calm = self._calm is not False and kind == CALM_FAULT
@@ -134,7 +141,7 @@ class AbsenceCheck(Check):
         self._record_announcement(node, event.message, by_proxy=event.message.member != event.peer)
 
     def _on_inactive_sent(self, node: SimNode, effect: Send) -> None:
-        """Record a proxy announcement for the node that sends it."""
+        """Record an absence that the sending node announces on behalf of another member."""
         assert isinstance(effect.message, Inactive)
         if effect.message.member != node.node_id:
             self._record_announcement(node, effect.message, by_proxy=True)
@@ -146,7 +153,7 @@ class AbsenceCheck(Check):
             known.key, known.deadline_s = key, self._deadline_s(node, message.expected_ms)
             known.by_proxy = by_proxy
 
-    def _on_back(self, node: SimNode, event: Received) -> None:
+    def _on_returned(self, node: SimNode, event: Received) -> None:
         message = event.message
         assert isinstance(message, (Resumed, Normal))
         known = self._observed[node.node_id].announcement(message.member)
@@ -162,7 +169,7 @@ class AbsenceCheck(Check):
         self._record_over(node, effect.message)
 
     def _record_over(self, node: SimNode, message: AbsenceOver) -> None:
-        """End an absence on a proxy's request, but only if the member has not announced it itself."""
+        """End an absence that another node announced for a member, unless the member has also announced it itself."""
         known = self._observed[node.node_id].announcement(message.member)
         if known.by_proxy and known.key[:2] == (message.incarnation, message.change_id):
             known.deadline_s = None
@@ -170,18 +177,20 @@ class AbsenceCheck(Check):
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
         entry = apply.entry
         if entry.standing is not None:
-            self._read(node, entry.standing)
+            self._record_standing(node, entry.standing)
         for row in entry.members.rows if entry.members else ():
-            self._read(node, StandingEntry(row.node_id, row.standing, row.voter, row.incarnation, row.change_id))
+            self._record_standing(
+                node, StandingEntry(row.node_id, row.standing, row.voter, row.incarnation, row.change_id)
+            )
 
     def _on_snapshot(self, node: SimNode, event: SnapshotLoaded | Install) -> None:
-        """Read the members' standings from a loaded or installed snapshot."""
+        """Update the records of announced absences from the membership table in a loaded or installed snapshot."""
         for member in node.driver.replica.journal.applied_table.members:
             if member.since:
-                self._read(node, member.entry)
+                self._record_standing(node, member.entry)
 
-    def _read(self, node: SimNode, entry: StandingEntry) -> None:
-        """Update a member's record from a standing entry in the log."""
+    def _record_standing(self, node: SimNode, entry: StandingEntry) -> None:
+        """Update the record of a member's announced absence from a log entry that changes the member's status."""
         known = self._observed[node.node_id].announcement(entry.node_id)
         key = (entry.incarnation, entry.change_id)
         if entry.standing in (Standing.NORMAL, Standing.CATCHING_UP):

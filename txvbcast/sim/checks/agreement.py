@@ -1,4 +1,4 @@
-"""Invariants 1, 2 and 5: every node applies the same entries in the same order, and each flight only once."""
+"""Invariants 1, 2 and 5: every node applies the same entries in the same order, and no batch of transactions twice."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ class Agreement(Watcher):
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         """Check an entry that a node is about to apply.
 
-        :raises Violation: if the entry is out of order, differs from another node's, or repeats a flight.
+        :raises Violation: if the entry is out of order, differs from another node's, or repeats a flight (a batch of
+            transactions) that is already in the log.
         """
         self.note(node.node_id, node.start_number, entry, dead)
 
     def on_restore(self, node: SimNode, seq: int) -> None:
-        """Skip the entries that a restored snapshot covers.
+        """Advance the node's applied position to ``seq``, because it has restored a snapshot taken there.
 
         :raises Violation: if the snapshot is older than the node's last applied entry.
         """
@@ -36,7 +37,10 @@ class Agreement(Watcher):
         self.applied[node.node_id, node.start_number] = seq
 
     def note(self, node_id: int, start: int, entry: Entry, dead: bool) -> None:
-        """Check an applied entry like :meth:`on_apply`, given only the node's ID and start number."""
+        """Check that a node applies ``entry`` in order, and that all other nodes applied the same entry at that seq.
+
+        :param start: the number that identifies this start of the node's process.
+        """
         before = self.applied.get((node_id, start), 0)
         if entry.seq != before + 1:
             raise Violation(f"invariant 2: node {node_id} applies {entry.seq} after {before}")

@@ -16,7 +16,7 @@ from txvbcast.wire.messages import Forward, Order, Propose
 
 
 class LimitCheck(Check):
-    """A check of the length of each replica queue whenever the queue can grow."""
+    """A check that a replica's queues stay within their limits, made at every step that can add to one."""
 
     def input_handlers(self) -> Mapping[type, StepHandler]:
         return {
@@ -27,7 +27,9 @@ class LimitCheck(Check):
         }
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
-        """Handle the node's own proposals, including those inside an ORDER and those that it forwards."""
+        """Check the limit on outstanding flights (batches of transactions) whenever the node proposes or forwards
+        one.
+        """
         return {Propose: self._on_proposed, Order: self._on_proposed, Forward: self._on_proposed}
 
     def _on_submitted(self, node: SimNode, event: Submitted) -> None:
@@ -74,9 +76,9 @@ class EqualSnapshots(Watcher):
     """A final check that all nodes' resource managers applied the same transactions and have the same state."""
 
     def on_end(self) -> None:
-        """Compare the nodes.
+        """Compare the applied transactions and register values of all nodes.
 
-        :raises Violation: two of them differ.
+        :raises Violation: if two nodes differ.
         """
         one, *others = self.world.serving.values()
         for other in others:

@@ -1,4 +1,4 @@
-"""The observations that the checks share: the log of each node and of the cluster, reconstructed from outside.
+"""Reconstruct each node's log and the cluster's committed log, for use by the simulator's invariant checks.
 
 This does not rely on the replicas' own bookkeeping. A node's log is derived from its write requests, and the cluster's
 log from the first application of each entry. Durability is read from the simulated disks.
@@ -22,7 +22,7 @@ from txvbcast.wire.messages import NEW_DISK, Entry, Standing
 
 @attrs.frozen
 class MembersView:
-    """The members' standings, voter flags and registered disks according to a log.
+    """The membership that a log describes: each member's status, voter flag and the ID of its registered disk.
 
     :ivar are_named: whether the log, rather than the configuration, lists the members.
     """
@@ -34,11 +34,11 @@ class MembersView:
 
     @classmethod
     def first(cls, node_ids: Collection[int]) -> MembersView:
-        """Return the view of an empty log, in which every member is a normal voter with no registered disk."""
+        """Return the membership before any log entry: every member is a normal voter with no registered disk."""
         return cls(dict.fromkeys(node_ids, Standing.NORMAL), frozenset(node_ids), dict.fromkeys(node_ids, ""))
 
     def after(self, entry: Entry) -> MembersView:
-        """Return the view after ``entry`` is appended to the log."""
+        """Return the membership after ``entry`` is appended to the log."""
         rows = entry.members.rows if entry.members else (entry.standing,) if entry.standing is not None else ()
         rows_by_id = {row.node_id: row for row in rows}
         named = {row.node_id: row.disk_id for row in entry.members.rows} if entry.members else {}
@@ -56,11 +56,14 @@ class MembersView:
         )
 
     def normal(self, node_id: int) -> bool:
-        """Return whether the node is a member with normal standing."""
+        """Return whether the node is a member whose status is normal, rather than inactive, catching up or failed."""
         return self.standings.get(node_id) is Standing.NORMAL
 
     def is_registered(self, node_id: int, disk_id: str) -> bool:
-        """Return whether this disk counts as the member's registered disk."""
+        """Return whether ``disk_id`` identifies the data directory that may vote for the member.
+
+        If the log registers no disk for the member, any disk that is not marked as new qualifies.
+        """
         named = self.disks.get(node_id, NO_DISK)
         return disk_id == named if named else not disk_id.startswith(NEW_DISK)
 
@@ -69,7 +72,9 @@ class MembersView:
         return 2 * self._votes(disks) > len(self.voters)
 
     def are_half(self, disks: Iterable[tuple[int, Disk]]) -> bool:
-        """Return whether these disks include at least half of the voters' disks, so that the rest are no majority."""
+        """Return whether these (node ID, disk) pairs cover at least half of the voters, leaving no majority without
+        them.
+        """
         return 2 * self._votes(disks) >= len(self.voters)
 
     def _votes(self, disks: Iterable[tuple[int, Disk]]) -> int:
@@ -78,7 +83,7 @@ class MembersView:
 
 @attrs.frozen
 class MemberEntryView:
-    """A membership or standing entry in a node's log, and the resulting view of the members.
+    """A log entry that changes the membership or a member's status, and the membership that results from it.
 
     :ivar step: the simulation step in which the node wrote the entry.
     :ivar about: the members that the entry concerns.
@@ -98,7 +103,8 @@ class MemberEntryView:
 class LogView:
     """One node's log, reconstructed from its write requests.
 
-    :ivar changes: the log's membership and standing entries. The first item represents the empty log.
+    :ivar changes: the log's entries that change the membership or a member's status. The first item represents the
+        empty log.
     """
 
     tail: int
@@ -113,19 +119,22 @@ class LogView:
 
     @property
     def voters(self) -> frozenset[int]:
-        """The voters in an election according to this log. There are none while it ends with a bootstrap entry."""
+        """The IDs of the nodes that may vote in an election, according to this log.
+
+        The set is empty while the log's last entry is the one that bootstraps the cluster.
+        """
         last = self.changes[-1]
         return frozenset() if last.founding and last.seq == self.tail else last.members.voters
 
     def members_in(self, step: int) -> Iterator[MembersView]:
-        """Yield every view of the members that was in effect during ``step``, latest first."""
+        """Yield every membership that this log had during the simulation step ``step``, latest first."""
         for change in reversed(self.changes):
             yield change.members
             if change.step < step:
                 return
 
     def write(self, persist: Persist, step: int, log: Sequence[Entry] = ()) -> None:
-        """Update the view with a write request.
+        """Apply one of the node's disk write requests to the reconstructed log.
 
         :param log: the committed log, which supplies the entries that an installed snapshot covers.
         """
@@ -145,7 +154,7 @@ class LogView:
             self.put(entry, step)
 
     def put(self, entry: Entry, step: int) -> None:
-        """Append an entry to the view."""
+        """Append an entry to the reconstructed log."""
         self.tail = entry.seq
         if entry.flight is not None:
             return
@@ -156,7 +165,10 @@ class LogView:
 
 @attrs.frozen
 class ObservedTerm:
-    """A master's term. ``epochs`` holds the epoch of each entry in its log at the start of the term."""
+    """The master of an epoch, and the log that it started with.
+
+    ``epochs`` holds the epoch of each entry in that log.
+    """
 
     node_id: int
     incarnation: int
@@ -172,7 +184,7 @@ class Observations:
     :ivar log: the committed log. Each entry comes from the first node that applied it.
     :ivar committed_in: for each entry, the log epoch of the first node that applied it.
     :ivar views: the log of each node.
-    :ivar terms: the term of each epoch that had a master.
+    :ivar terms: the master and its initial log, for each epoch that had a master.
     """
 
     world: Cluster
@@ -186,7 +198,7 @@ class Observations:
         self.terms: dict[int, ObservedTerm] = {}
 
     def begin_incarnation(self, node: SimNode) -> None:
-        """Rebuild a starting node's log view from its disk."""
+        """Rebuild the reconstructed log of a node from its disk when the node starts."""
         configured = MembersView.first([member.id for member in node.driver.config.members])
         if not self.views:
             self.members = configured
@@ -221,12 +233,17 @@ class Observations:
         return _holds(self.world.disks[node_id], entry)
 
     def holders(self, entry: Entry, log_epoch: int) -> list[tuple[int, Disk]]:
-        """Return the current and former disks that hold an entry and have a log epoch of at least ``log_epoch``."""
+        """Return the disks that hold ``entry`` and have adopted the log of epoch ``log_epoch`` or a later one.
+
+        Disks that have since been replaced are included.
+        """
         return [(node_id, disk) for node_id, disk in self.disks if disk.log_epoch >= log_epoch and _holds(disk, entry)]
 
     @property
     def disks(self) -> list[tuple[int, Disk]]:
-        """Every node's current and former disks. A former disk's acknowledgements still count."""
+        """All disks with their node IDs, including replaced ones, whose earlier acknowledgements still count for a
+        quorum.
+        """
         return [*self.world.disks.items(), *self.world.lost_disks]
 
 

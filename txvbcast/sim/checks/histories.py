@@ -1,4 +1,4 @@
-"""Invariant 23: histories that have diverged are never joined, and never served side by side.
+"""Invariant 23: nodes whose logs have diverged never connect to each other, and never both keep serving clients.
 
 These checks also hold when disks silently lose committed entries, which breaks most other invariants.
 """
@@ -17,7 +17,7 @@ from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import U64_MAX, Entry, Flight
 
-#: Two nodes that can reach each other have this many heartbeat timeouts to notice that they differ.
+#: Two nodes that can reach each other must detect that their logs have diverged within this many heartbeat timeouts.
 NOTICE_TIMEOUTS = 3
 
 
@@ -35,7 +35,9 @@ class SingleHistory(Watcher):
         self._compare()
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        """Check that the entry follows the same history here as on the master that committed it."""
+        """Check that this node applied the same transactions before ``entry`` as the master that committed the
+        entry.
+        """
         if entry.flight is None or node.node_id not in self.world.serving:
             return
         history, known = (
@@ -50,7 +52,9 @@ class SingleHistory(Watcher):
             )
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Check that nodes whose histories differed when they said Hello have not linked."""
+        """Check that two nodes have not accepted a connection although their logs had diverged at the time of the
+        handshake.
+        """
         if type(event) is not PeerUp or not event.identity.log:
             return
         peer = self.world.nodes[event.peer]
@@ -93,7 +97,7 @@ def _serves_clients(node: SimNode) -> bool:
 
 
 def _differ(one: SimNode, other: SimNode, upto: int = U64_MAX) -> bool:
-    """Return whether the two have applied different transactions, as far as both have applied the log."""
+    """Return whether two nodes have applied different transactions, up to the highest seq that both have applied."""
     seq = min(one.driver.applied, other.driver.applied, upto)
     first, second = ([each for each in node.recorder.applied if each[0] <= seq] for node in (one, other))
     return first != second

@@ -33,7 +33,7 @@ def check_outcomes(outcomes: Sequence[Outcome], applied: Sequence[tuple[int, byt
 
 
 def _check_request(request: object, attempts: Sequence[Outcome], seqs: dict[bytes, int]) -> None:
-    """Check that a request took effect at most once, and that every committed attempt reports that seq."""
+    """Check that a retried request was applied at most once, and that every successful attempt reports the same seq."""
     there = [seqs[attempt.payload] for attempt in attempts if attempt.payload in seqs]
     if len(there) > 1:
         raise Violation(f"invariant 5: request {request!r} was applied {len(there)} times: at {there}")

@@ -1,4 +1,6 @@
-"""Invariants 1, 6, 7 and 17: promises and acknowledgements are durable, never regress, and survive crashes."""
+"""Invariants 1, 6, 7 and 17: election votes (promises) and log acknowledgements are durable, never regress, and survive
+crashes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from txvbcast.wire.messages import Entry, Grant, Handoff, HeartbeatReply, Stored
 
 @attrs.define
 class DiskPromises:
-    """The highest incarnation, promise and acknowledgement seen from one disk, across all restarts.
+    """The highest incarnation, promised epoch and acknowledged log of a node on one disk, across all its restarts.
 
     :ivar stored: the (log epoch, seq) of the longest acknowledged log.
     """
@@ -30,7 +32,7 @@ class DiskPromises:
 
 @attrs.define
 class Watermarks:
-    """The values that must never decrease within an incarnation."""
+    """A node's promised epoch, log epoch and committed seq, which must never decrease while its process runs."""
 
     promised: int
     log_epoch: int
@@ -38,7 +40,7 @@ class Watermarks:
 
 
 class Promises(Check):
-    """A check of a node's messages against its disk, and of each incarnation against its predecessors' promises."""
+    """A check that a node's votes and acknowledgements are on its disk before they are sent, and survive restarts."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
@@ -60,7 +62,7 @@ class Promises(Check):
         }
 
     def on_life(self, node: SimNode) -> None:
-        """Check that the disk still holds everything that earlier incarnations promised or acknowledged."""
+        """Check that a restarted node's disk still holds every vote and log entry that the node had acknowledged."""
         disk, promises = node.disk, self._promises_of(node)
         who = f"incarnation {node.incarnation} of node {node.node_id}"
         if node.incarnation <= promises.incarnation:
@@ -79,7 +81,10 @@ class Promises(Check):
         self._marks[node.node_id] = Watermarks(disk.promised_epoch, disk.log_epoch, 0)
 
     def _promises_of(self, node: SimNode) -> DiskPromises:
-        """Return the record for the node's current disk. A new disk is not bound by the previous disk's promises."""
+        """Return the votes and acknowledgements made with the node's current disk.
+
+        A replacement disk starts with none.
+        """
         return self._promises.setdefault(node.disk.disk_id, DiskPromises())
 
     # --- within an incarnation -------------------------------------------------------------------

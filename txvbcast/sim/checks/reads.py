@@ -14,7 +14,8 @@ from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
-#: Step limit for the linearizability search, which only repeats a check that the log's order has already passed.
+#: Step limit for the linearizability search. It can be low, because the search only double-checks an operation history
+#: that has already been verified against the order of the log.
 STEPS_MAX = 50_000
 
 
@@ -26,7 +27,10 @@ class ReadCheck(Watcher):
         self._seen: list[int] = []
 
     def on_answer(self, outcome: Outcome) -> None:
-        """Record the seq that a client learned from a commit."""
+        """Record the seq of a commit that was reported to a client.
+
+        Reads that begin later must see at least that seq.
+        """
         if isinstance(outcome.answer, Committed):
             self._record_seen(outcome.ended_s, outcome.answer.seq)
 
@@ -50,7 +54,7 @@ class ReadCheck(Watcher):
         self._seen.append(max(seq, self._seen[-1]) if self._seen else seq)
 
     def on_end(self) -> None:
-        """Check that the operation history matches the log, and that it is linearizable even without the log.
+        """Check the clients' operations against the log, and then search for a linearization without using the log.
 
         :raises Violation: if either check fails.
         """

@@ -1,4 +1,4 @@
-"""Invariants 12, 13, 14, 17 and 22: the master's changes to the membership table, and entries for absent members."""
+"""Invariants 12, 13, 14, 17 and 22: membership and status changes are safe, and returning members can catch up."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _AWAY = (Standing.INACTIVE, Standing.CATCHING_UP)
 
 
 class StandingCheck(Check):
-    """A check of each handback, and of each standing change when it is ordered and when it is applied."""
+    """A check of each change to a member's status or vote, and of each handover back to the preferred master."""
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {Persist: self._on_persist, Apply: self._on_apply, Notify: self._on_notify}
@@ -27,21 +27,25 @@ class StandingCheck(Check):
         epoch = self.facts.views[node.node_id].log_epoch
         if persist.promised_epoch is None and epochs.master_of(epoch) == node.node_id:
             for entry in persist.entries:
-                self._check_alone(node, entry)
+                self._check_registration_committed(node, entry)
                 self._check_new_disk_vote(node, entry)
                 if entry.standing is not None:
                     self._check_vote(node, entry, entry.standing)
                 if entry.flight is None:
                     self._check_ordered(node, entry)
 
-    def _check_alone(self, node: SimNode, entry: Entry) -> None:
-        """Check that no entry follows a disk registration before that is committed."""
+    def _check_registration_committed(self, node: SimNode, entry: Entry) -> None:
+        """Check that the master appends no entry while an earlier entry that registers a member's disk is
+        uncommitted.
+        """
         last = self.facts.views[node.node_id].changes[-1]
         if last.names_disks and last.seq > node.driver.replica.journal.committed:
             raise Violation(f"invariant 22: {entry} follows {last}, which is not committed")
 
     def _check_new_disk_vote(self, node: SimNode, entry: Entry) -> None:
-        """Check that registering a new disk does not give it a vote, except in a bootstrap."""
+        """Check that the entry that registers a member's new disk does not also make it a voter, except at
+        bootstrap.
+        """
         members = self.facts.views[node.node_id].members
         if not entry.members or entry.members.founding:
             return
@@ -50,8 +54,10 @@ class StandingCheck(Check):
                 raise Violation(f"invariant 22: {entry} gives node {row.node_id} both a new disk and a vote")
 
     def _check_ordered(self, node: SimNode, entry: Entry) -> None:
-        """Check that the table changes for one member at a time, and only after a majority has the epoch's initial
-        log.
+        """Check that the master changes the membership table for only one member at a time.
+
+        Also check that a new master makes no such change until a majority has stored the log with which its epoch
+        began.
         """
         view, about = self.facts.views[node.node_id], set(members_of(entry))
         for change in view.changes:
@@ -75,7 +81,9 @@ class StandingCheck(Check):
             )
 
     def _check_vote(self, node: SimNode, entry: Entry, standing: StandingEntry) -> None:
-        """Check that a member regains its vote only as a normal member whose disk has the epoch's initial log."""
+        """Check that a member becomes a voter again only if it is normal and has stored the log with which the epoch
+        began.
+        """
         view, node_id = self.facts.views[node.node_id], standing.node_id
         if not standing.voter or node_id in view.members.voters:
             return
@@ -93,7 +101,8 @@ class StandingCheck(Check):
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
         """Check that a majority of the voters' disks can supply the entries that a returning member missed.
 
-        A disk that was lost or rolled back since is no longer registered, so it does not count as lacking them.
+        A disk that was lost or rolled back since is no longer registered, so it is not counted among the disks that
+        lack those entries.
         """
         entry = apply.entry
         if entry.seq != len(self.facts.log) + 1 or entry.standing is None:

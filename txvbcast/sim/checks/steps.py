@@ -1,4 +1,4 @@
-"""Dispatch each input and effect of a replica step to the checks that handle its type."""
+"""Pass each event that a replica processes, and each effect that it returns, to the matching invariant checks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ StepHandler = Callable[[SimNode, Any], None]
 
 
 class Check(Watcher):
-    """Base class for invariant checks that inspect individual inputs and effects."""
+    """Base class for invariant checks that inspect the events that a replica processes and the effects that it
+    returns.
+    """
 
     def __init__(self, facts: Observations) -> None:
         self.facts = facts
@@ -33,7 +35,9 @@ class Check(Watcher):
 
 
 class Steps(Watcher):
-    """A watcher that dispatches each step to all checks in one pass: first the input, then the effects in order."""
+    """A watcher that passes each replica step to all invariant checks: first the input event, then each effect in
+    order.
+    """
 
     def __init__(self, facts: Observations, checks: Sequence[Check]) -> None:
         self._facts = facts

@@ -20,9 +20,9 @@ from txvbcast.wire.messages import NEW_DISK, Entry, Grant, Handoff
 
 @attrs.frozen
 class Promise:
-    """The description of a grantor's log in its promise to a candidate.
+    """A node's vote for a candidate in an election, with the summary of the node's log that accompanies it.
 
-    :ivar last_epoch: the epoch of the log's last entry, or 0 for the candidate's own promise.
+    :ivar last_epoch: the epoch of the log's last entry, or 0 for the candidate's vote for itself.
     """
 
     log_epoch: int
@@ -34,20 +34,22 @@ class Promise:
 
     @classmethod
     def of(cls, grant: Grant) -> Promise:
-        """Create a promise from a GRANT message."""
+        """Extract the vote and the voter's log summary from a GRANT message (a vote response)."""
         last_epoch = grant.runs[-1].epoch if grant.runs else 0
         voters = frozenset(grant.voters if grant.stored else ())
         named = {row.node_id: row.disk_id for row in grant.disks or ()}
         return cls(grant.log_epoch, grant.stored, last_epoch, voters, named, grant.disk_id)
 
     def elects(self, promises: Mapping[int, Promise]) -> bool:
-        """Return whether the grantors include a majority of this log's voters, each with its registered disk."""
+        """Return whether ``promises`` has votes from a majority of this log's voters, each cast with its registered
+        disk.
+        """
         able = {peer for peer, promise in promises.items() if self._is_registered(peer, promise.disk_id)}
         return 2 * len(self.voters & able) > len(self.voters)
 
     @property
     def owners(self) -> set[int]:
-        """The members that have a disk according to this log. An empty log has none."""
+        """The members that must have data, according to this log: its voters, and all members with a disk on record."""
         return {node_id for node_id, disk_id in self.named.items() if disk_id != NO_DISK or node_id in self.voters}
 
     def _is_registered(self, peer: int, disk_id: str) -> bool:
@@ -57,7 +59,7 @@ class Promise:
 
 @attrs.define
 class ObservedClaim:
-    """A node's latest claim, with its own promise and the other nodes' promises in order of arrival."""
+    """A node's latest election attempt: the epoch, its own vote, and the other nodes' votes in order of arrival."""
 
     epoch: int
     own: Promise | None = None
@@ -65,7 +67,9 @@ class ObservedClaim:
 
 
 class Terms(Check):
-    """A check that independently recounts every election and, from the disks, every commit."""
+    """A check that independently recounts the votes of every election, and the disks that hold every committed
+    entry.
+    """
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
@@ -157,7 +161,10 @@ class Terms(Check):
             raise Violation(f"invariant 3: {who} has not adopted the best log of those who elected it: {promises}")
 
     def _elected(self, promises: Mapping[int, Promise]) -> Promise | None:
-        """Return the best log if the promises elect a master by its voters or come from every member, else None."""
+        """Return the vote with the most up-to-date log if the votes decide the election, and None otherwise.
+
+        They decide it if they come from a majority of that log's voters, or from every member.
+        """
         best = max(promises.values(), key=lambda promise: (promise.log_epoch, promise.stored))
         members = (best.owners or self.facts.views.keys()) - self.facts.world.given_up
         return best if best.elects(promises) or members <= promises.keys() else None
@@ -180,7 +187,7 @@ class Terms(Check):
                 f"{sorted(view.members.voters)}"
             )
         if entry.members and entry.members.founding:
-            # In a bootstrap no member knows of a later epoch, so any disks that did have been given up.
+            # A bootstrap means that no member has seen a later epoch, so any disk that had was declared lost.
             self._lost.update(later for later in self.facts.terms if later > epoch)
         elif epoch < self._newest:
             self._check_later(entry, epoch)

@@ -1,4 +1,8 @@
-"""Invariants 8 and 10: 2pc and 3pc transactions in the log were accepted, and 3pc responses await all members."""
+"""Invariants 8 and 10, on transactions that members vote on.
+
+A 2pc or 3pc transaction is in the log only if every required member accepted it. A client receives the result of a 3pc
+transaction only after all normal members have stored it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ _ABSENT = frozenset({"node_inactive", "node_catching_up", "node_failed", "member
 
 @attrs.define
 class ObservedBallot:
-    """The votes observed for a 2pc or 3pc flight.
+    """The votes observed for a flight (a batch of transactions) in 2pc or 3pc mode.
 
     :ivar needed: the members that the coordinator has considered normal ever since it proposed the flight.
     :ivar step: the simulation step in which the flight was proposed.
@@ -33,14 +37,14 @@ class ObservedBallot:
 
 
 class Votes(Check):
-    """A check that independently recounts the votes that reach each coordinator."""
+    """A check that independently recounts the members' votes on each 2pc or 3pc transaction."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
         self._ballots: dict[FlightId, ObservedBallot] = {}
 
     def input_handlers(self) -> Mapping[type, StepHandler]:
-        """Handle incoming votes, including the coordinator's own, which arrives as ``Prepared``."""
+        """Record incoming votes on transactions. The coordinating node's own vote arrives as a ``Prepared`` event."""
         return {Vote: self._on_vote, Prepared: self._on_prepared}
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
@@ -79,7 +83,9 @@ class Votes(Check):
             ballot.refused[peer] = frozenset(refusal.index for refusal in refused)
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
-        """Stop requiring the vote of a member that is absent, or that returned only after the proposal."""
+        """Stop requiring a member's vote on a transaction if it is absent, or returned only after the proposal was
+        sent.
+        """
         for flight, ballot in self._ballots.items():
             is_late = notify.kind == "node_normal" and ballot.step == self.facts.step
             if flight.origin == node.node_id and (notify.kind in _ABSENT or is_late):
@@ -112,7 +118,7 @@ class Votes(Check):
 
 
 class Everywhere(Check):
-    """A check that every serving normal member has stored a 3pc transaction before its client gets the response."""
+    """A check that every running, normal member has stored a 3pc transaction before its client gets the response."""
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {ReplyCommitted: self._on_reply}

@@ -1,6 +1,7 @@
 """The model checker's checks of the invariants in docs/design/replication.md, run after every step.
 
-Some invariants refer to earlier events, such as responses and commits, so each global state includes a :class:`Past`.
+Some invariants refer to earlier events, such as responses and commits, so each global state includes a record of those
+events (:class:`Past`).
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from txvbcast.wire.messages import Entry, Mode, Standing
 class Past:
     """The history variables of a global state: irreversible events that later checks refer to.
 
-    :ivar log: every entry that any node has applied, and whether it was fenced.
-    :ivar committed_in: for each of those entries, the log epoch of the first node that applied it.
+    :ivar log: every entry that any node has applied, and whether it was fenced, so that its transactions had no effect.
+    :ivar committed_in: for each applied entry, the log epoch of the first node that applied it.
     :ivar aborted: the payloads that were reported as aborted.
     :ivar terms: the epochs in which a node became master.
     :ivar lost: the replaced disks with their node IDs. Their acknowledgements still count.
@@ -44,7 +45,7 @@ class Past:
 
 
 class InvariantChecker:
-    """A checker for the steps that change something that an invariant refers to.
+    """Checks the protocol's invariants after each model checker step that could affect one.
 
     Every method raises :class:`~txvbcast.sim.checks.Violation` if an invariant is violated.
     """
@@ -55,13 +56,16 @@ class InvariantChecker:
         self._logs = InternTable()
 
     def alone(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...]) -> Past:
-        """Run the checks of a step that need only the node that took it. Return the updated :class:`Past`."""
+        """Check the invariants that involve only the node that took a step.
+
+        Return ``past`` with the step's events added.
+        """
         assert now.facts is not None
-        self._check_rising(was, now, now.facts)
+        self._check_monotonic(was, now, now.facts)
         return self._advance(past, was, now, notes)
 
     def together(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
-        """Run the checks of a step that need all nodes. ``nodes`` and ``past`` are the values after the step."""
+        """Check the invariants that span several nodes. ``nodes`` and ``past`` are the values after the step."""
         assert now.facts is not None
         self._check_committed(was.facts, now.facts, nodes, past.lost)
         if was.facts is None or was.facts.log != now.facts.log:
@@ -70,7 +74,7 @@ class InvariantChecker:
 
     # --- one node ----------------------------------------------------------------------------
 
-    def _check_rising(self, was: Local, now: Local, facts: NodeSummary) -> None:
+    def _check_monotonic(self, was: Local, now: Local, facts: NodeSummary) -> None:
         for name in ("promised_epoch", "log_epoch"):
             if getattr(now.durable, name) < getattr(was.durable, name):
                 raise Violation(f"invariant 7: the durable {name} of node {now.node_id} decreases")
@@ -80,10 +84,10 @@ class InvariantChecker:
             if getattr(facts, name) < getattr(was.facts, name):
                 raise Violation(f"invariant 7: {name} of node {now.node_id} decreases within an incarnation")
         if (facts.log_epoch, len(facts.log)) < (was.facts.log_epoch, len(was.facts.log)):
-            # Logs are compared by this pair, so the disk would appear to have lost entries.
+            # Elections compare logs by (log epoch, length), so the node would appear to have lost entries.
             raise Violation(f"invariant 7: the log of node {now.node_id} gets shorter without a higher log epoch")
         new = (entry for entry in facts.log[len(was.facts.log) :] if entry.epoch == facts.term)
-        # A bootstrap entry needs every member's disk, so it may follow uncommitted changes.
+        # A bootstrap entry requires the disks of all members, so it may safely follow uncommitted changes.
         ordered = [entry for entry in new if not (entry.flight or (entry.members and entry.members.founding))]
         about = set(facts.open_standings)
         if ordered and len(about) > 1:
@@ -191,7 +195,7 @@ class InvariantChecker:
             )
 
     def _tables_meanwhile(self, was: NodeSummary, now: NodeSummary) -> Iterator[MembershipTable]:
-        """Yield the membership table before a step, and after each entry that the step ordered."""
+        """Yield the membership table before a step, and after each entry that the step appended to the log."""
         table = initial(self.scope.first_ids)
         for entry in now.log:
             if entry.seq > len(was.log):

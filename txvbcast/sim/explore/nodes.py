@@ -1,4 +1,4 @@
-"""The model of a single node: its local states, its events, and the transitions between them.
+"""The model checker's model of a single node: its local states, its events, and the transitions between them.
 
 A node's behaviour depends only on its own state and the event. The production :class:`~txvbcast.core.replica.Replica`
 therefore runs once for each (state, event) pair that the search encounters, and the outcome is memoized.
@@ -39,7 +39,7 @@ from txvbcast.wire.messages import (
     Standing,
 )
 
-#: How late a frozen node's next tick is. The pause is long enough that the node resets all its links.
+#: How late the next timer tick of a paused node fires. The pause is long enough that the node resets all its links.
 FROZEN_S = 4 * TIMEOUT_S
 #: A message that only proves that its sender is alive: a duplicate reply to a long-replaced master.
 STALE_REPLY = HeartbeatReply(
@@ -61,7 +61,10 @@ SNAPSHOTS: dict[str, RetainedSnapshot] = {}
 
 @attrs.frozen
 class Durable:
-    """The contents of a node's disk. Entries up to ``begin`` are compacted, and kept only for the checks."""
+    """The contents of a node's disk in the model checker.
+
+    Entries up to the seq ``begin`` count as compacted, and are kept only for the invariant checks.
+    """
 
     disk_id: str
     was: str = ""
@@ -82,7 +85,10 @@ class Durable:
         return attrs.evolve(self, entries=kept + write.entries, **numbers)
 
     def is_self_registered(self, node_id: int) -> bool:
-        """Return whether this disk's own log registers it for the node. A replaced disk fails until re-admitted."""
+        """Return whether the log on this disk names this disk as the node's registered one.
+
+        For a replacement disk this is false until the cluster has re-admitted the node.
+        """
         rows = [row for entry in self.entries if entry.members for row in entry.members.rows if row.node_id == node_id]
         return bool(rows) and rows[-1].disk_id == self.disk_id
 
@@ -114,8 +120,8 @@ class NodeSummary:
     """The properties of a running node that the invariant checks need, without decoding its state.
 
     :ivar term: the epoch in which the node is master, or 0 if it is not.
-    :ivar opened: whether a majority has that term's initial log.
-    :ivar open_standings: the members that each uncommitted membership or standing entry concerns.
+    :ivar opened: whether a majority has stored the log with which that epoch began.
+    :ivar open_standings: the members that each uncommitted membership or status change concerns.
     :ivar log: all of the node's entries, durable or not.
     """
 
@@ -159,7 +165,7 @@ class Packet:
 
 @attrs.frozen
 class Applied:
-    """A note that the node applied an entry."""
+    """An observation for the invariant checks: the node applied an entry."""
 
     entry: Entry
     dead: bool
@@ -167,14 +173,17 @@ class Applied:
 
 @attrs.frozen
 class InstalledSnapshot:
-    """A note that the node restored a snapshot taken at ``seq``."""
+    """An observation for the invariant checks: the node restored a snapshot taken at ``seq``."""
 
     seq: int
 
 
 @attrs.frozen
 class ClientResult:
-    """A note that these payloads were reported as committed at ``seq``, or as aborted if ``seq`` is None."""
+    """An observation for the invariant checks: clients were told that these payloads committed at ``seq``.
+
+    If ``seq`` is None, they were reported as aborted.
+    """
 
     payloads: tuple[bytes, ...]
     seq: int | None
@@ -190,11 +199,11 @@ Event = tuple[Any, ...]
 class StepOutcome:
     """The result of one event on one node.
 
-    :ivar to: the number of the resulting local state.
-    :ivar sends: the numbers of the packets that are now in transit.
+    :ivar to: the index, in ``Locals.states``, of the resulting local state.
+    :ivar sends: the indices, in ``Locals.packets``, of the packets that are now in transit.
     :ivar notes: the observations for the invariant checks.
     :ivar notable: whether the invariants need to be checked.
-    :ivar prompt: the numbers of the packets that are delivered immediately.
+    :ivar prompt: the indices of the packets that are delivered immediately.
     :ivar resets: whether the node resets its links.
     :ivar error: a description of the exception that the core raised, or an empty string.
     """
@@ -209,12 +218,15 @@ class StepOutcome:
 
     @property
     def complex(self) -> bool:
-        """Whether the event has any effect besides a new local state and packets in transit."""
+        """Whether the event needs more handling than a state change and queued packets.
+
+        That is the case if it needs an invariant check, resets links or delivers packets immediately.
+        """
         return self.notable or self.resets or bool(self.prompt)
 
 
 def quiet_time(tick: Callable[[], None], role: Callable[[], str], nodes: int) -> int:
-    """Tick until the node's role changes or every timeout has expired. Return the number of ticks."""
+    """Call ``tick`` until the node's election role changes or every timeout has expired. Return the number of calls."""
     before = role()
     ticks_max = int(TIMEOUT_S / TICK_S) + 2 * nodes + 2
     for ticks in range(1, ticks_max + 1):
@@ -225,16 +237,20 @@ def quiet_time(tick: Callable[[], None], role: Callable[[], str], nodes: int) ->
 
 
 def fail_on_divergence(effect: effects.Effect) -> None:
-    """Stop a node that reports diverged logs: no disk in a search loses committed entries, so that is a bug.
+    """Raise an error if a node reports diverged logs. The model checker loses no committed entries, so that is a bug.
 
-    :raises StateDiffers: the effect is such a report.
+    :raises StateDiffers: if ``effect`` is such a report.
     """
     if isinstance(effect, effects.Notify) and effect.kind == "log_diverged":
         raise StateDiffers(effect.reason)
 
 
 class NodeStep:
-    """The execution of one event on one node. Like the driver, it runs effects in order, then end-of-turn work."""
+    """Runs one event on one replica in the model checker, in place of the production driver.
+
+    Like the driver, it carries out the replica's effects in order, and then runs the work deferred to the end of the
+    reactor turn.
+    """
 
     def __init__(self, scope: Scope, replica: Replica, durable: Durable, pending: tuple[Persist | ReadLog, ...]):
         self.scope = scope
@@ -248,7 +264,7 @@ class NodeStep:
         self._inputs: deque[Input] = deque()
         self._turn = False
         self._payloads = {number: each.payload for number, each in enumerate(scope.submissions, 1)}
-        self._carriers: dict[type, Callable[[Any], None]] = {
+        self._effect_handlers: dict[type, Callable[[Any], None]] = {
             effects.Persist: self._persist,
             effects.ReadLog: self._persist,
             effects.Send: lambda effect: self.sends.append((effect.to, effect.message)),
@@ -268,7 +284,7 @@ class NodeStep:
         }
 
     def do(self, event: Input) -> None:
-        """Process an input and all inputs that result from it."""
+        """Feed an input event to the replica, followed by all further inputs that its effects produce."""
         self._inputs.append(event)
         self._run()
 
@@ -278,14 +294,17 @@ class NodeStep:
                 self._turn = False
                 self._inputs.append(inputs.TimerFired(TURN))
             for effect in self.replica.step(self.now_s, self._inputs.popleft()):
-                carrier = self._carriers.get(type(effect))
-                if carrier is not None:
-                    carrier(effect)
+                handler = self._effect_handlers.get(type(effect))
+                if handler is not None:
+                    handler(effect)
             if not self.scope.lazy_disk:
-                self._answer_all()
+                self._complete_disk_operations()
 
     def tick(self, late_s: float = 0.0) -> None:
-        """Advance to the next tick, firing any commit notification timer that is due before it."""
+        """Advance time to the replica's next periodic tick.
+
+        First fire any timer that notifies followers of a commit.
+        """
         while self._has_pending_notification() and not late_s:
             self.do(inputs.TimerFired(COMMIT_NOTIFY))
         self.now_s += TICK_S + late_s
@@ -299,15 +318,15 @@ class NodeStep:
 
     def sync(self) -> None:
         """Complete all pending disk operations."""
-        self._answer_all()
+        self._complete_disk_operations()
         self._run()
 
-    def _answer_all(self) -> None:
+    def _complete_disk_operations(self) -> None:
         asked, self.pending = self.pending, []
         for operation in asked:
             if isinstance(operation, Persist):
                 self.durable = self.durable.after(operation)
-                self._inputs.append(_answer(operation))
+                self._inputs.append(_completion_of(operation))
             else:
                 is_there = operation.first > self.durable.begin
                 found = self.durable.entries[operation.first - 1 : operation.last] if is_there else ()
@@ -355,7 +374,7 @@ class NodeStep:
         self.resets = True
 
 
-def _answer(write: Persist) -> Input:
+def _completion_of(write: Persist) -> Input:
     return (
         inputs.Persisted(write.token)
         if write.token
@@ -364,7 +383,10 @@ def _answer(write: Persist) -> Input:
 
 
 class Locals:
-    """The numbered local states and packets encountered so far, and the memoized transitions between them."""
+    """The model checker's cache of single-node states and packets, and of the transitions between those states.
+
+    States and packets are identified by their index in ``states`` and ``packets``.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -388,7 +410,7 @@ class Locals:
         return replica
 
     def down(self, node_id: int) -> int:
-        """Return the number of the local state of a node that has never started."""
+        """Return the index of the local state of a node that has never started."""
         return self._number(Local(node_id, None, first_disk(node_id)))
 
     def _number(self, local: Local) -> int:
@@ -399,7 +421,7 @@ class Locals:
         return number
 
     def packet(self, packet: Packet) -> int:
-        """Return the number of a packet, assigning one if it is new."""
+        """Return the index that identifies a packet, assigning one if the packet is new."""
         number = self._packet_numbers.get(packet)
         if number is None:
             number = self._packet_numbers[packet] = len(self.packets)
@@ -407,21 +429,27 @@ class Locals:
         return number
 
     def begin(self, settled: bool) -> None:
-        """Switch between settling and searching. The scope's lost and prompt messages apply only once ``settled``."""
+        """Switch between bringing up the cluster (``settled`` is false) and the actual search, and clear the cache.
+
+        The scope's rules for dropping messages or delivering them immediately apply only during the search.
+        """
         self.settled = settled
         self._outcomes.clear()
 
     # --- transitions -----------------------------------------------------------------------
 
     def outcome(self, number: int, event: Event | int) -> StepOutcome:
-        """Return the outcome of an event, or of a packet given by its number, in the local state ``number``."""
+        """Return the cached or computed result of an event in the node state with index ``number``.
+
+        An integer ``event`` is the index of a packet to deliver.
+        """
         key = (number, event)
         outcome = self._outcomes.get(key)
         if outcome is None:
-            outcome = self._outcomes[key] = self._happen(self.states[number], event)
+            outcome = self._outcomes[key] = self._execute(self.states[number], event)
         return outcome
 
-    def _happen(self, local: Local, event: Event | int) -> StepOutcome:
+    def _execute(self, local: Local, event: Event | int) -> StepOutcome:
         self.steps += 1
         if event == ("restart",):
             return self._restart(local)
@@ -476,7 +504,10 @@ class Locals:
         return StepOutcome(self._number(local), sends, tuple(step.notes), notable, prompt, step.resets)
 
     def _sort(self, sender: int, sends: list[tuple[int, Message]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """Return the packets that stay in transit and those delivered immediately, without duplicates or lost ones."""
+        """Split sent messages into packets that stay in transit and packets that are delivered immediately.
+
+        Duplicates, and messages that the scope drops, are left out.
+        """
         kept: dict[int, None] = {}
         prompt: dict[int, None] = {}
         for to, message in sends:
@@ -525,9 +556,10 @@ def first_disk(node_id: int) -> Durable:
 def another_disk(node_id: int, how: str, number: int, settled: Durable, lost: Lost) -> Durable | None:
     """Return a replacement for a node's disk, or None if there is no such disk.
 
-    :param how: ``wiped``, ``reverted`` or ``original`` (see :class:`~txvbcast.sim.explore.scopes.Scope`).
+    :param how: ``wiped`` for an empty disk, ``reverted`` for a copy of ``settled``, or ``original`` for the first disk
+        that was replaced.
     :param number: distinguishes the new disk from the node's other disks.
-    :param settled: the node's disk at the time the cluster settled.
+    :param settled: the node's disk at the start of the search.
     :param lost: all replaced disks, with their node IDs.
     """
     disk_id = f"{NEW_DISK}{node_id}-{number}"
@@ -537,7 +569,7 @@ def another_disk(node_id: int, how: str, number: int, settled: Durable, lost: Lo
 
 
 def _differ(before: NodeSummary | None, after: NodeSummary | None) -> bool:
-    """Return whether anything changed that an invariant refers to."""
+    """Return whether a step changed the node's epochs, committed seq or log, so that the invariants must be checked."""
     if before is None or after is None:
         return True
     return (

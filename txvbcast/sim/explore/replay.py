@@ -1,4 +1,4 @@
-"""Replay a counterexample with production drivers.
+"""Replay a model checker counterexample on the production node code, to confirm that the violation is real.
 
 The replay uses none of the search's shortcuts. Each node is a long-lived :class:`~txvbcast.node.driver.Driver` whose
 clock, disk, network and resource manager do only what the trace specifies.
@@ -49,7 +49,7 @@ from txvbcast.wire.messages import Entry, MemberLine, Message
 
 @implementer(IResourceManager)
 class Manager:
-    """A resource manager that rejects the payloads that the scope specifies, and accepts all others."""
+    """A resource manager for replays, which votes against the given payloads and accepts all other transactions."""
 
     name = "recorder"
     applied_seq = 0
@@ -74,7 +74,7 @@ class Manager:
 
 
 class Watched(ResourceManagers):
-    """Resource managers that report each entry before applying it."""
+    """Resource managers that report each entry to the invariant checks before applying it."""
 
     def __init__(self, manager: IResourceManager, watch: Callable[[Note], None]) -> None:
         super().__init__([manager])
@@ -99,13 +99,13 @@ class HeldDisk:
         self._lazy = lazy
 
     def persist(self, write: Persist, done: Callable[[int], None]) -> None:
-        """Queue a write, or complete it immediately if the disk is not lazy."""
+        """Queue a write, or complete it immediately unless the disk waits for ``sync`` events."""
 
         def complete() -> None:
             self.durable = self.durable.after(write)
             done(write.token)
 
-        self._ask(write, complete)
+        self._enqueue(write, complete)
 
     def read(
         self,
@@ -115,13 +115,13 @@ class HeldDisk:
         done: Callable[[tuple[Entry, ...]], None],
         on_corrupt: object = None,
     ) -> None:
-        """Queue a read, or complete it immediately if the disk is not lazy."""
-        self._ask(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
+        """Queue a read, or complete it immediately unless the disk waits for ``sync`` events."""
+        self._enqueue(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
 
     def remember(self, record: PastAbsence) -> None:
         """Discard the absence record, which does not affect the protocol."""
 
-    def _ask(self, operation: Persist | ReadLog, complete: Callable[[], None]) -> None:
+    def _enqueue(self, operation: Persist | ReadLog, complete: Callable[[], None]) -> None:
         self.pending.append((operation, complete))
         if not self._lazy:
             self.sync()
@@ -224,7 +224,9 @@ class ReplayNode:
         self.driver.peer_down(peer, "the connection ended")
 
     def on_silence(self, *silent: int) -> None:
-        """Advance time without any message from the ``silent`` peers, until the node reacts or all timeouts expire."""
+        """Advance time while the peers in ``silent`` send nothing, until the node's role changes or all timeouts
+        expire.
+        """
         replica = self.driver.replica
         others = [peer for peer in replica.context.others if peer not in silent]
 
@@ -249,7 +251,7 @@ class ReplayNode:
         self.clock.thaw()
 
     def on_submit(self, number: int) -> None:
-        """Submit the scope's transaction with this number."""
+        """Submit one of the scope's predefined transactions. ``number`` is its position in the list, starting at 1."""
         submission = self._scope.submissions[number - 1]
         response = self.driver.submit("recorder", submission.payload, submission.mode, submission.timeout_s)
         response.addBoth(self._on_answer, submission)
@@ -261,11 +263,11 @@ class ReplayNode:
             self.notes.append(ClientResult((submission.payload,), None))
 
     def on_leave(self, holdable: int) -> None:
-        """Begin a VM change on this node."""
+        """Make this node announce an absence, as if a VM freeze were imminent."""
         self.driver.absences.begin("freeze", FAR_S, holdable=bool(holdable))
 
     def on_end(self, change_id: int) -> None:
-        """End a VM change on this node."""
+        """End this node's announced absence."""
         self.driver.absences.end(change_id)
 
     def on_move(self, to: int) -> None:
@@ -286,10 +288,7 @@ class ReplayNode:
 
 
 class Replay:
-    """A cluster of production drivers that executes a trace.
-
-    :ivar packets: every packet sent so far.
-    """
+    """A cluster of production node drivers that executes the events of a model checker trace."""
 
     def __init__(self, scope: Scope) -> None:
         if scope.has_snapshots:
@@ -330,7 +329,7 @@ class Replay:
         elif line.event[0] == "disk":
             self._change_disk(line)
         else:
-            self._happen(line)
+            self._run_event(line)
         self._check(was, self.nodes[line.node_id])
 
     def _restart(self, line: TraceLine) -> None:
@@ -363,7 +362,7 @@ class Replay:
         node.clock.kill()
         self.nodes[line.node_id] = None
 
-    def _happen(self, line: TraceLine) -> None:
+    def _run_event(self, line: TraceLine) -> None:
         node = self._running(line)
         if line.event[0] == "receives":
             node.driver.received(line.sender, self._message(line))

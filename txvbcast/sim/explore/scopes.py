@@ -25,7 +25,7 @@ from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Mode
 
-#: Kinds of event whose number a scope limits. All other events result from these.
+#: Kinds of event that a scope allows only a limited number of times. All other events are consequences of these.
 BUDGETS = (
     "submits",
     "claims",
@@ -41,9 +41,10 @@ BUDGETS = (
 )
 
 
-#: Messages that are delivered immediately: pre-votes and proposals, whose consequences can still occur at any time.
+#: Message types that the model checker delivers immediately, to keep the state space small: pre-votes and proposals.
+#: Their consequences can still occur at any time.
 PROMPT: frozenset[type[messages.Message]] = frozenset({messages.Probe, messages.ProbeReply, messages.Propose})
-#: PROMPT, plus log and snapshot transfers.
+#: A larger set of message types to deliver immediately: those in PROMPT, plus log and snapshot transfers.
 PROMPT_LOG: frozenset[type[messages.Message]] = PROMPT | {
     messages.Fetch,
     messages.Entries,
@@ -52,11 +53,11 @@ PROMPT_LOG: frozenset[type[messages.Message]] = PROMPT | {
     messages.FetchSnapshot,
     messages.SnapshotChunk,
 }
-#: PROMPT, plus claims and grants. Log transfers can still be delayed chunk by chunk.
+#: The message types in PROMPT, plus vote requests and votes. Log transfers can still be delayed chunk by chunk.
 PROMPT_GRANTS: frozenset[type[messages.Message]] = PROMPT | {messages.Claim, messages.Grant}
-#: PROMPT_LOG, plus claims and grants.
+#: The message types in PROMPT_LOG, plus vote requests and votes.
 PROMPT_CLAIMS: frozenset[type[messages.Message]] = PROMPT_LOG | {messages.Claim, messages.Grant}
-#: Messages that are dropped: heartbeats and hints, whose contents other messages repeat.
+#: Message types that the model checker drops: heartbeats and hints, whose contents other messages repeat.
 LOST: frozenset[type[messages.Message]] = frozenset(
     {messages.Heartbeat, messages.HeartbeatReply, messages.Suspect, messages.Refuse}
 )
@@ -64,7 +65,7 @@ LOST: frozenset[type[messages.Message]] = frozenset(
 
 @attrs.frozen
 class ScopeSubmission:
-    """A transaction that a client submits within a scope.
+    """A transaction that a client submits during a model checker search.
 
     :ivar hasty: whether the client has a short timeout. Otherwise it never times out.
     :ivar refused_by: the nodes whose resource manager votes against the transaction.
@@ -84,15 +85,16 @@ class ScopeSubmission:
 
 @attrs.frozen
 class Scope:
-    """A cluster and the limits on the events that the search may apply to it.
+    """One configuration of the model checker: a small cluster, and limits on the events that may occur in it.
 
     The search starts from a settled cluster: every node is normal, node 1 is master, and all messages are delivered.
 
     :ivar submissions: the transactions, which are submitted in this order at any time.
     :ivar budgets: how often each event in :data:`BUDGETS` may occur in one trace. Nothing else is limited.
     :ivar lazy_disk: whether writes wait for a ``sync`` event, so that a crash may lose them.
-    :ivar claiming: the nodes that may start an election at any time, together with enough nodes that lose the master.
-    :ivar silent: the nodes that may time out their peers on their own.
+    :ivar claiming: the nodes that may start an election at any time. As many other nodes as the candidate needs then
+        time out the master too.
+    :ivar silent: the nodes that may time out their peers without a matching timeout on any other node.
     :ivar crashing: the nodes that may crash.
     :ivar leaving: the nodes that may announce an absence.
     :ivar frozen: the nodes that may be paused.
@@ -100,8 +102,8 @@ class Scope:
     :ivar joining: the nodes that are initially not members, and may start at any time.
     :ivar added: the nodes that may be added as members.
     :ivar removed: the members that may be removed.
-    :ivar disks: the possible replacements for a crashed node's disk: ``wiped``, ``reverted`` to when the cluster
-        settled, or the ``original`` again. A disk with the only copy of an applied entry is never replaced.
+    :ivar disks: the possible replacements for a crashed node's disk: ``wiped``, ``reverted`` to its contents when the
+        cluster settled, or the ``original`` again. A disk with the only copy of an applied entry is never replaced.
     :ivar prompt: the message types that are delivered within the step that sends them.
     :ivar lost: the message types that are never delivered.
     :ivar cut: the (sender, receiver) pairs whose messages are never delivered.
@@ -161,8 +163,8 @@ class Scope:
     def prepare(self, replica: Replica) -> None:
         """Adjust the replica settings that the configuration does not cover.
 
-        This disables forwarding, so an absent node keeps its clients' transactions. Forwarding needs drivers, and the
-        search has none.
+        This stops an absent node from forwarding its clients' transactions to another node. Forwarding is done by the
+        production driver, which the model checker does not run.
         """
         replica.server.window = self.window
         for node_id in self.node_ids:

@@ -1,8 +1,8 @@
 """Breadth-first search of all reachable states of a small cluster.
 
 A global state is a tuple of small integers: each node's local state, the set of packets sent, the history variables and
-the remaining budgets. A step looks up the event's effect on one node, so the replica runs only once per pair of local
-state and event.
+the number of times that each kind of event may still occur (its budget). A step looks up the event's effect on one
+node, so the replica runs only once per pair of local state and event.
 
 The network is as hostile as the protocol allows. A packet may arrive at any time after it was sent, any number of
 times, in any order, or never. Packets therefore form a growing set, and loss needs no separate event, since any packet
@@ -28,7 +28,8 @@ from txvbcast.wire.messages import Heartbeat, HeartbeatReply
 #: One step of the search: ("deliver", packet number) or (event name, node ID, arguments).
 Action = tuple[str | int, ...]
 
-#: A global state: the number of each node's local state, of the packet set and of the history, then the budgets.
+#: A global state: the indices of each node's local state, of the set of packets in transit and of the history
+#: variables, followed by the remaining event budgets packed into one integer.
 State = tuple[int, ...]
 
 _BITS = 4
@@ -36,17 +37,19 @@ _SHIFTS = {name: position * _BITS for position, name in enumerate(BUDGETS)}
 _MASK = (1 << _BITS) - 1
 #: Number of states to expand between checks of the search limits.
 _CHECK_LIMITS_EVERY = 256
-#: Maximum number of timeouts before a candidate claims: to step down, to abandon a PROBE round, and to start one.
+#: Maximum number of timeouts that a node needs before it requests votes: one to step down as master, one to abandon a
+#: pre-vote round, and one to start a new round.
 _PATIENCE_MAX = 3
-#: Limit on the actions for settling, which normally takes a few dozen.
+#: Maximum number of actions for bringing up the cluster before the search. It normally takes a few dozen.
 _SETTLE_MAX = 2000
 
 
 @attrs.frozen
 class Option:
-    """An action that is possible in a local state, if its budget allows.
+    """An action that a node can take in its current state, unless the scope's limit on such actions is used up.
 
-    :ivar shift: the bit offset of the action's budget, or None if the action is unlimited.
+    :ivar shift: the bit offset of the action's remaining count (its budget) in the global state, or None if the action
+        is unlimited.
     :ivar left: the exact remaining budget that the action requires, or 0 if any remaining budget will do.
     """
 
@@ -70,7 +73,7 @@ class Counterexample:
     """The shortest trace from an unstarted cluster to a violation.
 
     :ivar what: the message of the violation.
-    :ivar settling: the events that settled the cluster.
+    :ivar settling: the events that brought the cluster up before the search began.
     :ivar steps: the events of each subsequent search step.
     """
 
@@ -106,12 +109,12 @@ class SearchResult:
         return not self.stopped and self.counterexample is None
 
 
-#: The number of the empty set of packets.
+#: The index of the empty set of packets.
 NO_PACKETS = 0
 
 
 class MessageSets:
-    """Interned sets of packets, identified by number. ``inboxes`` splits each set by receiver."""
+    """Interned sets of packets in transit, each identified by an index. ``inboxes`` splits each set by receiver."""
 
     def __init__(self, locals_: Locals, node_ids: tuple[int, ...]) -> None:
         self.inboxes: list[tuple[int, ...]] = []
@@ -126,7 +129,7 @@ class MessageSets:
         self.number(())
 
     def number(self, packets: tuple[int, ...]) -> int:
-        """Return the number of a set of packets, given as a sorted tuple."""
+        """Return the index that identifies a set of packets, given as a sorted tuple of packet indices."""
         number = self._numbers.get(packets)
         if number is None:
             number = self._numbers[packets] = len(self.contents)
@@ -143,18 +146,21 @@ class MessageSets:
         return number
 
     def plus(self, message_set: int, sends: tuple[int, ...]) -> int:
-        """Return the set with ``sends`` added. Only the latest heartbeat and reply are kept for each pair of nodes."""
+        """Return the index of the packet set ``message_set`` with ``sends`` added.
+
+        Only the latest heartbeat and heartbeat reply are kept for each pair of nodes.
+        """
         key = (message_set, sends)
         number = self._sums.get(key)
         if number is None:
             packets = set(self.contents[message_set])
             for sent in sends:
-                packets -= self._overtaken(packets, self._locals.packets[sent])
+                packets -= self._superseded(packets, self._locals.packets[sent])
                 packets.add(sent)
             number = self._sums[key] = self.number(tuple(sorted(packets)))
         return number
 
-    def _overtaken(self, packets: set[int], sent: Packet) -> set[int]:
+    def _superseded(self, packets: set[int], sent: Packet) -> set[int]:
         kind = type(sent.message)
         if kind not in (Heartbeat, HeartbeatReply):
             return set()
@@ -167,7 +173,7 @@ class MessageSets:
         }
 
     def without(self, message_set: int, node_id: int) -> int:
-        """Return the set without the packets addressed to a node."""
+        """Return the index of the packet set ``message_set`` without the packets addressed to a node."""
         key = (message_set, node_id)
         number = self._without.get(key)
         if number is None:
@@ -177,7 +183,7 @@ class MessageSets:
 
 
 class Search:
-    """One breadth-first search of a scope.
+    """A breadth-first search of all states that one small cluster configuration (a scope) can reach.
 
     :param progress: called periodically with the number of states, the depth, and the number of states to expand.
     """
@@ -205,7 +211,7 @@ class Search:
     # --- initial state -------------------------------------------------------------------------
 
     def settle(self) -> State:
-        """Start every node, run the cluster in order until it settles, and return that state.
+        """Return the search's initial state: start every node, and deliver messages in order until all are normal.
 
         :raises Violation: if an invariant is violated or the cluster does not settle.
         """
@@ -244,13 +250,13 @@ class Search:
     # --- actions -------------------------------------------------------------------------------
 
     def apply(self, state: State, action: Action) -> State:
-        """Return the state after an action, without charging any budget.
+        """Return the state after an action, without counting it against the scope's limit on such actions.
 
         :raises Violation: if an invariant is violated afterwards.
         """
         if action[0] == "deliver":
             packet = int(action[1])
-            return self._happen(state, self.locals.packets[packet].to, packet)
+            return self._apply_event(state, self.locals.packets[packet].to, packet)
         if action[0] == "claim":
             return self._claim(state, int(action[1]))
         if action[0] == "disk":
@@ -258,7 +264,9 @@ class Search:
         return self._act(state, int(action[1]), (action[0], *action[2:]))
 
     def _claim(self, state: State, node_id: int) -> State:
-        """Time out the master on a candidate and on as many other nodes as it needs to claim an epoch."""
+        """Make a node start an election, by timing out the master on it and on as many other nodes as its pre-vote
+        needs.
+        """
         before, recorded = state, len(self._recording or ())
         claimed = self._claimed(state, node_id)
         others = tuple(peer for peer in self.scope.node_ids if peer != node_id)
@@ -274,7 +282,7 @@ class Search:
         return before
 
     def _claimed(self, state: State, node_id: int) -> int:
-        """Return the epoch that a node has promised if that epoch is its own, otherwise 0."""
+        """Return the epoch in which a node has voted for itself, or 0 if its latest vote was for another node."""
         facts = self.locals.states[state[node_id - 1]].facts
         if facts is None or epochs.master_of(facts.promised) != node_id:
             return 0
@@ -287,14 +295,14 @@ class Search:
 
     def _act(self, state: State, node_id: int, event: Event) -> State:
         """Apply an event to a node, and close or open its links if it crashes or restarts."""
-        state = self._happen(state, node_id, event)
+        state = self._apply_event(state, node_id, event)
         if event[0] not in ("crash", "restart"):
             return state
         running = [local.node_id for local in self.nodes(state) if local.state is not None and local.node_id != node_id]
         if event[0] == "crash":
             state = (*state[: self._count], self.message_sets.without(state[self._count], node_id), *state[-2:])
             for peer in running:
-                state = self._happen(state, peer, ("down", node_id))
+                state = self._apply_event(state, peer, ("down", node_id))
         else:
             for peer in running:
                 state = self._connect(state, node_id, peer)
@@ -304,7 +312,7 @@ class Search:
         for node_id, peer in ((one, other), (other, one)):
             facts = self.locals.states[state[peer - 1]].facts
             assert facts is not None
-            state = self._happen(state, node_id, ("up", peer, facts.identity))
+            state = self._apply_event(state, node_id, ("up", peer, facts.identity))
         return state
 
     def _change_disk(self, state: State, node_id: int, how: str) -> State:
@@ -323,10 +331,10 @@ class Search:
         if another is None:
             return state
         state = (*state[:-2], self._past(attrs.evolve(past, lost=(*past.lost, (node_id, disk)))), state[-1])
-        return self._happen(state, node_id, ("disk", how, number, another))
+        return self._apply_event(state, node_id, ("disk", how, number, another))
 
-    def _happen(self, state: State, node_id: int, event: Event | int) -> State:
-        """Apply an event to a node, followed by the prompt deliveries and link resets that it causes."""
+    def _apply_event(self, state: State, node_id: int, event: Event | int) -> State:
+        """Apply an event to a node, followed by the immediate deliveries and link resets that it causes."""
         before = state[node_id - 1]
         if self._recording is not None:
             self._recording.append(self._search_event(node_id, event))
@@ -340,17 +348,17 @@ class Search:
         for packet in outcome.prompt:
             to = self.locals.packets[packet].to
             if self.locals.states[state[to - 1]].state is not None:
-                state = self._happen(state, to, packet)
+                state = self._apply_event(state, to, packet)
         if outcome.resets:
             for local in self.nodes(state):
                 if local.node_id != node_id and local.state is not None:
-                    state = self._happen(state, node_id, ("down", local.node_id))
-                    state = self._happen(state, local.node_id, ("down", node_id))
+                    state = self._apply_event(state, node_id, ("down", local.node_id))
+                    state = self._apply_event(state, local.node_id, ("down", node_id))
                     state = self._connect(state, node_id, local.node_id)
         return state
 
     def _check_invariants(self, past: int, nodes: Sequence[int], before: int, outcome: StepOutcome) -> int:
-        """Check the invariants after a step, and return the number of the updated :class:`Past`."""
+        """Check the invariants after a step, and return the index of the updated history variables (:class:`Past`)."""
         if outcome.error:
             raise Violation(f"a node stops: {outcome.error}")
         states = self.locals.states
@@ -426,7 +434,7 @@ class Search:
             yield Option(("end", me, change_id), ("end", change_id), _SHIFTS["ends"])
 
     def _deliveries_of(self, number: int, inbox: int) -> tuple[tuple[int, StepOutcome], ...]:
-        """Return the action number and outcome of each packet in a node's inbox whose delivery has an effect."""
+        """Return the action index and outcome of each packet in a node's inbox whose delivery has an effect."""
         key = (number, inbox)
         found = self._deliveries.get(key)
         if found is None and self.locals.states[number].state is None:
@@ -484,7 +492,7 @@ class Search:
     def _expand(
         self, frontier: Sequence[tuple[int, State]], seen: set[State], depth: int, states_max: int, until_s: float
     ) -> tuple[list[tuple[int, State]], str]:
-        """Return the new successors of ``frontier``, and the reason to stop the search or an empty string."""
+        """Expand one level of the search. Return the newly found states, and the reason to stop or an empty string."""
         following: list[tuple[int, State]] = []
         parents, causes = self._parents, self._causes
         for done, (index, state) in enumerate(frontier):
@@ -503,7 +511,7 @@ class Search:
         return following, ""
 
     def _path(self, index: int) -> tuple[Action, ...]:
-        """Return the actions that lead to the state with this discovery index."""
+        """Return the actions that lead from the initial state to the ``index``-th state that the search discovered."""
         path: list[Action] = []
         while index:
             path.append(self.actions[self._causes[index]])
@@ -537,7 +545,10 @@ class Search:
             yield self.actions[cause], after
 
     def _successors(self, index: int, state: State) -> Iterator[tuple[int, State]]:
-        """Yield (action number, next state) for every possible action. ``index`` is the state's discovery index."""
+        """Yield (action index, next state) for every possible action.
+
+        ``index`` is the state's position in discovery order.
+        """
         count = self._count
         message_set, past, budgets = state[count:]
         inboxes = self.message_sets.inboxes[message_set]
@@ -545,7 +556,7 @@ class Search:
             number = state[position]
             for cause, outcome in self._deliveries_of(number, inboxes[position]):
                 if outcome.complex:
-                    yield cause, self._tried(cause, index, state)
+                    yield cause, self._apply_memoized(cause, index, state)
                     continue
                 sent = self.message_sets.plus(message_set, outcome.sends) if outcome.sends else message_set
                 yield cause, (*state[:position], outcome.to, *state[position + 1 : count], sent, past, budgets)
@@ -558,15 +569,18 @@ class Search:
                     if not left or (option.left and option.left != left):
                         continue
                 cause = self._action_number(option.action)
-                after = self._tried(cause, index, state)
+                after = self._apply_memoized(cause, index, state)
                 if after == state:
                     continue  # a claim that had no effect
                 if shift is not None:
                     after = (*after[:-1], after[-1] - (1 << shift))
                 yield cause, after
 
-    def _tried(self, cause: int, index: int, state: State) -> State:
-        """Return the state after an action. The result is memoized, as it is independent of the packets in transit."""
+    def _apply_memoized(self, cause: int, index: int, state: State) -> State:
+        """Return the state after an action.
+
+        The action's effect is memoized, as it does not depend on packets in transit.
+        """
         count, action = self._count, self.actions[cause]
         key = (cause, *state[:count], *state[-2:])
         alone = self._applied.get(key)

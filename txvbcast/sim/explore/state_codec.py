@@ -7,7 +7,7 @@ loads it into a replica, and :meth:`RestorableReplica.read` extracts it again.
 These normalizations let different histories converge on one value:
 
 * Times are relative to the node's current time, and only as precise as timeouts require (:func:`quantised`).
-* Disk tokens and the tick counter are renumbered.
+* The tick counter and the tokens that identify pending disk operations are renumbered.
 * Dictionaries and sets are sorted, unless their order matters.
 * Diagnostic data, such as coverage probes, is omitted.
 """
@@ -31,9 +31,9 @@ from txvbcast.sim.state_tables import STATE_TABLES
 
 #: The unit of the search's time: one tick of a replica, in seconds.
 TICK_S = 1.0
-#: The heartbeat timeout. Times less than half of it ago are rounded to the present.
+#: The heartbeat timeout. A time less than half a timeout in the past is rounded to the present.
 TIMEOUT_S = 16.0
-#: A time beyond every timeout, used for the end of an announced absence and for a patient client's deadline.
+#: A time beyond every timeout, used for the end of an announced absence and for a client that never times out.
 FAR_S = 10_000.0
 #: A time so long ago that every timeout has expired.
 OLD_S = -1_000.0
@@ -95,7 +95,7 @@ class _Array(tuple[Any, ...]):
 
 
 class _Part(tuple[Any, ...]):
-    """A reference to one of the replica's fixed parts, by index."""
+    """An encoded reference to one of the mutable objects that make up the replica, by index."""
 
 
 class _Machine(tuple[Any, ...]):
@@ -141,10 +141,10 @@ def _values_of(names: tuple[str, ...]) -> Callable[[Any], tuple[Any, ...]]:
 
 
 class InternTable:
-    """The interned components of one node's states, identified by number.
+    """A table that assigns a number to each distinct value in one node's states, so that states are small tuples.
 
-    :ivar parts: for each part of the replica, its encoded states.
-    :ivar timeless: for each part, the numbers of the states that contain no point in time.
+    :ivar parts: for each mutable object that makes up the replica, its distinct encoded states.
+    :ivar timeless: for each such object, the numbers of the states that contain no point in time.
     """
 
     def __init__(self) -> None:
@@ -172,7 +172,8 @@ class InternTable:
 class RestorableReplica:
     """A replica that can be restored to any state that a replica of the same node has been in.
 
-    A state is a tuple with one number for each part of the replica. The numbers refer to an :class:`InternTable`.
+    A state is a tuple with one number for each part of the replica, that is, each mutable object that it consists of.
+    The numbers refer to an :class:`InternTable`.
 
     :ivar replica: the replica whose parts are overwritten in place. Its parts must never be replaced.
     """
@@ -231,7 +232,7 @@ class RestorableReplica:
                     self._find_parts(each)
 
     def _state_of(self, part: Any) -> tuple[str, ...]:
-        """Return the names of a part's fields that hold state."""
+        """Return the names of the fields of a replica component that can change and can affect its behaviour."""
         return tuple(
             name
             for name in _field_names(part)
@@ -246,7 +247,7 @@ class RestorableReplica:
     # --- encoding ------------------------------------------------------------------------
 
     def read(self) -> tuple[int, ...]:
-        """Return the replica's state after its last step."""
+        """Encode the replica's current state as a tuple of numbers, which :meth:`set` can restore."""
         self._now_s = self.replica.context.now_s
         state = list(self._was or self._holds)
         for index, (part, _) in enumerate(self._fields):
@@ -261,7 +262,7 @@ class RestorableReplica:
         return tuple(state)
 
     def _read_part(self, index: int, values: tuple[Any, ...]) -> int:
-        """Encode a part with these field values, and return the number of its state."""
+        """Encode the field values of one replica component, and return the number that identifies that encoding."""
         self._exact, self._timeless = not self._now_s, True
         encoded = tuple([self._encode(value, name) for value, name in zip(values, self._fields[index][1], strict=True)])
         known = self._interned.part_numbers[index]
@@ -356,7 +357,7 @@ class RestorableReplica:
 
 
 def _set_machine(holder: Any, at: _Machine) -> None:
-    """Give ``holder`` a new Automat machine around its existing core, in the encoded state."""
+    """Recreate the Automat machine of ``holder`` in the state encoded in ``at``, reusing its existing core object."""
     kind, state = at
     machine, states = _MACHINES[kind]
     holder.machine = machine(holder.core, states[state])
@@ -366,7 +367,10 @@ def _set_machine(holder: Any, at: _Machine) -> None:
 
 
 def renumber(replica: Replica, pending: tuple[Persist | ReadLog, ...]) -> tuple[Persist | ReadLog, ...]:
-    """Renumber the replica's disk tokens from 1, and reduce its tick counter modulo one heartbeat.
+    """Normalize a replica's counters, so that states that differ only in them compare equal.
+
+    The tokens that identify pending disk operations are renumbered from 1, and the tick counter is reduced modulo one
+    heartbeat interval.
 
     :param pending: the disk operations that have not completed.
     :returns: the same operations with their new tokens.

@@ -14,7 +14,7 @@ from txvbcast.sim.explore.scopes import SCOPES, Scope
 from txvbcast.sim.explore.search import Counterexample, SearchEvent
 from txvbcast.sim.formatting import message_text
 
-#: The line that separates the settling of the cluster from the steps of the search.
+#: The line in a trace file that separates the events that bring up the cluster from the steps of the search.
 SETTLED = "settled"
 
 
@@ -62,7 +62,7 @@ def written(found: Counterexample) -> str:
 
 
 def shown(found: Counterexample) -> str:
-    """Format a counterexample for display: the steps after the cluster settled, and the violation."""
+    """Format a counterexample for display: the steps after the cluster was brought up, and the violation."""
     lines = [f"scope {found.scope.name}: {found.scope.about}", f"({len(found.settling)} events to settle the cluster)"]
     for number, step in enumerate(found.steps, 1):
         first, *rest = [text_of(event) for event in step] or ["(nothing)"]
