@@ -21,7 +21,7 @@ BYTES_AT_ONCE: Final = 1 << 20
 
 @attrs.frozen
 class EntryPart:
-    """The key events of log entry ``seq``, or a part of them.
+    """The key events of log entry ``seq``, or some of them if the entry has too many to deliver in one step.
 
     :ivar place: the history position after the last event that was examined.
     :ivar is_last: whether this is the entry's final part.
@@ -34,7 +34,11 @@ class EntryPart:
 
 
 def parts(history: Any, position: int, prefix: bytes) -> Iterator[EntryPart]:
-    """Yield the events from history position ``position`` on whose keys start with ``prefix``. Parts may be empty."""
+    """Yield the key events from history position ``position`` on whose keys start with ``prefix``, grouped by log
+    entry.
+
+    A large entry is split into several parts. A part without matching keys is empty.
+    """
     position = begin = max(position, history.begin)
     own: list[KeyEvent] = []
     size_bytes = 0

@@ -17,18 +17,18 @@ from txvbcast.wire.kv_values import StoredValue
 STEP_KEYS: Final = 300
 
 _Rows = dict[str, StoredValue | None]
-#: A batch of rows, or a single None that tells the reader to pause.
+#: A batch of rows, or a single None that tells the snapshot writer to yield to the reactor.
 _Step = Iterable[tuple[str, StoredValue | None] | None]
 _PAUSE: Final = (None,)
 
 
 @attrs.define(eq=False)
 class DirtyPeriod:
-    """The keys that changed after log entry ``since``.
+    """The keys that changed after log entry ``since``, which the next delta snapshot must contain.
 
-    :ivar names: the names of those keys, without duplicates.
-    :ivar hidden: the changed keys that are deleted or still have an old version. The others can be recognized by the
-        version of their row.
+    :ivar names: the names of the changed keys, without duplicates.
+    :ivar hidden: the changed keys that were deleted, or whose version does not show the change. Any other changed key
+        has a version above ``since``.
     """
 
     since: int
@@ -36,13 +36,13 @@ class DirtyPeriod:
     hidden: set[str] = attrs.field(factory=set)
 
     def among(self, rows: _Rows) -> _Rows:
-        """Return the subset of ``rows`` that was written in this period."""
+        """Return the subset of ``rows`` that was written after log entry ``since``."""
         since, hidden = self.since, self.hidden
         return {name: row for name, row in rows.items() if row is not None and row.version > since or name in hidden}
 
 
 class _PeriodReader:
-    """A copy-on-write reader of the rows as they were at the end of one period, while the next period continues.
+    """A copy-on-write reader that returns the dirty keys' rows as of a snapshot, while writes continue.
 
     Each row is captured when its key is overwritten or when the reader looks it up, whichever happens first.
     """
@@ -56,7 +56,9 @@ class _PeriodReader:
         self._looked_up: ShardedSet | None = None
 
     def on_written(self, rows: _Rows) -> None:
-        """Capture rows that are being overwritten for the first time in the next period."""
+        """Capture the previous rows of keys that are being overwritten for the first time since the snapshot was
+        taken.
+        """
         if not self._missing:
             return
         rows = self._period.among(rows)
@@ -65,12 +67,17 @@ class _PeriodReader:
         self._add(rows)
 
     def find_all(self) -> None:
-        """Capture all remaining rows immediately, because the next period is ending too."""
+        """Capture all remaining rows immediately.
+
+        This is needed when the next snapshot begins before this one has been read.
+        """
         while self._missing and self._period.names:
             self._look_up()
 
     def steps(self) -> Iterator[_Step]:
-        """Yield all rows in batches, then free the bookkeeping in steps."""
+        """Yield the captured rows in batches, then free this reader's key lists in small steps to avoid a long
+        pause.
+        """
         while self._found or self._missing and self._period.names:
             if self._found:
                 yield self._found.popleft().items()
@@ -97,7 +104,7 @@ class _PeriodReader:
             self._found.append(rows)
 
     def _forget_some(self) -> bool:
-        """Free part of the bookkeeping. Return whether more remains."""
+        """Free a limited number of entries from this reader's key lists. Return whether more remain."""
         names, hidden, looked_up = self._period.names, self._period.hidden, self._looked_up
         del names[-KEYS_FREED_PER_STEP:]
         for _ in range(min(len(hidden), KEYS_FREED_PER_STEP)):
@@ -108,10 +115,10 @@ class _PeriodReader:
 
 
 class DirtyKeys:
-    """The dirty keys of one key-value store.
+    """The keys of one key-value store that have changed since the last snapshot.
 
     Nearly all transactions write keys that are already dirty, and need no bookkeeping. A writer calls :meth:`note` only
-    for a key that is not yet dirty in the current period.
+    for a key that is not yet dirty.
 
     :ivar period: the changes since the last snapshot.
     """
@@ -122,20 +129,24 @@ class DirtyKeys:
         self._reading: ref[_PeriodReader] | None = None
 
     def note(self, rows: _Rows) -> None:
-        """Mark keys as dirty, given their previous rows. Call this before the next read of :meth:`take`'s result."""
+        """Mark keys as dirty. ``rows`` maps each key to its row before the write.
+
+        Call this before the iterator from :meth:`take` advances again, so that a snapshot in progress gets the old
+        rows.
+        """
         self.period.names += rows
         if self._reading is not None and (reading := self._reading()) is not None:
             reading.on_written(rows)
 
     @property
     def are_all(self) -> bool:
-        """Whether every key is known to be dirty."""
+        """Whether every key in the store is known to have changed since the last snapshot."""
         return not self.period.hidden and len(self.period.names) == len(self._values)
 
     def take(self, seq: int) -> Iterator[tuple[str, StoredValue | None] | None]:
         """Return the dirty keys with their current rows, unaffected by later writes. A deleted key has the row None.
 
-        This starts a new period, which covers the entries after ``seq``.
+        The dirty set is then reset, and tracks the entries after ``seq``.
         """
         if self._reading is not None and (earlier := self._reading()) is not None:
             earlier.find_all()

@@ -69,9 +69,9 @@ def execute(store: KvStore, command: Command, seq: int, epoch: int) -> CommandRe
 
 
 class CommandExecutor:
-    """The execution of one command.
+    """The execution of one multi-key or lease command against a key-value store.
 
-    :ivar revision: the revision that the command's changes get.
+    :ivar revision: the revision that is assigned to the command's changes.
     """
 
     __slots__ = ("epoch", "revision", "seq", "store")
@@ -103,7 +103,10 @@ class CommandExecutor:
         return OpResponse(position, self.store.revision, steps=done)
 
     def step(self, step: Step) -> OpResponse:
-        """Execute a single operation. If both its lease and its key are missing, the lease is reported, as in etcd."""
+        """Execute a single operation.
+
+        If both its lease and its key are missing, the error is "no such lease", as in etcd.
+        """
         self.check_lease(step)
         self.check_key_exists(step)
         position = self.store.history.end
@@ -202,13 +205,16 @@ class CommandExecutor:
         self.store.leases.put(str(command.lease), command.ttl_s)
 
     def revoke(self, command: RevokeLease) -> None:
-        """End a lease and delete its keys."""
+        """Revoke a lease and delete its keys."""
         if command.lease not in self.store.held:
             raise CommandRejected(CommandFailure.NO_SUCH_LEASE)
         self._end(command.lease)
 
     def expire(self, command: ExpireLeases) -> None:
-        """End the listed leases that still exist, unless the command comes from the master of another epoch."""
+        """Revoke the listed leases that still exist.
+
+        The command is ignored if it was issued by the master of another epoch.
+        """
         for lease in command.leases if command.epoch == self.epoch else ():
             if lease in self.store.held:
                 self._end(lease)
@@ -222,7 +228,7 @@ class CommandExecutor:
 
 @attrs.frozen
 class _Selection:
-    """The operations of a transaction, and for each ``Txn`` among them whether all its comparisons hold."""
+    """The operations of a transaction, with the outcome of the comparisons of each ``Txn`` operation among them."""
 
     steps: Sequence[Step]
     held: Sequence[bool]

@@ -23,7 +23,8 @@ from txvbcast.wire.kv_values import KeyEvent, StoredValue
 #: The history keeps at least ``CHANGES`` events, unless their keys and values exceed ``BYTES_MAX``.
 CHANGES: Final = 100_000
 BYTES_MAX: Final = 64 << 20
-#: A part is full at this many events or bytes. It is written in one step, so it is kept below twice this size.
+#: The history is stored in parts, and a part is full at this many events or bytes. A snapshot writes each part in one
+#: step, so parts are kept below twice this size.
 PART_CHANGES: Final = 256
 PART_BYTES: Final = 80 << 10
 #: Bytes counted for each event in addition to its payload.
@@ -31,13 +32,14 @@ CHANGE_BYTES: Final = 64
 
 
 class HistoryPart(msgspec.Struct, array_like=True):
-    """Consecutive changes, in three columns.
+    """A run of consecutive key events in the key history, stored as three columns: key names, new values and old
+    values.
 
     The columns of a finished part are tuples, because the garbage collector stops tracking a tuple that holds only
     untracked objects. With lists, every full collection would spend about 7 ms on a full history.
 
     :ivar first: the history position of the first event.
-    :ivar size_bytes: the size of the events, as counted towards the limits.
+    :ivar size_bytes: the size of the events, as counted towards the history's size limits.
     """
 
     first: int
@@ -53,15 +55,18 @@ class HistoryPart(msgspec.Struct, array_like=True):
 
     @property
     def is_full(self) -> bool:
-        """Whether the next entry's events start a new part."""
+        """Whether this part has reached its size limit, so that the next log entry's events go into a new part."""
         return len(self.names) >= PART_CHANGES or bool(self.names) and self.size_bytes >= PART_BYTES
 
     def copy(self) -> HistoryPart:
-        """Return a finished copy, which does not grow with this part."""
+        """Return an immutable copy of this part, to which later events are not appended."""
         return self._slice(0, len(self.names), self.size_bytes)
 
     def split(self) -> list[HistoryPart]:
-        """Split this part into finished parts that are full but not much larger, unless single events are."""
+        """Split this part into immutable parts of about the size limit each.
+
+        A single large event may exceed the limit.
+        """
         size = len(self.names)
         count = min(size, max(size // PART_CHANGES, self.size_bytes // PART_BYTES))
         if count <= 1:
@@ -80,7 +85,7 @@ class HistoryPart(msgspec.Struct, array_like=True):
 
 
 class OpenPart(HistoryPart):
-    """The latest part, to which the store appends changes."""
+    """The newest part of the key history, to which the store appends events."""
 
     names: list[str] = msgspec.field(default_factory=list)
     after: list[StoredValue] = msgspec.field(default_factory=list)
@@ -88,9 +93,10 @@ class OpenPart(HistoryPart):
 
 
 class _OnDisk(msgspec.Struct, array_like=True):
-    """A history part as stored in a snapshot.
+    """A part of the key history as stored in a snapshot.
 
-    None in ``after`` stands for the value that the key held before its next event, or holds now.
+    To save space, a value in ``after`` may be None. It then equals the old value in the key's next event, or the key's
+    current value if there is no such event.
     """
 
     first: int
@@ -122,11 +128,12 @@ _first = attrgetter("first")
 @implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
 class KeyHistory:
-    """The retained key events, in parts. New events are appended to the last part.
+    """The retained key events, stored in parts of limited size. New events are appended to the last part.
 
     Events are numbered from 0: an event's **position** is the number of events before it.
 
-    :ivar is_brief: whether snapshots may omit values that can be derived from the rest.
+    :ivar is_brief: whether snapshots may omit an event's new value, which can be derived from later events or the
+        current data.
     :ivar origin: the position at which the history was last restarted, or 0.
     """
 
@@ -159,7 +166,10 @@ class KeyHistory:
         self._drop()
 
     def _drop(self) -> None:
-        """Drop the oldest entries that exceed the limits. The latest finished part stays, to mark what was dropped."""
+        """Drop the events of the oldest log entries while the history exceeds its limits.
+
+        The newest finished part is always kept, because its first event shows up to which revision events were dropped.
+        """
         size_bytes, gone = self._size_bytes, 0
         for position, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
             if size_bytes <= BYTES_MAX and self.end - following.first < CHANGES:
@@ -171,7 +181,7 @@ class KeyHistory:
         del self.parts[:gone]
 
     def restart(self) -> None:
-        """Discard all changes and skip one position, so that even a reader who was up to date sees a gap."""
+        """Discard all events and skip one position, so that even a watch that was up to date detects a gap."""
         self.origin = self.end + 1
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
@@ -181,7 +191,7 @@ class KeyHistory:
 
     @property
     def begin(self) -> int:
-        """The earliest position at which the store's content is still known."""
+        """The position of the oldest retained event, which is the earliest position at which the store can be read."""
         return self.parts[0].first
 
     @property
@@ -236,11 +246,13 @@ class KeyHistory:
 
     @property
     def all_rows_changed(self) -> bool:
-        """Whether :meth:`changed_rows` would return every part."""
+        """Whether every part of the history has changed since the last snapshot, so that a delta would contain all of
+        it.
+        """
         return str(self.begin) in self._changed
 
     def changed_rows(self) -> Iterator[tuple[str, Any]]:
-        """Return the parts that have changed since the last call."""
+        """Return the parts of the history that have changed since the last call, as snapshot rows."""
         changed, self._changed = self._changed, {}
         part = self.latest
         if part.names or part.size_bytes:  # entries that changed no key also count towards the size
@@ -248,7 +260,7 @@ class KeyHistory:
         return _snapshot_rows(changed, self.is_brief)
 
     def all_rows(self) -> Iterator[tuple[str, HistoryPart]]:
-        """Return all parts as they are now."""
+        """Return all current parts of the history as snapshot rows, unaffected by later writes."""
         return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
 
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
@@ -260,7 +272,7 @@ class KeyHistory:
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])
 
     def complete(self, values: Mapping[str, StoredValue]) -> None:
-        """Fill in the values that the snapshot omitted.
+        """Fill in the event values that a snapshot omitted to save space.
 
         :param values: the values of all keys after the last event.
         """

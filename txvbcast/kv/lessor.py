@@ -37,7 +37,8 @@ EXPIRE_BATCH_MAX: Final = 1000
 LEASE_ID_BYTES: Final = 9
 #: Maximum number of keys listed when suspended leases are reported.
 KEYS_NAMED: Final = 10
-#: Kinds of absence during which other clients should take over, so no lease is suspended.
+#: Kinds of absence that end the processes on the member's machine. Their leases should expire so that other clients can
+#: take over, so none is suspended.
 TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
 
 
@@ -81,7 +82,7 @@ class AnnouncedAbsence:
     """A member's announced absence, as it affects leases.
 
     :ivar since_s: the time at which this master learned of the absence.
-    :ivar held: the leases that would have expired by now without the absence.
+    :ivar held: the leases that would have expired by now if the absence had not suspended them.
     """
 
     member: int
@@ -131,7 +132,10 @@ class Term:
             self.renewed_s.pop(lease, None)
 
     def not_renewed_since(self, since_s: float) -> list[int]:
-        """Return the leases not renewed after ``since_s``. The reset by a new master does not count as a renewal."""
+        """Return the leases that no client has renewed after ``since_s``.
+
+        A new master's reset of the TTLs does not count.
+        """
         return [lease for lease in self.ends_s if self.renewed_s.get(lease, since_s) <= since_s]
 
 
@@ -247,7 +251,10 @@ class Lessor:
     # --- on the master --------------------------------------------------------------------------
 
     def _confirm(self) -> None:
-        """Confirm that this node is still the master, then respond. A new master may already have reset the leases."""
+        """Answer the queued lease requests once a quorum has confirmed that this node is still the master.
+
+        Without that check, a deposed master could renew leases whose deadlines a new master already tracks.
+        """
         term = self._term_now()
         if self._is_confirming or not self._peer_requests or term is None:
             return
@@ -264,7 +271,10 @@ class Lessor:
         self._node.read_barrier(CONFIRM_S).addBoth(confirmed)
 
     def _response(self, term: Term, request: KeepLeases) -> LeasesKept:
-        """Build the response. Leases whose expiry is outstanding are omitted until its outcome is known."""
+        """Build the response to a request to renew or look up leases.
+
+        A lease whose expiry has been submitted is omitted until it is known whether the expiry committed.
+        """
         times, now_s = self._store.lease_times(), self._clock.seconds()
         numbers, found = [], []
         for number, lease in zip(request.numbers, request.leases, strict=False):
@@ -293,7 +303,7 @@ class Lessor:
         if term is None or not term.has_checked:
             return
         missing = len(term.ends_s) - self._store.lease_count()
-        if missing not in (0, len(term.ending)):  # _end forgets an expired batch without scanning all leases
+        if missing not in (0, len(term.ending)):  # _end removes an expired batch itself, without scanning all leases
             term.sync(self._store.lease_times(), self._clock.seconds(), 0.0)
 
     def _poll(self) -> None:

@@ -55,7 +55,7 @@ class KeyValueManager:
     """
 
     row_type = StoredValue
-    #: For callers that have the manager but do not import the wire module.
+    #: Payload helpers, for callers that have the manager but do not import the wire module.
     put_payload = staticmethod(kv.put_payload)
     delete_payload = staticmethod(kv.delete_payload)
     decode_result = staticmethod(kv.decode_result)
@@ -89,7 +89,9 @@ class KeyValueManager:
         return islice(((text, value.value, value.version) for text, value in found), count_max)
 
     def sort_keys(self) -> Iterator[None]:
-        """Sort the keys in steps. Otherwise :meth:`items` does the remaining sorting in a single call."""
+        """Return an iterator that sorts the keys in small steps, so that a later call of :meth:`items` does not block
+        for long.
+        """
         return self.store.order.sort_keys()
 
     def evaluate(self, transaction: TxnCommand) -> CommandResult:
@@ -120,7 +122,7 @@ class KeyValueManager:
         return self._vote(tx.payload, (tx.flight, tx.index))
 
     def prepare_many(self, run: Run) -> list[PrepareAnswer]:
-        """Vote on each transaction of a run, as :meth:`prepare` does."""
+        """Vote on each of several consecutive transactions, as :meth:`prepare` does."""
         vote, flight = self._vote, run.flight
         return [vote(payload, (flight, index)) for payload, index in zip(run.payloads, run.indices, strict=True)]
 
@@ -147,7 +149,7 @@ class KeyValueManager:
         return self._apply((tx.payload,), tx.seq, 0)[0]
 
     def commit_many(self, run: Run) -> list[bytes]:
-        """Apply a run of transactions and return one result for each, as :meth:`commit` does."""
+        """Apply several consecutive transactions and return one result for each, as :meth:`commit` does."""
         if self._reservations:
             for index in run.indices:
                 self._release(run.flight, index)
@@ -240,7 +242,8 @@ class KeyValueManager:
         return kv.encode_snapshot(tuple(self.items()))
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Replace all data with the snapshot ``state``, taken at ``seq``. Reservations stay until they are decided.
+        """Replace all data with the snapshot ``state``, taken at ``seq``. Keys reserved by undecided transactions stay
+        reserved.
 
         :raises ValueError: ``state`` is not a snapshot of a key-value store; nothing is changed.
         """
@@ -255,7 +258,9 @@ class KeyValueManager:
 
     @property
     def all_rows_changed(self) -> bool:
-        """Whether :meth:`changed_rows` would return every key."""
+        """Whether every key has changed since the last snapshot, so that :meth:`changed_rows` would return all of
+        them.
+        """
         return self.store.changes.are_all
 
     def changed_rows(self) -> Iterator[tuple[str, StoredValue | None] | None]:
@@ -263,24 +268,28 @@ class KeyValueManager:
         return self.store.changes.take(self.store.last_applied)
 
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
-        """Return all keys as they are now."""
+        """Return every key with its current row, for a full snapshot. Later writes do not affect the result."""
         return self.store.all_rows()
 
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
-        """Replace all data with ``rows``. Reservations stay until they are decided."""
+        """Replace all data with the snapshot rows ``rows``. Keys reserved by undecided transactions stay reserved."""
         self.store.restore_rows(rows, seq)
         self.applied_seq = seq
         self._notify()
 
     def on_level(self, level: int, seq: int) -> None:
-        """Enable revisions and the brief history format, each once every member supports it."""
+        """Enable the features that the cluster's feature level allows: revisions, and the compact snapshot format of
+        the key history.
+        """
         if level >= MEMBERS_LEVEL:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:
             self.store.begin_brief_history()
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
-        """Raise the revision far ahead and discard the history; open watches see the gap."""
+        """Raise the revision far ahead and discard the key history, so that open watches fail instead of missing lost
+        writes.
+        """
         self.store.jump_revision(min_revision, seq)
         self._notify()
 

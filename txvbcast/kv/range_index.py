@@ -49,7 +49,7 @@ class RangeIndex(Generic[T]):
             del self._prefixes[len(key_range.key)]
 
     def groups(self, key: bytes) -> Iterator[dict[T, None]]:
-        """Yield every group whose range contains ``key``."""
+        """Yield the group of watchers of each key range that contains ``key``."""
         if key in self._single:
             yield self._single[key]
         for length, prefixes in self._prefixes.items():

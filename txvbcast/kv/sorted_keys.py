@@ -1,7 +1,7 @@
 """Keep a store's keys in order, without ever sorting many of them in one step.
 
-New keys are only counted. A listing sorts them into runs of a few thousand, and merges the runs lazily as it is read.
-Runs are immutable, so a listing in progress is unaffected by later writes.
+A write only counts the new key. A listing sorts the new keys into sorted runs of a few thousand, and merges the runs
+lazily as it is read. Runs are immutable, so a listing in progress is unaffected by later writes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class SortedKeys:
         self.added = len(keys)  #: the number of keys added since the last sort
 
     def sort_keys(self) -> Iterator[None]:
-        """Sort the new keys, one run per step, until at most one run's worth remains unsorted."""
+        """Sort the new keys, yielding after each batch of RUN_KEYS, until at most one such batch remains unsorted."""
         if sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS:  # drop the many deleted keys
             self._runs, self._unsorted, self.added = [], [], len(self._keys)
         while self.added + len(self._unsorted) > RUN_KEYS:
@@ -38,7 +38,7 @@ class SortedKeys:
             yield
 
     def _sort(self) -> None:
-        """Sort new keys into a new run, or into the last run if they fit."""
+        """Sort one batch of new keys into a new sorted run, or merge it into the last run if that has room."""
         self._unsorted += islice(reversed(self._keys), self.added)
         self.added = 0
         some = self._unsorted[-RUN_KEYS:]
@@ -48,11 +48,12 @@ class SortedKeys:
         self._runs.append(sorted(some))
 
     def between(self, low: str, high: str | None, after: str, ahead: int = 0) -> Iterator[str]:
-        """Return the keys from ``low`` on that are above ``after`` and below ``high``, in order.
+        """Return, in order, the keys that are at least ``low``, above ``after`` and below ``high``.
 
         The result may include keys that have been deleted, and omits keys that are added later.
 
-        :param ahead: replaces ``AHEAD_KEYS``. A lower number makes the pauses between keys shorter and more frequent.
+        :param ahead: the number of keys merged from each sorted run at a time, or 0 for ``AHEAD_KEYS``. A lower number
+            makes each merge step shorter.
         """
         for _ in self.sort_keys():
             pass
@@ -62,13 +63,13 @@ class SortedKeys:
 
 
 def _part(run: list[str], low: str, high: str | None, after: str) -> tuple[list[str], int, int]:
-    """Return a run with the start and end offsets of the requested range in it."""
+    """Return a sorted run of keys together with the start and end offsets of the requested key range in it."""
     begin = max(bisect_left(run, low), bisect_right(run, after))
     return run, begin, len(run) if high is None else bisect_left(run, high)
 
 
 def _merged(parts: Collection[tuple[list[str], int, int]], ahead: int) -> Iterator[str]:
-    """Merge ranges of runs in order, without duplicates."""
+    """Merge slices of sorted runs of keys into one sorted sequence, without duplicates."""
     while parts := [part for part in parts if part[1] < part[2]]:
         last = min(run[min(begin + ahead, end) - 1] for run, begin, end in parts)
         ends = [bisect_right(run, last, begin, end) for run, begin, end in parts]

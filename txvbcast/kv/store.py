@@ -21,7 +21,7 @@ from txvbcast.kv.sorted_keys import SortedKeys
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
 from txvbcast.wire.kv_values import StoredValue
 
-#: The least amount by which a revision jump raises the revision.
+#: The minimum increase of the revision after a restore or a forced quorum, so that no earlier revision is reused.
 REVISION_JUMP: Final = 10**9
 #: A scan of all keys merges this many keys of each sorted run at a time, which keeps its steps short.
 SCAN_AHEAD_KEYS: Final = 16
@@ -41,7 +41,7 @@ class OpenListing:
 @implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
 class Numbers:
-    """A snapshot table of named integers."""
+    """A table of named integers that is saved in snapshots, such as the store's counters or the leases' TTLs."""
 
     row_type = int
     now: dict[str, int] = attrs.field(factory=dict)
@@ -62,7 +62,7 @@ class Numbers:
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, int]]:
-        """Return all numbers as they are now."""
+        """Return a copy of all names and integers, for a full snapshot."""
         return iter(self.now.copy().items())
 
     def restore_rows(self, rows: dict[str, int], seq: int) -> None:
@@ -99,7 +99,10 @@ class KvStore:
         return {"history": self.history, "leases": self.leases, "counters": self._counters}
 
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
-        """Replace the keys with those as of ``seq``. The tables must have been restored first."""
+        """Replace all keys with the rows of the snapshot at ``seq``.
+
+        The history, leases and counters must be restored first.
+        """
         self.values, self.changes, self.last_applied = rows, DirtyKeys(rows, seq), seq
         self.order = SortedKeys(rows)
         self.listings.clear()  # open listings continue with the old data
@@ -130,7 +133,7 @@ class KvStore:
             self.order.added += 1
 
     def begin_brief_history(self) -> None:
-        """Let snapshots omit history values that can be derived, now that every member can read that format."""
+        """Let snapshots omit the key history's redundant values. Call this once every member can read that format."""
         self.history.is_brief = True
         self._counters.put("brief", 1)
 
@@ -210,7 +213,7 @@ class KvStore:
     # --- reading ------------------------------------------------------------------------------
 
     def name(self, text: str) -> str:
-        """Return the name under which the store keeps the key ``text``."""
+        """Return the internal name under which the store keeps the key ``text``."""
         return name_of_text(text) if self.revision else text
 
     def version(self, text: str) -> int:
@@ -280,13 +283,20 @@ class KvStore:
         return _values_as_listed(self.values, listing, iter(names))
 
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
-        """Return all keys as they are now, in any order, without copying them. None marks a pause."""
+        """Return every key with its current value, in any order, without copying the store.
+
+        A None item tells the caller to yield to the reactor.
+        """
         early = OpenListing()
         self.listings.add(early)
         return self._scan(early)
 
     def _scan(self, early: OpenListing) -> Iterator[tuple[str, StoredValue] | None]:
-        """Sorting takes several steps, and misses keys deleted meanwhile. ``early`` has all keys changed until then."""
+        """Yield every key with the value that it had when the listing ``early`` was opened.
+
+        Sorting takes several steps and misses keys that are deleted meanwhile. ``early`` records the old values of all
+        keys that change until sorting is complete, and these keys are yielded last.
+        """
         yield from self.order.sort_keys()
         self.listings.discard(early)
         late, names = OpenListing(), self.order.between("", None, "", SCAN_AHEAD_KEYS)
@@ -297,7 +307,7 @@ class KvStore:
         yield from ((name, value) for name, value in early.before.items() if value is not None)
 
     def _names(self, key: bytes, end: bytes | None) -> Iterator[str]:
-        """Return the names in a key range, possibly including deleted keys."""
+        """Return the internal names of the keys in a range, possibly including deleted keys."""
         if end == key + b"\0":
             return iter((name_of(key),))
         last = FIRST_TEXT if end is None else MARK + end.decode("latin-1")

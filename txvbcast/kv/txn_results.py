@@ -34,7 +34,7 @@ def results(store: Any, transaction: TxnCommand, chosen: OpResponse) -> Iterator
     """Yield the result of each executed operation, in order.
 
     :param transaction: a single ``Txn`` and its operations.
-    :param chosen: the response of that ``Txn``.
+    :param chosen: the response of that ``Txn``, which says which branch was executed.
     """
     for step, done in zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True):
         if isinstance(step, RangeOp):

@@ -1,4 +1,4 @@
-"""Wake the clients that wait for a change to a key range. An entry's cost does not grow with unaffected waiters."""
+"""Wake the clients that wait for a change to a key range. Applying an entry costs nothing for waiters on other keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from txvbcast.kv.range_index import RangeIndex
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 
-#: A waiter is woken after this many events on other keys, to report progress well before the history drops them.
+#: A waiter is also woken after this many events on other keys, so that its client can advance its position well before
+#: that position is dropped from the key history.
 QUIET_CHANGES: Final = 10_000
 
 
@@ -31,7 +32,7 @@ class Waiter:
 
 
 class KeyWaiters:
-    """The waiters of one key-value store.
+    """The clients that are waiting for changes to keys in one key-value store.
 
     :param later: calls a function at the end of the current reactor turn, when no entry is partly applied.
     """

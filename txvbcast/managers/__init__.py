@@ -6,7 +6,7 @@ from txvbcast.interfaces import IResourceManagerFactory
 from txvbcast.kv.manager import KeyValueFactory
 from txvbcast.managers.external.manager import ExternalManagerFactory
 
-#: Factories that need no plugin.
+#: The factories that are available without installing a plugin.
 BUILT_IN: dict[str, IResourceManagerFactory] = {
     factory.plugin: factory for factory in (KeyValueFactory(), ExternalManagerFactory())
 }

@@ -91,7 +91,7 @@ class UsersManager:
 
     @property
     def objection(self) -> str:
-        """The reason why commands are not accepted yet, or an empty string once every node supports them."""
+        """The reason why user and role commands are rejected, or an empty string once every node supports them."""
         return "" if self._has_begun else "users and roles cannot change yet: a node may still run an older version"
 
     def on_level(self, level: int, seq: int) -> None:
@@ -136,7 +136,11 @@ class UsersManager:
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, AccountRow]]:
-        """Return all users and roles; none before they can change, as :meth:`restore_rows` expects."""
+        """Return all users and roles as snapshot rows.
+
+        The result is empty while the cluster's feature level does not support users; :meth:`restore_rows` relies on
+        that.
+        """
         if not self._has_begun:
             return iter(())
         users = ((_USER + name, _row(user)) for name, user in self._users.users.copy().items())

@@ -15,7 +15,7 @@ import msgspec
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.node.absence_records import ABSENCES_KEPT
 
-#: This table is not part of the database format: versions that do not know it ignore it.
+#: This table does not affect the database's format number, because older versions ignore it.
 SCHEMA = "CREATE TABLE IF NOT EXISTS absences (number INTEGER PRIMARY KEY, record TEXT NOT NULL)"
 
 #: These errors roll back only their own statement. The transaction, including its log writes, continues.

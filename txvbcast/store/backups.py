@@ -32,7 +32,7 @@ CHUNK_BYTES: Final = 128 << 10
 CHUNK_ENTRIES: Final = 256
 #: The pause after each chunk, which leaves the disk and the CPUs to the node.
 PAUSE_S: Final = 0.001
-#: An applied entry may not be on disk yet. These are the timeout and the poll interval of waiting for it.
+#: An applied entry may not be on disk yet. A backup waits up to WRITTEN_S_MAX for it, and checks every POLL_INTERVAL_S.
 WRITTEN_S_MAX: Final = 30.0
 POLL_INTERVAL_S: Final = 0.01
 

@@ -28,7 +28,8 @@ from txvbcast.wire.messages import Entry
 
 log = Logger()
 
-#: The maximum number of outstanding writes and reads. The core stays far below this limit, so reaching it is a bug.
+#: The maximum number of outstanding writes and reads. The replication core stays far below this limit, so reaching it
+#: is a bug.
 OPERATIONS_MAX = 16384
 
 #: A caller's ``done`` callback, with its result already bound.
@@ -36,14 +37,14 @@ Completion = Callable[[], None]
 
 
 class QueuedWrite(msgspec.Struct, frozen=True):
-    """A queued call of :meth:`BaseStore.persist`."""
+    """A queued write to the log and its metadata, with the callback to call once it is durable."""
 
     persist: Persist
     done: Callable[[int], None]
 
 
 class QueuedRead(msgspec.Struct, frozen=True):
-    """A queued call of :meth:`BaseStore.read`."""
+    """A queued read of log entries, with the callback that receives them."""
 
     first: int
     last: int
@@ -53,7 +54,7 @@ class QueuedRead(msgspec.Struct, frozen=True):
 
 
 class QueuedAbsence(msgspec.Struct, frozen=True):
-    """A queued call of :meth:`BaseStore.remember`. It has no callback."""
+    """A record that is queued for the absence history. Saving it triggers no callback."""
 
     record: PastAbsence
 
@@ -188,11 +189,17 @@ class BaseStore(abc.ABC):
 
     @abc.abstractmethod
     def _begin(self, batch: list[Operation]) -> None:
-        """Start the operations of one reactor turn. The subclass later calls :meth:`_complete` or :meth:`_fail`."""
+        """Start the writes and reads that were queued in one reactor turn.
+
+        The subclass later calls :meth:`_complete` or :meth:`_fail`.
+        """
 
     @abc.abstractmethod
     def _stop(self) -> None:
-        """Stop after the batches already submitted. The subclass then calls :meth:`_stopped`."""
+        """Shut down once the operations that were already started are complete.
+
+        The subclass then calls :meth:`_stopped`.
+        """
 
     def _queue(self, operation: Operation) -> None:
         if self._outstanding == OPERATIONS_MAX:
@@ -242,7 +249,7 @@ class BaseStore(abc.ABC):
 
     def _reject(self, error: LocalProtocolError) -> None:
         self._mark_failed()
-        # Report the failure at the end of the turn, because the caller is in the middle of a step.
+        # Report the failure at the end of the turn, because the replication core is still processing an input.
         self._turn.at_end(partial(self._on_failure, error))
 
     def _mark_failed(self) -> None:

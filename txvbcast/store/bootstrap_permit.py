@@ -17,7 +17,7 @@ log = Logger()
 
 
 def has_permit(path: Path | None) -> bool:
-    """Return whether the node may bootstrap.  A configuration that names no permit always allows it."""
+    """Return whether the node may bootstrap a new cluster: the permit file ``path`` exists, or none is configured."""
     return path is None or os.path.isfile(path)
 
 

@@ -26,7 +26,8 @@ COPIED_PAGES = 64
 #: The approximate number of WAL pages after which the writer finishes the checkpoint, with two syncs that delay
 #: commits.
 LOG_PAGES = 1024
-#: All nodes write the same data, so their checkpoints are staggered over this many phases.
+#: All nodes write the same data and would checkpoint at the same time, so their checkpoints are staggered over this
+#: many phases.
 _PHASES = 4
 
 _STATEMENT = "PRAGMA wal_checkpoint(PASSIVE)"
@@ -35,7 +36,7 @@ _STATEMENT = "PRAGMA wal_checkpoint(PASSIVE)"
 class _State(enum.Enum):
     IDLE = "idle"
     COPYING = "copying"  # the thread is running a checkpoint
-    COPIED = "copied"  # except for the pages written in the meantime
+    COPIED = "copied"  # the checkpoint is complete, except for the pages written while it ran
 
 
 class Checkpoints:

@@ -1,8 +1,8 @@
-"""Set the files of a corrupt store aside, in a folder under ``DATA_DIR/damaged/``, and list those folders.
+"""Move the files of a corrupt store into a folder under ``DATA_DIR/damaged/``, and list such folders.
 
-The files move one by one into a folder with a fixed name, which gets its final name last.  The database moves first
-and the write-ahead log and the segments last, so a directory in between is rejected as one that has lost its database.
-Nothing that was set aside is ever deleted here.
+The files are moved one by one into a folder with a fixed name, which is renamed once it is complete. The database moves
+first, and the write-ahead log and the segments last. A data directory left half-moved by a crash is therefore rejected
+as having lost its database. This module never deletes the moved files.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from txvbcast.store.quarantine import QUARANTINE_NAME
 DIRECTORY_NAME: Final = "damaged"
 #: The folder that files are being moved into.
 INCOMPLETE_NAME: Final = "incomplete"
-#: In each folder: the error that led to the repair.
+#: The file in each folder that records the error that led to the repair.
 REASON_NAME: Final = "reason"
 #: No further repair begins while this many folders exist: the disk is probably failing.
 FOLDERS_MAX: Final = 16
 
 _REASON_CHARS_MAX: Final = 1000
-#: The store's files, in the order in which they move.  Others, such as those of adapters, stay.
+#: The store's files, in the order in which they are moved. Other files, such as those of adapters, stay in place.
 _STORE_NAMES: Final = (
     DATABASE_NAME,
     UNFINISHED_NAME,
@@ -46,7 +46,7 @@ _STORE_NAMES: Final = (
 
 @attrs.frozen
 class SetAside:
-    """The files that one repair has set aside."""
+    """A folder under ``DATA_DIR/damaged/``, into which an automatic repair has moved a corrupt store's files."""
 
     path: Path
     reason: str
@@ -70,12 +70,16 @@ class SetAside:
 
 
 def was_repaired(data_dir: Path) -> bool:
-    """Return whether a repair has emptied ``data_dir``, which proves that its cluster already exists."""
+    """Return whether an automatic repair has moved corrupt files out of ``data_dir``.
+
+    If so, the node's cluster already exists, and the node must not bootstrap a new one.
+    """
     return os.path.lexists(data_dir / DIRECTORY_NAME)
 
 
 def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[SetAside, ...]:
-    """Return the folders that the operator has not removed yet, oldest first.
+    """Return the folders of corrupt files under ``DATA_DIR/damaged/`` that the operator has not removed yet, oldest
+    first.
 
     :param known: an earlier result; its folders are not read again.
     """
@@ -88,7 +92,7 @@ def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[Se
 
 
 def check_repairable(data_dir: Path) -> None:
-    """Check that the files in ``data_dir`` may be set aside without an operator.
+    """Check that the corrupt files in ``data_dir`` may be moved away automatically, without an operator's decision.
 
     :raises StoreError: the directory is quarantined, or has been repaired too often.
     """
@@ -118,7 +122,8 @@ def set_aside(data_dir: Path, reason: str) -> SetAside:
 
 
 def finish_interrupted(data_dir: Path) -> SetAside | None:
-    """Complete a :func:`set_aside` that a crash has interrupted.  Return None if no files had been moved.
+    """Finish moving a corrupt store's files if a crash interrupted :func:`set_aside`. Return None if no files had been
+    moved.
 
     :raises StoreError: the directory is in use, or the files cannot be moved.
     """

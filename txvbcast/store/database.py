@@ -40,12 +40,15 @@ from txvbcast.wire.messages import (
 T = TypeVar("T")
 
 DATABASE_NAME = "log.sqlite"
-#: Holds a restore in progress.  The directory is not a node's data directory until the database is in place.
+#: The staging directory of a restore in progress. A node cannot start until the restored database has been moved out of
+#: it.
 UNFINISHED_NAME = "restoring"
 
-#: The highest format that this version reads.  All formats have the same tables.  Up to format 2, the log is complete.
+#: The highest format that this version reads. All formats have the same tables. Up to format 2, the log is never
+#: compacted.
 FORMAT = 8
-#: The format of a new database.  Format 1 has no ``members`` entries, and is the only one that feature level 1 reads.
+#: The format of a new database. Format 1 has no ``members`` entries, and is the only format that versions at feature
+#: level 1 can read.
 FORMAT_WITH_MEMBERS = 2
 #: The log may be compacted.
 FORMAT_WITH_STATES = 3
@@ -53,9 +56,9 @@ FORMAT_WITH_STATES = 3
 FORMAT_WITH_ADDRESSES = 4
 #: The log records the users.
 FORMAT_WITH_USERS = 5
-#: Segments follow the rows of the log.
+#: New log entries are stored in segment files instead of database rows.
 FORMAT_WITH_SEGMENTS = 6
-#: The key history in a snapshot omits data that can be derived from the rest.
+#: The key history in a snapshot omits redundant values.
 FORMAT_WITH_BRIEF_HISTORY = 7
 #: The log has a hash chain, and the files of the data directory are cross-checked.
 FORMAT_WITH_INTEGRITY_CHECKS = 8
@@ -72,12 +75,12 @@ _SCHEMA = (
     "CREATE TABLE log (seq INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, body BLOB NOT NULL)",
 )
 
-#: The row of ``meta`` that covers all the others, from format 8 on.
+#: The key of the ``meta`` row that holds a checksum of all other rows, from format 8 on.
 _CHECKSUM_KEY = "checksum"
 #: A database file that is shorter than SQLite's header holds nothing.
 HEADER_BYTES = 100
 
-#: The remedy, by the second word of SQLite's name for the error.
+#: The remedy for each error, by the second word of SQLite's name for it (FULL for SQLITE_FULL).
 _ADVICE = {
     "NOTADB": "move it away, or set another data_dir",
     "CORRUPT": REPAIR_HINT,
@@ -88,7 +91,7 @@ _ADVICE = {
 }
 _ADVICE_OTHERWISE = "check that disk, then restart"
 _ERROR_CLASSES = {"FULL": DiskFull, "CORRUPT": CorruptStore, "NOTADB": CorruptStore}
-#: The equivalent word for each errno.
+#: The key in _ADVICE that corresponds to each errno.
 _KINDS = {errno.ENOSPC: "FULL", errno.ENOENT: "CORRUPT", errno.EACCES: "CANTOPEN", errno.EPERM: "CANTOPEN"}
 
 
@@ -98,16 +101,18 @@ class Meta:
 
     Rows with a default may be missing, and versions at feature level 1 leave them unchanged.
 
-    :ivar was: the space-separated disk IDs that this disk has had since the log last registered it.
-    :ivar signs: the fingerprint of this file and this machine at the last start, as JSON.
+    :ivar was: the space-separated disk IDs that this disk has had since the cluster last registered it in the log.
+    :ivar signs: the fingerprint of the database file and of the machine at the last start, as JSON.
     :ivar begun: the last incarnation that was started by a version above feature level 1.
     :ivar begin: entries up to this seq are compacted; any that remain are ignored.
     :ivar state: the space-separated names of the snapshot files, in order.
-    :ivar segments: the segments with the entries after the last row; see :func:`txvbcast.store.segments.text_of`.
-    :ivar transaction: the number of the last transaction that :func:`commit` has numbered; 0 before format 8.
+    :ivar segments: the segment files that continue the log after its last database row; see
+        :func:`txvbcast.store.segments.text_of`.
+    :ivar transaction: the number of the last database transaction that was recorded in the progress file; 0 before
+        format 8.
     :ivar log_end: the log's last seq at that transaction.
-    :ivar last_row: the :func:`last_row_checksum` at that transaction.
-    :ivar segment_bytes: the minimum size of the open segment's file; 0 before format 8.
+    :ivar last_row: the checksum of the log's last database row at that transaction.
+    :ivar segment_bytes: the minimum size of the file of the segment being appended to; 0 before format 8.
     """
 
     format: int
@@ -159,7 +164,10 @@ def store_errors(path: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def corruption_errors(path: Path) -> Iterator[None]:
-    """Like :func:`store_errors`, for reads of an unchecked database, where a rejected query means corruption."""
+    """Convert errors like :func:`store_errors`, but treat an SQL error as corruption.
+
+    Use it to read a database that is not yet verified.
+    """
     with store_errors(path):
         try:
             yield
@@ -191,14 +199,19 @@ def rewriting(path: Path) -> Iterator[apsw.Connection]:
 
 
 def last_seq(connection: apsw.Connection, meta: Meta) -> int:
-    """Return the last seq that the log or the snapshot covers.  ``meta`` must not name an open segment."""
+    """Return the last seq that the log or the snapshot covers.
+
+    Every segment in ``meta`` must be closed; see :func:`with_end`.
+    """
     lasts = [segment.last or 0 for segment in segments.named(meta.segments)]
     return max(int(connection.execute("SELECT coalesce(max(seq), 0) FROM log").get), meta.begin, *lasts)
 
 
 def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], segments.RecordHeader]) -> Meta:
-    """Return ``meta`` with its open segment closed at the record that ``find`` returns.
+    """Return a copy of ``meta`` in which the segment that was being appended to is closed, so that its last seq is
+    known.
 
+    :param find: returns the header of a segment's last valid record.
     :raises StoreError: the segment is corrupt.
     """
     named = list(segments.named(meta.segments))
@@ -234,9 +247,9 @@ def open_additional(path: Path) -> apsw.Connection:
 
 
 def files_of(path: Path) -> OpenFiles:
-    """Return the files of the open database at ``path``.
+    """Return an object that detects the deletion or replacement of the files of the open database at ``path``.
 
-    :raises StoreError: one of them is missing.
+    :raises StoreError: one of the files is missing.
     """
     with store_errors(path):
         return OpenFiles(path.with_name(path.name + end) for end in ("", "-wal", "-shm"))
@@ -302,7 +315,7 @@ def _write_values(connection: apsw.Connection, values: Mapping[str, int | str]) 
 
 
 def replace_meta(connection: apsw.Connection, meta: Meta) -> None:
-    """Replace the whole ``meta`` table, in a transaction of its own.  ``meta`` must not name an open segment."""
+    """Replace the whole ``meta`` table, in a transaction of its own. Every segment in ``meta`` must be closed."""
     with contextlib.ExitStack() as at_end:
         progress = None
         if meta.format >= FORMAT_WITH_INTEGRITY_CHECKS:
@@ -316,7 +329,8 @@ def commit(
 ) -> None:
     """Set ``values`` in the ``meta`` table, and commit the open transaction.
 
-    :param progress: if given, the transaction is numbered and then recorded there, so that its loss can be detected.
+    :param progress: the progress file, or None. If given, the transaction gets a number that is also recorded in that
+        file, so that a later loss of the transaction can be detected.
     :param log_end: the log's last seq after this transaction.
     """
     write_meta(connection, values)
@@ -331,18 +345,23 @@ def commit(
 
 
 def last_row_checksum(connection: apsw.Connection, meta: Meta) -> int:
-    """Return the checksum of the last entry that is kept as a row, or 0 if there is none."""
+    """Return the checksum of the last log entry that is stored as a database row, or 0 if there is none."""
     query = "SELECT CAST(body AS BLOB) FROM log WHERE seq > ? ORDER BY seq DESC LIMIT 1"
     return crc32(connection.execute(query, (meta.begin,)).get or b"")
 
 
 def confirm(connection: apsw.Connection) -> None:
-    """Commit an empty transaction, so that corruption of the previous one can be distinguished from a crash."""
+    """Commit an empty transaction, so that the previous one is no longer the last in SQLite's write-ahead log.
+
+    Corruption in the last transaction looks like a write torn by a crash, and would go undetected.
+    """
     connection.execute("PRAGMA user_version = 0")
 
 
 def shrink(connection: apsw.Connection, meta: Meta) -> None:
-    """Free the space of the log's rows once all are compacted and new entries go to segments."""
+    """Delete the log's database rows and free their space, once they are all compacted and new entries go to segment
+    files.
+    """
     last_row = connection.execute("SELECT max(seq) FROM log").get
     if meta.format >= FORMAT_WITH_SEGMENTS and last_row is not None and last_row <= meta.begin:
         connection.execute("DELETE FROM log; PRAGMA temp_store = MEMORY")

@@ -26,9 +26,9 @@ def open_for_writing(
 ) -> tuple[apsw.Connection, StoredState]:
     """Open or create the database in ``directory``, and durably start a new incarnation in it.
 
-    This overwrites the evidence of corruption, so :func:`txvbcast.store.verify.check_store` must have passed.
+    Writing can destroy the evidence of corruption, so :func:`txvbcast.store.verify.check_store` must have passed first.
 
-    :param machine: the fingerprint of this machine.
+    :param machine: the fingerprint of this machine, used to detect that the directory has moved to another machine.
     :raises StoreError: the database cannot be written.
     """
     path = directory / DATABASE_NAME

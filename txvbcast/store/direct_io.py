@@ -16,11 +16,11 @@ from typing import Final
 BLOCK_BYTES: Final = 4096
 #: The maximum size of one append.
 BUFFER_BYTES: Final = 4 << 20
-#: A write that extends a file costs extra metadata writes. Writes of up to SMALL_BYTES therefore preallocate zeros,
-#: which later writes overwrite: as many as the file has bytes, up to AHEAD_BYTES.
+#: A write that extends a file costs extra metadata writes. An append of up to SMALL_BYTES therefore also writes zeros
+#: ahead, which later appends overwrite. The amount of zeros equals the file's size, up to AHEAD_BYTES.
 SMALL_BYTES: Final = 64 << 10
 AHEAD_BYTES: Final = 256 << 10
-#: The size of each write to a file that no commit waits for.
+#: The size of each write to a file that is not on the commit path, such as a snapshot.
 CHUNK_BYTES: Final = 256 << 10
 #: The minimum size of a read.
 READ_BYTES: Final = 32 << 10
@@ -66,7 +66,8 @@ class Appender:
     def __init__(self, path: Path) -> None:
         self.size = 0
         self._path = path
-        self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
+        # Starts with a copy of the file's last, partial block.
+        self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
         _bypass_cache(self._descriptor)
         found = os.fstat(self._descriptor)

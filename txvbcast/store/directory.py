@@ -98,7 +98,8 @@ def file_fingerprint(path: Path) -> dict[str, str]:
 
 
 def untrusted_reason(known: Mapping[str, str], file: Mapping[str, str], machine: Mapping[str, str]) -> str:
-    """Return why this disk may not be the one that made the node's promises, or an empty string if it is trusted.
+    """Return why the data directory may be a copy of the one that the node last voted with, or an empty string if it is
+    trusted.
 
     This detects a database file that was recreated since the last start (copied, unpacked or restored), and a move to
     another machine. It cannot detect older contents that were written into the same file (``cp`` over it, ``rsync

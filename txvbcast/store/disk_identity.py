@@ -44,21 +44,26 @@ def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:
 
 
 def fresh_disk_id() -> str:
-    """Return a random ID for a disk that the log has not registered."""
+    """Return a new random disk ID, with the prefix that marks a disk as not yet registered by the cluster."""
     return NEW_DISK + secrets.token_hex(16)
 
 
 def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
-    """Assign a new ID, and raise the format: a version at feature level 1 would act as the old disk."""
+    """Return ``meta`` with a new disk ID.
+
+    The database format is raised too, because a version at feature level 1 would ignore the change and vote as if this
+    were the old disk.
+    """
     was = renamed(meta.was, meta.disk_id)
     raised = max(meta.format, FORMAT_WITH_MEMBERS)
     return attrs.evolve(meta, format=raised, disk_id=fresh_disk_id(), was=was, signs=json.dumps(signs))
 
 
 def _distinct_from_backups(meta: Meta) -> Meta:
-    """Change the disk ID if a version at feature level 1 used the disk last, because older copies share that ID.
+    """Change the disk ID if a version at feature level 1 used the disk last, because backups from that time have the
+    same ID.
 
-    The node keeps its vote until the log registers each member's current disk.
+    The node keeps its vote until the cluster has registered each member's current disk in the log.
     """
     if meta.format >= FORMAT_WITH_MEMBERS or meta.begun == meta.incarnation:
         return meta

@@ -1,8 +1,8 @@
 """Monitor a running node's disk for stalled writes, low free space and deleted files.
 
 A stalled write raises no error. Commits that wait for every member's disk would wait indefinitely, and a master with a
-stalled disk cannot hand over, because that needs a durable promise. The node therefore announces an absence, as for any
-other storage change. The others stop waiting for it and, if it was the master, elect a new one.
+stalled disk cannot hand over, because a handover needs a disk write. The node therefore announces an absence, as it
+would for a storage migration. The other members stop waiting for it and, if it was the master, elect a new one.
 """
 
 from __future__ import annotations
@@ -130,7 +130,10 @@ class DiskMonitor:
             absence.end("done")
 
     def _announce_absence(self) -> None:
-        """Announce or extend an absence. The stall is expected to last as long again as it has so far."""
+        """Announce or extend this node's absence because of a stalled disk.
+
+        The remaining time is estimated to equal the stall so far.
+        """
         absence, stalled_s = self._absence, self._stalled_s
         if absence is None:
             if self._driver.replica.own.state != "normal":

@@ -40,7 +40,9 @@ def read_log(connection: apsw.Connection, path: Path, first: int, last: int, byt
 
 
 def read_pinned(connection: apsw.Connection, path: Path, first: int, last: int, bytes_max: int) -> tuple[bytes, ...]:
-    """Like :func:`read_log`, but return encoded entries, including compacted entries that are pinned."""
+    """Read log entries like :func:`read_log`, but leave them encoded, and include compacted entries that are kept for a
+    backup.
+    """
 
     def read(meta: database.Meta) -> tuple[bytes, ...]:
         with contextlib.closing(_iterate_from(connection, path, meta, first)) as found:

@@ -45,9 +45,11 @@ def inspect_survivor(config: Config) -> Survivor:
 
 
 def force_quorum(config: Config, reason: str) -> None:
-    """Make the node that ``config`` describes the only member of the cluster that it is configured for.
+    """Rewrite a stopped node's data so that the node becomes the only member of the new cluster that ``config``
+    describes.
 
-    Acknowledged writes may be lost, so the new cluster begins with a revision jump.
+    Acknowledged writes may be lost, so the new cluster raises the key-value revision far ahead, to avoid reusing
+    revisions that clients have seen.
 
     :param reason: the operator's explanation, which is recorded permanently in the new cluster's log.
     :raises StoreError: the node is running, has no data, or has another node's data. Nothing is changed in that case.

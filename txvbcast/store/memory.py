@@ -78,12 +78,12 @@ class Disk:
         )
 
     def copy(self, disk_id: str) -> Disk:
-        """Return a copy with a new disk ID, like a real disk that a store has recognized as a copy."""
+        """Return a copy of this disk with a new disk ID, as if the store had detected at startup that it is a copy."""
         doubt = "the disk was replaced since the last start"
         return attrs.evolve(self.backup(), disk_id=disk_id, was=renamed(self.was, self.disk_id), doubt=doubt)
 
     def backup(self) -> Disk:
-        """Return a copy that a store cannot tell from this disk."""
+        """Return an exact copy of this disk, with the same disk ID, which a store cannot detect as a copy."""
         return attrs.evolve(
             self,
             entries=list(self.entries),

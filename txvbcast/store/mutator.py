@@ -1,10 +1,11 @@
 """Write to a data directory in batches that are atomic with respect to crashes.
 
-A batch that only appends entries goes to the open segment. Any other batch is a database transaction: its entries are
-first written to a new segment, which the transaction then registers. While a downgrade to a version without segments is
-still possible, entries are stored as database rows instead.
+A batch that only appends entries goes to the open segment file. Any other batch is a database transaction: its entries
+are first written to a new segment, which the transaction then registers. While a downgrade to a version without
+segments is still possible, entries are stored as database rows instead.
 
-From format 8 on, a transaction that a promise or an entry depends on is also recorded in the progress file.
+From format 8 on, each transaction that changes an election promise or the log is also recorded in the progress file, so
+that its loss can be detected.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ _TRANSACTION_PAGES: Final = 3
 #: The additional pages for the absence history. About ten records fill a page.
 _RECORDS_PAGES: Final = 3
 
-#: The fields that safety depends on. A ``committed`` that is too low after a crash only costs a request to the master.
+#: The metadata fields that safety depends on. ``committed`` is not among them: if it is too low after a crash, the node
+#: only has to ask the master.
 _BINDING: Final = tuple(name for name in KEPT if name != "committed")
 _binding = attrgetter(*_BINDING)
 _NONE_BINDING: Final = _binding(Persist(0))
@@ -60,10 +62,10 @@ class WriteBatch(msgspec.Struct):
 class StoreMutator:
     """The single writer of a data directory, for use by one thread. After an error, it may only be closed.
 
-    :param connection: a connection to the database at ``path``, which must not list an open segment.
+    :param connection: a connection to the database at ``path``. Every segment that the database lists must be closed.
     :param delete: called with each file that is no longer needed.
     :param on_history_error: called with the error message if the absence history cannot be saved.
-    :ivar pinned: for each reader that has pinned the log, the seq after which no entry may be deleted.
+    :ivar pinned: for each backup in progress, the seq after which no entry may be deleted.
     :ivar open: the segment that entries are appended to, if any.
     :ivar progress_file: the progress file, or None before format 8.
     """
@@ -174,7 +176,7 @@ class StoreMutator:
 
     @property
     def _deletable_seq(self) -> int:
-        """The last seq that is compacted and not pinned."""
+        """The seq up to which entries may be deleted: they are compacted, and no backup in progress needs them."""
         return min([self._meta.begin, *self.pinned])
 
     def _transact(self, batch: WriteBatch, rows: Sequence[Entry] = ()) -> int:

@@ -32,7 +32,11 @@ _FIELDS = struct.Struct("!QQ")
 
 
 class Progress(NamedTuple):
-    """The number of a database transaction, and a seq that the log reached before the next one.  It only increases."""
+    """How far the store has durably advanced. Successive values only increase.
+
+    :ivar transaction: the number of a database transaction.
+    :ivar seq: a seq that the log reached before the next database transaction.
+    """
 
     transaction: int
     seq: int
@@ -104,7 +108,8 @@ class ProgressFile:
 
 
 class ProgressRecorder:
-    """A thread that records the end of the log shortly after an append, so that no commit waits for it.
+    """A thread that writes the log's last seq to the progress file shortly after an append, so that no commit waits for
+    that write.
 
     :param record: called in that thread to record the current progress.
     """
@@ -124,7 +129,7 @@ class ProgressRecorder:
             self._pending.set()
 
     def stop(self) -> None:
-        """Wait for a write in progress, and start no other."""
+        """Stop the thread, after waiting for any write to the progress file that is in progress."""
         self._stopping.set()
         self._pending.set()
         self._thread.join()

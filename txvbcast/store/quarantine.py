@@ -15,7 +15,7 @@ _AFTER_QUARANTINE = "move the data directory away and keep it, then start the no
 
 
 def quarantine(directory: Path, reason: str) -> None:
-    """Quarantine the data directory ``directory``.
+    """Write a marker file with ``reason`` into the data directory ``directory``, so that no node starts from it again.
 
     :raises StoreError: the marker cannot be written.
     """

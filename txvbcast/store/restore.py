@@ -79,7 +79,10 @@ def restore(chunks: Iterable[bytes], config: Config) -> BackupHeader:
 
 
 def _clear(data_dir: Path) -> None:
-    """Remove an unfinished restore. The staging directory goes last, because it marks the restore as unfinished."""
+    """Remove an unfinished restore.
+
+    The staging directory is removed last, because it marks the restore as unfinished.
+    """
     for name in (DIRECTORY_NAME, UNFINISHED_NAME):
         if (data_dir / name).exists():
             shutil.rmtree(data_dir / name)

@@ -114,9 +114,10 @@ class OpenSegment:
         self.last += len(entries)
 
     def extend(self) -> int:
-        """Give the file its full size and return that size.  From then on, a shorter file cannot be a torn write.
+        """Extend the segment file to its full size, and return that size.
 
-        Every write but the segment's last one ends within that size.
+        From then on, a shorter file means truncation and not a torn write. Every write except the segment's last one
+        ends within that size.
         """
         self._file.extend(SEGMENT_BYTES)
         return SEGMENT_BYTES
@@ -131,7 +132,10 @@ class OpenSegment:
 
 
 def _checksum(fields: bytes, offset: int) -> bytes:
-    """Return a header checksum that depends on ``offset``, so that a copy of a record in a payload is not valid."""
+    """Return the checksum of a record header.
+
+    It depends on ``offset``, so that a header embedded in a payload is never valid.
+    """
     return crc32(fields, offset & 0xFFFFFFFF).to_bytes(4, "big")
 
 
@@ -190,7 +194,7 @@ def _last_write(data_dir: Path, segment: Segment) -> tuple[RecordHeader, RecordH
 
 
 def recover(data_dir: Path, segment: Segment) -> RecordHeader:
-    """Make a segment that was left open durable, and return the header of its last valid record.
+    """Sync the last write of a segment that was not closed cleanly, and return the header of its last valid record.
 
     :raises CorruptStore: the segment is corrupt.
     """
@@ -208,7 +212,10 @@ def recover(data_dir: Path, segment: Segment) -> RecordHeader:
 
 @lru_cache(16)
 def _recent_headers(mark: bytes) -> deque[RecordHeader]:
-    """Return the last headers read from the segment with ``mark``, so that sequential readers need not search."""
+    """Return a cache of the last record headers read from the segment identified by ``mark``.
+
+    It lets a sequential reader continue without searching the file.
+    """
     return deque(maxlen=2)
 
 

@@ -28,11 +28,11 @@ from txvbcast.store.directory import sync_directory
 DIRECTORY_NAME = "states"
 #: The size of each read when a snapshot is loaded at startup.
 _CHUNK_BYTES = 1 << 20
-#: One obsolete file in this size range is kept for the next large delta to overwrite, because freeing and allocating
-#: space keeps the disk busy and delays commits. None is kept while a large delta is being written, which will itself
-#: leave a spare file.
+#: One obsolete file in this size range is kept as a spare for the next large delta snapshot to overwrite, because
+#: freeing and allocating space keeps the disk busy and delays commits. No spare is kept while a large delta is being
+#: written, because finishing that delta will make another file obsolete.
 SPARE_BYTES = range(1 << 20, 64 << 20)
-#: Errors of a read which mean that the data is gone.
+#: The errno values of a failed read that mean that the data is permanently lost.
 _DATA_LOST = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 
 

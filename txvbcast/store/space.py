@@ -17,7 +17,8 @@ FREE_BYTES_MIN = 1 << 30
 BUDGET_BYTES: Final = 64 << 20
 #: The period over which the fill rate is measured.
 WINDOW_S = 3600.0
-#: A prediction reaches at most this many times the measured period ahead: one day for an hour of samples.
+#: The disk is predicted to fill only if that is due within this multiple of the measured period: one day for an hour of
+#: samples.
 HORIZON_FACTOR = 24
 #: The minimum interval between stored samples.
 _STEP_S = 10.0

@@ -246,7 +246,8 @@ class SqliteStore(BaseStore):
 
 
 class _Writer:
-    """The writer thread's part of the store. It owns the writing connection once :meth:`run` has started.
+    """The state and main loop of the store's writer thread. It owns the writing connection once :meth:`run` has
+    started.
 
     :ivar batches: the queued operations, followed by None when the store closes. OPERATIONS_MAX limits their number.
     :ivar transactions: the number of committed transactions.
@@ -315,7 +316,8 @@ class _Writer:
                     and bool(write_batch.entries) != bool(item.persist.entries)
                     and self.mutator.open is not None
                 ):
-                    self._commit(write_batch, callbacks)  # one batch would leave the open segment half full
+                    # Merging the writes would close the open segment before it is full.
+                    self._commit(write_batch, callbacks)
                     write_batch, callbacks = WriteBatch(), []
                 self.mutator.add(write_batch, item.persist)
                 callbacks.append(partial(item.done, item.persist.token))
@@ -360,8 +362,8 @@ class _Writer:
         self.states.stop()
         self._deleter.stop()
         self._checkpoints.stop()
-        # The last connection to close checkpoints the write-ahead log, with an fsync. After a failure that would be a
-        # retry, so the read-only connection is closed last.
+        # The last connection to close checkpoints the write-ahead log, with an fsync. After a disk failure, a repeated
+        # fsync may falsely succeed, so the read-only connection, which cannot checkpoint, is closed last.
         writing, reading = self._connections.writing, self._connections.reading
         in_order = (writing, reading) if self._broken else (reading, writing)
         for connection in (self._connections.copying, *in_order):

@@ -1,7 +1,7 @@
 """Detect corrupt, missing and outdated files in a data directory, without changing any of them.
 
-:func:`check_store` runs before anything writes to a directory.  :func:`verify` runs the same checks, on a running node
-too, and also reads what a node can start without.
+:func:`check_store` runs before anything writes to a directory. :func:`verify` runs the same checks, even while the node
+is running, and also checks the data that a node does not need in order to start.
 """
 
 from __future__ import annotations
@@ -48,10 +48,12 @@ class Verified:
 
 
 def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rolled_back: bool = False) -> None:
-    """Check that a locked data directory is new, or still has every entry and promise that it acknowledged.
+    """Check that a locked data directory is new, or still has every log entry and election promise that its node
+    acknowledged.
 
-    :param owner: the node ID and cluster ID that it must belong to.
-    :param may_be_rolled_back: do not compare it with the progress file, because it is about to get a new disk ID.
+    :param owner: the node ID and cluster ID that the directory must belong to.
+    :param may_be_rolled_back: skip the rollback check against the progress file, because the directory is about to get
+        a new disk ID.
     :raises CorruptStore: a file is corrupt, missing or outdated.
     :raises StoreError: the directory cannot be used for another reason.
     """
@@ -149,7 +151,9 @@ def _read_progress(connection: apsw.Connection, path: Path) -> Progress | None:
 
 
 def _check_log_end(connection: apsw.Connection, path: Path, meta: Meta, progress: Progress | None, seq: int) -> None:
-    """Check that neither the database nor the open segment went back in time, and that the log reaches ``seq``."""
+    """Check that neither the database nor the last segment was truncated or rolled back, and that the log reaches
+    ``seq``.
+    """
     if progress is not None and progress.transaction > meta.transaction:
         raise CorruptStore(
             f"{path} ends at transaction {meta.transaction}, but transaction {progress.transaction} was committed: "
@@ -215,7 +219,10 @@ def _read_snapshot(directory: Path, names: list[str]) -> int:
 
 
 def _skipped_at_start(meta: Meta, state_seq: int) -> int:
-    """Return the last seq that a start does not read.  The snapshot covers it."""
+    """Return the seq up to which startup does not verify the log.
+
+    The snapshot covers those entries, so they are not replayed.
+    """
     covered = [segment.first for segment in segments.named(meta.segments) if segment.first <= state_seq]
     skipped = covered[-COVERED_SEGMENTS_MAX] - 1 if len(covered) > COVERED_SEGMENTS_MAX else 0
     return max(meta.begin, state_seq - COVERED_ENTRIES_MAX, skipped)

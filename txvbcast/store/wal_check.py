@@ -40,9 +40,10 @@ def check_wal(database: Path) -> None:
 
 
 def _first_corruption(path: Path) -> tuple[tuple[int, int], int] | None:
-    """Return the WAL's salts and the offset of the first corrupt frame that a transaction follows, or None.
+    """Return the WAL's salts and the offset of its first corrupt frame, or None if there is none.
 
-    The salts change whenever SQLite reuses the file.
+    A bad frame counts as corrupt only if a later transaction follows it. The salts change whenever SQLite reuses the
+    file.
     """
     try:
         with path.open("rb") as file:

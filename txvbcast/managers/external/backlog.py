@@ -21,7 +21,10 @@ _seq_of = attrgetter("seq")
 
 
 class ExternalBacklog:
-    """The backlog of one external resource manager. Its content depends only on the log."""
+    """The committed transactions that the clients of one external resource manager may still have to apply.
+
+    Its content depends only on the log, so it is the same on every node.
+    """
 
     def __init__(self) -> None:
         self._kept: list[Any] = []  # slots before _first hold None
@@ -36,7 +39,10 @@ class ExternalBacklog:
         self._changed[_key(tx)] = tx
 
     def since(self, seq: int, bytes_max: int) -> Sequence[ExternalTx]:
-        """Return the transactions after entry ``seq``: whole entries up to about ``bytes_max``, and at least one."""
+        """Return the transactions after log entry ``seq``, up to about ``bytes_max`` bytes.
+
+        The result covers whole log entries, and at least one entry if any exists.
+        """
         begin = self._offset_after(seq)
         end = bisect_right(self._ends, self._ends[begin] + bytes_max) - 1
         if end < len(self._kept):
@@ -57,7 +63,10 @@ class ExternalBacklog:
         return self._ends[-1] - self._ends[self._offset_after(seq)]
 
     def drop(self, seq: int) -> None:
-        """Drop a few of the transactions up to entry ``seq``, which are no longer needed."""
+        """Drop up to DROP_BATCH transactions at or before log entry ``seq``.
+
+        Dropping all at once would stall the node.
+        """
         end = min(self._first + DROP_BATCH, self._offset_after(seq))
         for offset in range(self._first, end):
             self._changed[_key(self._kept[offset])] = None
@@ -73,7 +82,7 @@ class ExternalBacklog:
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
-        """Return all transactions that are kept now."""
+        """Return all transactions in the backlog as rows, for a full snapshot."""
         return ((_key(tx), tx) for tx in self._kept[self._first :])
 
     def restore_rows(self, rows: dict[str, ExternalTx]) -> None:

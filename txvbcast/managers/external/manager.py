@@ -37,10 +37,10 @@ KEEP_BYTES_MIN: Final = 1 << 20
 
 @implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows)
 class ExternalManager:
-    """A resource manager that keeps transactions for the clients that serve it.
+    """The node-side resource manager that stores transactions for the client processes that apply them.
 
     :param keep_bytes: the backlog size above which a client is asked to upload a snapshot.
-    :param waits: whether votes wait while no client is connected, instead of being refused.
+    :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
     :ivar state: the companion resource manager through which clients upload their snapshots.
     """
 
@@ -68,14 +68,14 @@ class ExternalManager:
         self._votes.leave(registration, holder)
 
     def work(self, registration: Registration, query: AskWork, applied: int) -> Work | None:
-        """Return a client's next work, or None if there is none yet.
+        """Return the next vote requests, decisions or snapshot chunks for a client, or None if there are none yet.
 
         :param applied: the seq of the last log entry that this node has applied.
         """
         if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
             return work_for(registration, query, applied, self._backlog, self.state)
         if starts_download(query, self.state):
-            self._votes.renew(registration)  # it would miss the outcomes of transactions that it has prepared
+            self._votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared
         return snapshot_for(registration, query, self.state)
 
     def cast(self, registration_id: str, votes: Iterable[ProgramVote]) -> None:
@@ -139,7 +139,7 @@ class ExternalManager:
         return self._backlog.changed_rows()
 
     def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
-        """Return the backlog as it is now."""
+        """Return all transactions in the backlog as rows, for a full snapshot."""
         return self._backlog.all_rows()
 
     def restore_rows(self, rows: dict[str, ExternalTx], seq: int) -> None:

@@ -23,9 +23,11 @@ _UPLOADER_KEY: Final = "giver"
 
 
 class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A stored row: a chunk of the snapshot at entry ``number``, or the record of an upload in progress.
+    """A row in the node's own snapshot that stores data uploaded by an external resource manager.
 
-    In the latter, ``data`` names the uploader and ``number`` is the backlog size when the upload began.
+    For a chunk, ``data`` is its content and ``number`` is the last log entry that the uploaded snapshot covers. For the
+    record of an upload in progress, ``data`` is the uploader's ID and ``number`` is the backlog size when the upload
+    began.
     """
 
     number: int
@@ -34,9 +36,10 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @implementer(IIncrementalResourceManager, IScannableRows)
 class ExternalSnapshot:
-    """A resource manager that receives snapshots, one chunk per transaction.
+    """A resource manager through which clients upload an external resource manager's snapshot, one chunk per
+    transaction.
 
-    Once a snapshot is complete, the backlog before it can be dropped.
+    Once a snapshot is complete, the transactions that it covers can be dropped from the backlog.
 
     :param keep_bytes: the backlog size above which this node asks for a snapshot.
     :ivar seq: the last log entry that the snapshot covers, or 0 if there is no snapshot.
@@ -71,7 +74,10 @@ class ExternalSnapshot:
 
     @property
     def round(self) -> object:
-        """A token that changes whenever an upload begins or completes."""
+        """A value that changes whenever an upload begins or completes.
+
+        A client is asked for a snapshot only once per value.
+        """
         return self.seq, self._uploader
 
     @property
@@ -89,7 +95,10 @@ class ExternalSnapshot:
         """Do nothing, because :meth:`prepare` reserves nothing."""
 
     def commit(self, tx: Tx) -> bytes:
-        """Apply an offer to upload, or a chunk. The result is non-empty if it was accepted."""
+        """Apply a client's offer to upload a snapshot, or a chunk of that snapshot.
+
+        The result is non-empty if it was accepted.
+        """
         match decode_state_message(tx.payload):
             case Offer(giver, keep_bytes) if self.is_wanted(keep_bytes):
                 return self._begin(giver)
@@ -167,6 +176,9 @@ def _key(which: str, index: int) -> str:
 
 
 def _chunks(which: str, rows: dict[str, SnapshotRow]) -> tuple[int, list[bytes]]:
-    """Return the seq and the ordered chunks of the complete snapshot (``state``) or the upload (``coming``)."""
+    """Return the seq and the ordered chunks of a stored snapshot.
+
+    :param which: the row key prefix: ``state`` for the complete snapshot, or ``coming`` for the upload in progress.
+    """
     found = [rows[key] for key in sorted(rows) if key.startswith(f"{which} ")]
     return (found[0].number if found else 0), [row.data for row in found]

@@ -60,12 +60,12 @@ def _new_id() -> str:
 
 @attrs.define(eq=False)
 class Registration:
-    """A client that serves a resource manager at this node, or did so before it disconnected.
+    """The node's record of a client that serves an external resource manager. It outlives the client's connection.
 
     :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
     :ivar holder: the connection to the client, or None while it is disconnected.
     :ivar newest: the number of the latest instruction.
-    :ivar round: the upload round in which the client was last asked for a snapshot.
+    :ivar round: the value of ``ExternalSnapshot.round`` when the client was last asked for a snapshot.
     """
 
     life: str = attrs.field(factory=_new_id)
@@ -91,17 +91,19 @@ class Registration:
 
     @property
     def instructions(self) -> list[Instruction]:
-        """The unacknowledged instructions that are still relevant."""
+        """The instructions that the client has not acknowledged, except requests to vote on transactions that are
+        already decided.
+        """
         return [
             instruction for instruction in self._instructions if instruction.is_aborted or not instruction.vote.is_over
         ]
 
 
 class ExternalVotes:
-    """The votes on the transactions of one external resource manager.
+    """The clients' votes on the transactions of one external resource manager.
 
-    :param waits: whether votes wait while no client is connected, instead of being refused.
-    :param notify: called when there is new work for a client.
+    :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
+    :param notify: called when there is a new instruction for a client.
     """
 
     def __init__(self, name: str, waits: bool, notify: Callable[[], None]) -> None:

@@ -1,4 +1,4 @@
-"""Assemble the next work for a client that serves an external resource manager."""
+"""Build the responses to an external resource manager's polls: vote requests, decisions and snapshot chunks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _begin(query: AskWork, snapshot: ExternalSnapshot) -> int:
 def work_for(
     registration: Registration, query: AskWork, applied: int, backlog: ExternalBacklog, snapshot: ExternalSnapshot
 ) -> Work | None:
-    """Return the work for a client's query, or None if there is none yet.
+    """Return the vote requests, aborts and committed transactions for a client's poll, or None if there are none yet.
 
     :param applied: the seq of the last log entry that this node has applied.
     """
