@@ -53,14 +53,16 @@ class ChangeHandle(Protocol):
 
     @property
     def go(self) -> Deferred[Any]:
-        """A Deferred that fires with a :class:`txvbcast.interfaces.Clearance` when the VM change may begin."""
+        """A Deferred that fires with a :class:`txvbcast.interfaces.Clearance` when the operation that pauses the node
+        may begin.
+        """
 
 
 class AbsenceControl(Protocol):
     """The absences announced on this node.  See :class:`txvbcast.node.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> ChangeHandle:
-        """Queue an absence, and announce it when an absence slot is free."""
+        """Queue an absence, and announce it once the limit on concurrent absences allows."""
 
     def update(self, change_id: int, expected_s: float | None, /) -> None:
         """Set the expected remaining time of an absence."""
@@ -79,7 +81,7 @@ class AbsenceControl(Protocol):
 
 
 class ApiHost(Protocol):
-    """The part of the driver that the HTTP API uses.  The driver documents the contracts and errors."""
+    """The methods of the node's driver that the HTTP API uses. See the driver for their full contracts and errors."""
 
     @property
     def applied(self) -> int:
@@ -108,7 +110,9 @@ class ApiHost(Protocol):
 
     @property
     def serves_local_reads(self) -> bool:
-        """Whether a read may skip the read barrier."""
+        """Whether this node may serve a local read from its own data, without first confirming that it is up to
+        date.
+        """
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
@@ -127,7 +131,7 @@ class ApiHost(Protocol):
         """Hand mastership over to node ``to``."""
 
     def check_corruption(self, timeout_s: float, /) -> Deferred[dict[str, Any]]:
-        """Compare the data of all members now."""
+        """Run a corruption check now, which compares the checksums of all members' data."""
 
     def replace_member(self, member: int) -> Deferred[None]:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
@@ -147,19 +151,26 @@ class ExternalManagerView(Protocol):
         """The name by which transactions address the resource manager."""
 
     def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
-        """Call ``listener`` whenever there may be new work.  Return a function that unsubscribes."""
+        """Call ``listener`` whenever there may be new transactions or vote requests for a client.
+
+        Return a function that unsubscribes.
+        """
 
     def register(self, life: str, holder: object, /) -> Any:
-        """Register an application that is reachable through ``holder``, and return its registration."""
+        """Attach a client's connection ``holder`` to the registration with ID ``life``, or to a new one, and return the
+        registration.
+        """
 
     def leave(self, registration: Any, holder: object, /) -> None:
-        """End the registration of an application that has disconnected from ``holder``."""
+        """Detach the connection ``holder`` from a registration, because the client has disconnected."""
 
     def work(self, registration: Any, query: AskWork, applied: int, /) -> Work | None:
-        """Return the next work for a registered application, or None if there is none yet."""
+        """Return the next vote requests, decisions or snapshot chunks for a registered client, or None if there are
+        none yet.
+        """
 
     def cast(self, life: str, votes: Iterable[ProgramVote], /) -> None:
-        """Record the votes of the application that is registered under the incarnation ``life``."""
+        """Record the votes of the client whose registration has the ID ``life``."""
 
 
 class LeaseControl(Protocol):
@@ -186,7 +197,10 @@ class BackupProvider(Protocol):
     """A source of backups of a node.  See :class:`txvbcast.store.backups.Backups`."""
 
     def begin(self, without_quorum: bool) -> BackupStreamSource:
-        """Start a backup of everything that the node has applied, marked as ``without_quorum`` or not."""
+        """Start a backup of everything that the node has applied.
+
+        :param without_quorum: record in the backup that no quorum confirmed this node to be up to date.
+        """
 
 
 @attrs.frozen

@@ -15,17 +15,19 @@ from twisted.internet.task import LoopingCall
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.api.interfaces import ApiHost, Event
 
-#: Number of samples between updates to viewers, and between checks of the standings while there are no viewers.
+#: The number of sampling intervals between updates while the dashboard has viewers (UPDATE_SAMPLES), and between checks
+#: of the members' standings while it has none (QUIET_SAMPLES).
 UPDATE_SAMPLES: Final = 4
 QUIET_SAMPLES: Final = 40
 
-#: After an event, an update waits briefly for related changes.  Such updates are at least ``PAUSE_S`` apart.
+#: An update that is triggered by an event waits ``SOON_S`` for related changes. Such updates are at least ``PAUSE_S``
+#: apart.
 SOON_S: Final = 0.01
 PAUSE_S: Final = 0.1
 
 _VERSIONS: Final = {"txvbcast": version("txvbcast"), "python": platform.python_version()}
 
-#: The states in which a node applies entries in step with the cluster.
+#: The node states in which the node applies entries as they commit, so that its throughput reflects the cluster's.
 _IN_STEP: Final = ("normal", "leaving")
 
 Listener = Callable[[bytes], None]
@@ -126,9 +128,10 @@ class LiveFeed:
         return now_ms, {"now_ms": now_ms, **_view(status), **self._absences()}
 
     def _absences(self) -> dict[str, Any]:
-        """Return the completed absences, newest first, and those in progress that were announced on this node.
+        """Return the dashboard's data on absences: the completed ones, newest first, and the ongoing ones that this
+        node announced.
 
-        This node's own absences come from its persistent records, which survive a restart.
+        This node's own completed absences come from its absence history on disk, which survives a restart.
         """
         own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
         others = [each for each in self._standings.absences if each["member"] != self._node_id]

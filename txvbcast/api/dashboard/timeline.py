@@ -24,8 +24,9 @@ ABSENCES_MAX: Final = 20
 #: The latency reported for a flight that exceeds the last histogram bucket.
 _LONGEST_MS: Final = 2 * BOUNDS_S[-1] * 1000
 
-#: The time; the transactions applied since the previous sample; the flights completed for this node's clients; their
-#: mean latency in microseconds; and an upper bound on their latency in milliseconds.
+#: One sample of the timeline: its time; the number of transactions applied since the previous sample; the number of
+#: flights committed for this node's clients; their mean latency in microseconds; and an upper bound on their latency in
+#: milliseconds.
 Sample = tuple[int, int, int, int, float]
 
 
@@ -50,9 +51,9 @@ class WorkSamples:
         )
 
     def sample(self, now_ms: int, takes_part: bool = True) -> None:
-        """Record the work done since the previous sample.
+        """Record the throughput and commit latency since the previous sample.
 
-        :param takes_part: False if the node is absent or catching up.  The sample is then dropped, because it does not
+        :param takes_part: False if the node is absent or catching up. The sample is then dropped, because it does not
             reflect the cluster's throughput.
         """
         applied = self._metrics.performed
@@ -96,7 +97,10 @@ class StandingPeriod(msgspec.Struct):
 
 
 def state_of(member: dict[str, Any], stopped: Container[int] = ()) -> str:
-    """Return the state to display for a member.  The standing in the log applies only to its registered disk.
+    """Return the state that the dashboard displays for a member.
+
+    This is the member's standing, unless the member has not joined yet, runs on a disk that the cluster has not
+    registered, is unreachable from this node, or was shut down cleanly.
 
     :param stopped: the IDs of the members that shut down cleanly.
     """
@@ -128,7 +132,7 @@ class StandingTimeline:
         self.absences: deque[dict[str, Any]] = deque(maxlen=ABSENCES_MAX)
 
     def observe(self, status: dict[str, Any], now_ms: int, unix_s: float) -> None:
-        """Record the changes of standing since the previous status."""
+        """Compare the node's ``status`` with the previous one, and record each change of a member's standing."""
         master = master_of(status)
         for member in status["members"]:
             self._note(member, state_of(member, status.get("stopped", ())), member["node_id"] == master, now_ms)
@@ -141,7 +145,7 @@ class StandingTimeline:
         node_id, kind = member["node_id"], member["kind"] or ""
         due_ms = now_ms + member["remaining_ms"] if member["kind"] and member["expected_ms"] else None
         period = self._now.get(node_id)
-        is_late = due_ms == now_ms  # the status does not report by how much
+        is_late = due_ms == now_ms  # the status reports 0 ms remaining however overdue the absence is
         if period is None or (period.state, period.is_master, period.kind) != (state, is_master, kind):
             self._end(node_id, now_ms)
             period = self._now[node_id] = StandingPeriod(node_id, now_ms, state, is_master, kind, due_ms)

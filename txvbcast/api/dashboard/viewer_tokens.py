@@ -35,7 +35,11 @@ class ViewerTokens:
     wall_s: Callable[[], float] = time.time
 
     def issue(self, auth: AuthContext) -> list[dict[str, Any]]:
-        """Return each other node's address and a token for the caller.  An empty token means a separate login."""
+        """Return each other node's dashboard address, with a token that lets the caller view the dashboard there.
+
+        The token is empty for a node that has shared no signing key. The caller must then log in to that node
+        separately.
+        """
         return [
             {
                 "node_id": node_id,

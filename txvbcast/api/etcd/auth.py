@@ -72,8 +72,8 @@ _ALLOWED: Final[Mapping[int, Allowed]] = {
     PermissionType.READWRITE: Allowed.WRITE,
 }
 _TYPES: Final = {allowed: number for number, allowed in _ALLOWED.items()}
-#: The range of all keys. Only ``read`` and ``write`` report it; like etcd's ``root``, the other built-in roles list no
-#: permissions.
+#: The range of all keys, which RoleGet reports for the built-in roles ``read`` and ``write``. The other built-in roles
+#: list no permissions, like etcd's ``root``.
 _EVERYTHING: Final = {"key": b"", "range_end": b"\0"}
 _BUILT_IN: Final = {"read": PermissionType.READ, "write": PermissionType.READWRITE}
 

@@ -37,10 +37,10 @@ class KeyHistoryView(Protocol):
 
     @property
     def end(self) -> int:
-        """The position after the last event, which is the total number of events so far."""
+        """The position after the last event in the key history, which equals the total number of events so far."""
 
     def since(self, position: int, /) -> Iterator[KeyEvent]:
-        """Iterate over the events from ``position`` onwards."""
+        """Iterate over the key events from history position ``position`` onwards."""
 
     def position_after(self, revision: int, /) -> int:
         """Return the position after the last event of ``revision``."""
@@ -103,10 +103,14 @@ class BackendHost(BatchSubmitter, Protocol):
 
     @property
     def serves_local_reads(self) -> bool:
-        """Whether a read may skip the read barrier."""
+        """Whether this node may serve a serializable read from its own data, without first confirming that it is up to
+        date.
+        """
 
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
-        """Fires once this node has applied everything that was committed at the time of the call."""
+        """Return a Deferred that fires once this node has applied everything that was committed at the time of the
+        call.
+        """
 
     def move_master(self, to: int, /) -> Deferred[None]:
         """Hand mastership over to node ``to``."""

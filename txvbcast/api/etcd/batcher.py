@@ -15,7 +15,10 @@ from txvbcast.wire.messages import Label, Mode
 
 @attrs.frozen
 class BatchSink:
-    """A :class:`txvbcast.node.submissions.OutcomeSink` that fires one Deferred per command of a submission."""
+    """The receiver of the outcomes of a batch of commands, which fires each command's Deferred.
+
+    Implements :class:`txvbcast.node.submissions.OutcomeSink`.
+    """
 
     waiting: Sequence[Deferred[bytes]]
 
@@ -75,7 +78,7 @@ class CommandBatcher:
         self._bytes += len(payload)
         self._waiting.append(outcome)
         if len(self._payloads) >= limits.pending or self._bytes >= limits.flight_bytes:
-            self._flush()  # a submission is accepted or rejected as a whole
+            self._flush()  # keep it within the limits, because the node accepts or rejects it as a whole
         elif len(self._payloads) == 1:
             self._later(self._flush)
         return outcome

@@ -157,6 +157,8 @@ class ClusterService:
     # --- health -------------------------------------------------------------------------------------
 
     def health(self, request: Any, caller: CallInfo) -> Any:
-        """Report SERVING if the node knows a master, and NOT_SERVING otherwise."""
+        """Handle the gRPC health check: report SERVING if this node currently knows of a master, and NOT_SERVING
+        otherwise.
+        """
         serves = bool(self._node.driver.replica.master)
         return HealthCheckResponse(status=ServingStatus.SERVING if serves else ServingStatus.NOT_SERVING)

@@ -139,7 +139,11 @@ class KvService:
     # --- operation responses ----------------------------------------------------------------------
 
     def _retained(self, position: int) -> int:
-        """Return a history position, or report an unknown outcome if a snapshot or a revision jump has discarded it."""
+        """Return ``position`` after checking that the key history still contains it.
+
+        :raises CallError: if installing a snapshot or restoring the cluster has discarded that part of the history. The
+            response cannot be built then, so the client receives a timeout, which means that the outcome is unknown.
+        """
         if position < self._node.store.history.begin:
             raise TIMED_OUT
         return position

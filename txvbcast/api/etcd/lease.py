@@ -177,7 +177,7 @@ class KeepAlive:
         self._end_if_done()
 
     def ready(self) -> None:
-        """Do nothing: there is only one small response per request, so none are held back."""
+        """Do nothing when the send buffer drains. Keep-alive responses are small, so they are never held back."""
 
     def lost(self) -> None:
         """Cancel the outstanding renewals."""

@@ -12,7 +12,8 @@ class Limits:
     :ivar message_bytes_max: the maximum size of a request. As in etcd, this is 512 KiB above the limit for a write, so
         that a slightly oversized write gets the specific "request is too large" error.
     :ivar streams_max: the maximum number of concurrent calls on one connection.
-    :ivar connections_max: the maximum number of connections with calls in progress. A few more may be open.
+    :ivar connections_max: the maximum number of connections with calls in progress. A few idle connections are allowed
+        in addition.
     """
 
     message_bytes_max: int = 5 << 19

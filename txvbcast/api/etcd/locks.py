@@ -130,10 +130,11 @@ class LockService:
     # --- waiting ------------------------------------------------------------------------------------
 
     async def _queue(self, request: Any, value: bytes | None) -> QueuePosition:
-        """Add a key to the queue under a name, and wait until it is the oldest key there.
+        """Queue for the lock or election in ``request``: create a key under its name, and wait until that key is the
+        oldest.
 
-        If the client cancels, its key is removed so that it does not block others. If it cancels before the key's write
-        has completed, and supplied its own lease, the key may remain until that lease ends.
+        If the client cancels, its key is removed so that it does not block other clients. If it cancels before the
+        key's write has completed, and supplied its own lease, the key may remain until that lease ends.
 
         :param value: the value to store, even if the key already exists. None leaves an existing value unchanged.
         """
@@ -177,12 +178,18 @@ class LockService:
             await self._wait_for_deletion(max(earlier), own)
 
     def _exists(self, created: int, name: str) -> bool:
-        """Compare the creation revision too: one entry or snapshot can delete a key and create it again."""
+        """Return whether the key ``name`` exists and still has the creation revision ``created``.
+
+        The revision matters because a key can be deleted and created again within one log entry or snapshot.
+        """
         row = self._node.store.values.get(name)
         return row is not None and row.created == created
 
     def _wait_for_deletion(self, *keys: tuple[int, str]) -> Deferred[None]:
-        """Fire when one of these keys, each a creation revision and a name, is deleted."""
+        """Return a Deferred that fires when any of ``keys`` is deleted.
+
+        Each key is given as (creation revision, name).
+        """
 
         def check() -> None:
             if not deleted.called and not all(self._exists(*key) for key in keys):
@@ -202,7 +209,9 @@ class LockService:
         return lease
 
     def _renew(self, lease: int) -> None:
-        """Renew an implicit lease periodically, until it has no keys or a renewal fails."""
+        """Periodically renew a lease that the node granted for a client that supplied none, until it has no keys or a
+        renewal fails.
+        """
         if self._node.store.held.get(lease):
             renewed = self._node.leases.keep(lease)
             renewed.addCallback(lambda _: self._clock.callLater(IMPLICIT_LEASE_S / 3, self._renew, lease))
@@ -222,7 +231,10 @@ class LockService:
 
 @contextmanager
 def _failing_as_client() -> Iterator[None]:
-    """Report every failure with code UNKNOWN, like etcd, whose lock and election services are clients themselves."""
+    """Convert every CallError in the block to code UNKNOWN.
+
+    This matches etcd, whose lock and election services call the KV service as a client and lose its status codes.
+    """
     try:
         yield
     except CallError as error:
@@ -286,7 +298,7 @@ class Observer:
         self._stream.send(LeaderResponse(header=self._node.header(), kv=found))
 
     def half_closed(self) -> None:
-        """Keep the stream open, because the client is still listening."""
+        """Keep the stream open after the client has finished sending, because it still reads responses."""
 
     def lost(self) -> None:
         """Stop observing the election."""

@@ -32,7 +32,10 @@ _VALIDATORS: Final[Mapping[str, Callable[[Any], None]]] = {
 
 
 def denial(auth: AuthContext, path: str = "") -> CallError:
-    """Return etcd's error for a denied call. Its Lock and Election services report every failure as UNKNOWN."""
+    """Return etcd's error for a call that is denied permission.
+
+    The code is UNKNOWN if ``path`` belongs to the Lock or Election service, because etcd reports all their failures so.
+    """
     error = DENIED if auth.user else NO_USER_NAME
     return CallError(Code.UNKNOWN, error.message) if path.startswith("/v3") else error
 
@@ -72,7 +75,11 @@ class PermissionGuard:
         return method.call(request, caller)
 
     def _open(self, requirement: Requirement, open: StreamHandler, stream: CallStream) -> StreamReceiver:
-        """Open a stream if permitted. Watch and Observe check each request themselves, so that others can succeed."""
+        """Open a stream if the caller has the required permission.
+
+        Watch and Observe streams are always opened. They check each request's key range themselves, so that one denied
+        watch does not end the other watches on the stream.
+        """
         auth = stream.caller.auth
         if requirement is READ_KEYS:
             return open(stream)

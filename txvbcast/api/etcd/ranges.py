@@ -38,9 +38,9 @@ _BOUNDS: Final = (
 
 
 def range_chunks(request: Any, found: Iterator[Row], header: Any) -> Iterator[Any]:
-    """Yield the response to a Range request, given the keys found in its range.
+    """Yield the response to a Range request in chunks, given the keys found in its range.
 
-    The chunks follow the rules of :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
+    Merging the chunks gives the whole response; see :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
     """
     if not request.range_end and not any(getattr(request, name) for name, _, _ in _BOUNDS):
         rows = list(found)  # the common case: a single key needs no sorting and no limit

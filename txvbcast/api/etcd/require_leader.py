@@ -15,8 +15,8 @@ from txvbcast.api.grpc.calls import CallStream, Method, StreamHandler, StreamRec
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.clock import Clock, Timer
 
-#: How often to check for a master, and how many consecutive checks must fail before the streams are ended. No election
-#: takes that long.
+#: How often to check for a master, and how many consecutive checks must fail before "require leader" streams are ended.
+#: A normal election finishes sooner.
 POLL_INTERVAL_S: Final = 1.0
 FAILED_POLLS_MAX: Final = 4
 
@@ -48,7 +48,11 @@ class _Guarded:
 
 
 class LeaderGuard:
-    """A wrapper that rejects "require leader" calls without a master, and ends such streams if none returns."""
+    """The enforcer of etcd's "require leader" option.
+
+    It rejects such calls while there is no master, and ends such streams once there has been no master for several
+    seconds.
+    """
 
     def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node

@@ -66,10 +66,10 @@ class Snapshot:
         self._service.clock.callLater(0.0, self._send_next)
 
     def half_closed(self) -> None:
-        """Keep the stream open, because the client is still listening."""
+        """Keep the stream open after the client has finished sending, because it still reads responses."""
 
     def ready(self) -> None:
-        """Resume the transfer now that the client has caught up."""
+        """Resume the snapshot transfer, now that the client has read the pending data."""
         self._send_next()
 
     def lost(self) -> None:

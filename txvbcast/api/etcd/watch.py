@@ -159,7 +159,9 @@ class WatchService:
         self.watches.remove(watch.key_range, watch)
 
     def _on_applied(self) -> None:
-        """Dispatch the changes of one entry, or of all the entries that a snapshot replaces."""
+        """Send watches the key events of the log entry just applied, or of all entries covered by a snapshot just
+        installed.
+        """
         store = self.node.store
         position, self._position = self._position, store.history.end
         revision, self._revision = self._revision, store.revision
@@ -294,9 +296,10 @@ class WatchStream:
         self._send_progress()
 
     def _send_progress(self) -> None:
-        """Answer a progress request once no watch is behind: the client relies on having every event up to there.
+        """Answer a pending progress request once no watch on this stream is lagging.
 
-        As in etcd, the request is dropped if a watch has not started yet.
+        The client takes the response to mean that it has every event up to that revision. As in etcd, the request is
+        dropped if a watch has a start revision in the future.
         """
         if self._progress_requested and not any(watch.is_behind for watch in self._watches.values()):
             self._progress_requested = False
@@ -304,7 +307,11 @@ class WatchStream:
                 self._send(-1)
 
     def _has_started(self, watch: EtcdWatch) -> bool:
-        """Clients resume after the last progress notification, so an earlier one would make them repeat events."""
+        """Return whether the store has reached the watch's start revision.
+
+        No progress notification may be sent before then. A client resumes after the revision of the last notification,
+        so it would receive events from before its start revision.
+        """
         revision: int = self._node.store.revision
         return watch.start_revision <= revision
 
@@ -357,7 +364,7 @@ class WatchStream:
         self._send(watch.id, canceled=True, compact_revision=self._node.store.watched_from)
         self._send_progress()
 
-    # --- progress notifications, lifecycle---------------------------------------------------------
+    # --- progress notifications, lifecycle --------------------------------------------------------
 
     def _notify_idle_watches(self) -> None:
         self._timer = self._service.clock.callLater(POLL_INTERVAL_S, self._notify_idle_watches)
@@ -377,7 +384,7 @@ class WatchStream:
         self._service.remove(watch)
 
     def half_closed(self) -> None:
-        """Keep the stream open, because the client is still listening."""
+        """Keep the stream open after the client has finished sending, because it still reads responses."""
 
     def ready(self) -> None:
         """Resume the lagging watches now that the client has read the pending data."""

@@ -1,1 +1,1 @@
-"""A gRPC server and its JSON gateway. This package knows nothing about etcd."""
+"""A gRPC server and its JSON gateway, independent of the etcd services that they serve."""

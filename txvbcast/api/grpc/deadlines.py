@@ -10,7 +10,8 @@ from txvbcast.runtime.clock import Clock, Timer
 #: The timer's resolution. A call expires at most this late, so that nearby deadlines are handled together.
 RESOLUTION_S: Final = 0.01
 
-#: The longest timer delay. A client can specify a timeout that is too large for the reactor.
+#: The longest delay for which the timer is set, because a client can specify a timeout that is too large for the
+#: reactor.
 POLL_INTERVAL_S: Final = 3600.0
 
 

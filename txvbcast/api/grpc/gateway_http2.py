@@ -40,7 +40,10 @@ class WebStream:
             self._stream.expect(self._expected_bytes() - len(self._body))
 
     def _expected_bytes(self) -> int:
-        """Return the body's Content-Length, capped at one byte over the limit, which is also the default."""
+        """Return the expected size of the request body: its Content-Length, capped at one byte over the size limit.
+
+        Without a Content-Length, the result is that cap.
+        """
         length = self._headers.fields.get("content-length", "")
         return min(int(length), self._body_bytes_max + 1) if length.isdecimal() else self._body_bytes_max + 1
 

@@ -83,7 +83,7 @@ def _invalid(message: str) -> CallError:
     return CallError(Code.INVALID_ARGUMENT, message)
 
 
-# --- encoding ----- -----------------------------------------------------------------------
+# --- encoding -----------------------------------------------------------------------------
 
 
 def _to_json(message: Any) -> dict[str, Any]:
@@ -114,7 +114,7 @@ def _writer_of_one(field: FieldDescriptor) -> Callable[[Any], Any]:
     return lambda value: value
 
 
-# --- decoding --- -------------------------------------------------------------------------
+# --- decoding -----------------------------------------------------------------------------
 
 
 def _arguments(kind: Descriptor, document: Any, depth: int) -> dict[str, Any]:

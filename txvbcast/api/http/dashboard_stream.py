@@ -53,7 +53,10 @@ class Viewer(ServerSentEvents):
         self._greet()
 
     def _greet(self) -> None:
-        """Send the other nodes' addresses and the viewer's permissions, if they changed or the tokens need renewal."""
+        """Send the browser the other nodes' addresses, viewer tokens for them, and the viewer's permissions.
+
+        Nothing is sent unless the addresses or permissions have changed, or the tokens are due for renewal.
+        """
         greeting = (dict(self._tokens.others()), self._may_operate())
         now_s = self._clock.seconds()
         if greeting == self._greeting and now_s < self._greeted_s + TOKEN_RENEWAL_S:

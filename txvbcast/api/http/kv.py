@@ -102,7 +102,9 @@ class KeyRequests:
         return found
 
     async def wait_until_current(self, query: dict[str, str]) -> None:
-        """Wait for a read barrier, unless the client asked for a local read and the node can serve one."""
+        """Wait until a read on this node is linearizable, unless the client asked for a local read and the node can
+        serve one.
+        """
         consistency = parsing.choice("consistency", query.get("consistency", "linearizable"), CONSISTENCIES)
         timeout_s = parsing.timeout_s(query)
         if consistency == "linearizable" or not self._node.serves_local_reads:

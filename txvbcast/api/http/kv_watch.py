@@ -75,7 +75,11 @@ class KeyWatch(ServerSentEvents):
             self._check.addErrback(lambda failure: failure.trap(CancelledError))
 
     async def _check_start(self) -> None:
-        """Find out whether this node is lagging, or the client's position is from a log that the cluster has lost."""
+        """Check a watch whose start position is beyond the last entry that this node has applied.
+
+        After a read barrier, either this node has caught up, or the position is beyond the end of the cluster's log, as
+        after a restore from a backup. In that case the client receives a gap event.
+        """
         while self._seen > self._node.applied and not self._is_beyond_log:
             try:
                 await self._node.read_barrier()
@@ -129,7 +133,7 @@ class KeyWatch(ServerSentEvents):
     def _send_part(self, part: EntryPart) -> None:
         self._position = part.place
         if part.seq <= self._seen:
-            return  # the client wants only later ones
+            return  # the client asked only for later entries
         if part.changes or self._begun and part.is_last:
             self._request.write(frame(part))
             self._begun = not part.is_last

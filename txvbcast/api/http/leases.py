@@ -137,7 +137,10 @@ def _lease_json(lease: int, time: LeaseTime) -> dict[str, Any]:
 
 
 def _check_id(lease: int) -> None:
-    """Raise not-found for an out-of-range lease ID, which other nodes could not even decode."""
+    """Raise a not-found problem if a lease ID is too large to exist.
+
+    The master could not decode a request for such an ID.
+    """
     if lease > NUMBER_MAX:
         raise no_such_lease(lease)
 

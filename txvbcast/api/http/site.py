@@ -1,4 +1,6 @@
-"""The HTTP server beneath the routes: body size limits, authentication, cross-site protection and responses."""
+"""The HTTP server that handles each request before it is routed: body size limits, authentication, cross-site
+protection and response helpers.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,8 @@ _log = Logger()
 #: Maximum length of a client's string that is quoted in a message.
 _QUOTED_CHARS_MAX: Final = 80
 
-#: The paths that count as client traffic.  All others are for operators, and are served even under overload.
+#: The paths that count as client traffic, which is rejected under overload. All other paths are for operators, and are
+#: always served.
 _CLIENT_PATHS = (b"/v1/tx", b"/v1/kv", b"/v1/leases", b"/v1/events")
 
 _PROBLEM_KIND = b"application/problem+json"

@@ -100,7 +100,10 @@ class ServerSentEvents(ABC):
 
     @abstractmethod
     def _pump(self) -> None:
-        """Write events until paused or none are left.  In the latter case, close a stream that does not follow."""
+        """Write pending events until the transport is paused or none are left.
+
+        If none are left and the client did not ask to follow new events, close the stream.
+        """
 
     @abstractmethod
     def _subscribe(self) -> Callable[[], None]:
@@ -109,7 +112,10 @@ class ServerSentEvents(ABC):
     # --- internals ---
 
     def _may_write(self) -> bool:
-        """Return whether the stream is unpaused.  Any write can pause it."""
+        """Return whether the transport accepts more data.
+
+        Check again after each write, because any write can pause it.
+        """
         return not self._paused
 
     def _send_keep_alive(self) -> None:

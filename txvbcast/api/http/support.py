@@ -23,7 +23,7 @@ _COMMANDS: Final = ("argv", "command")
 
 
 class Support:
-    """The collector of a node's diagnostic data.
+    """The collector of a node's data for a diagnostic bundle.
 
     :param config: returns the current configuration.
     :param recent_log: returns the last lines of the process log.

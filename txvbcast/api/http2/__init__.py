@@ -1,1 +1,1 @@
-"""An HTTP/2 server (RFC 9113). This package knows nothing about gRPC."""
+"""An HTTP/2 server (RFC 9113), independent of the gRPC layer that uses it."""

@@ -11,15 +11,15 @@ from typing import Final
 from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError
 from txvbcast.runtime.clock import Clock
 
-#: The maximum number of such frames since the last completed response.
+#: The maximum number of control frames (pings, settings, resets, empty frames) since the last completed response.
 CONTROL_FRAMES_MAX: Final = 10_000
 
-#: The additional allowance per second, for clients that only listen to streams.
+#: The number of additional control frames allowed per second, for clients that only read long-lived streams.
 CONTROL_FRAMES_PER_S: Final = 1_000
 
 
 class ControlFrameLimiter:
-    """The flood limit of one connection.
+    """The rate limiter for one connection's HTTP/2 control frames, such as pings, settings and resets.
 
     :ivar count: the control frames received since the last completed response, minus the time-based allowance.
     """

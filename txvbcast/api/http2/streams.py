@@ -9,7 +9,8 @@ from txvbcast.api.http2.frames import END_HEADERS, HEADERS, WINDOW_BYTES, ErrorC
 from txvbcast.api.http2.writer import FrameWriter, OutStream
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
-#: A stream's initial receive window. This limits the memory that each stream can hold without a receive budget.
+#: A stream's initial receive window. It limits the memory that a stream can use without a reservation from the port's
+#: receive budget.
 CREDIT_BYTES: Final = 16_384
 
 #: The lowest valid receive window. Until the client has seen our SETTINGS, it may use HTTP/2's larger default window.
@@ -107,7 +108,8 @@ class Http2Stream(OutStream):
     # --- the request ---
 
     def expect(self, size_bytes: int) -> None:
-        """Open the receive window for more request data, reserving receive budget first if the message is large.
+        """Open the receive window for more request data. A large message first has to reserve memory from the port's
+        receive budget.
 
         :param size_bytes: the bytes missing from a partially received message, or 0 if there is none.
         """
@@ -133,15 +135,17 @@ class Http2Stream(OutStream):
             self._owner.budget.mark_active(self)
 
     def on_budget_available(self) -> None:
-        """Open the receive window for the rest of a large message, now that budget is reserved for it."""
+        """Open the receive window for the rest of a large message, now that memory is reserved for it."""
         self._grant(self._wanted_bytes)
 
     def on_stalled(self) -> None:
-        """Reset the stream, because its large message has stalled while others are waiting for budget."""
+        """Reset the stream, because its partially received message has stalled while other requests are waiting for
+        memory.
+        """
         self._owner.reset(self, ErrorCode.ENHANCE_YOUR_CALM)
 
     def release_budget(self) -> None:
-        """Release the receive budget that this stream holds or is waiting for."""
+        """Release the memory that this stream has reserved for a large message, or cancel its wait for that memory."""
         if self._uses_budget:
             self._uses_budget = False
             self._owner.budget.leave(self)

@@ -46,7 +46,9 @@ class OutStream:
         self.last = b""
 
     def on_sent(self) -> None:
-        """Handle the draining of the send buffer. By then ``last`` has also been written, if it is set."""
+        """Called when all of the stream's buffered data has been sent, including the closing frame ``last`` if it is
+        set.
+        """
 
 
 class FrameWriter:

@@ -1,6 +1,7 @@
 """HTTP/1.1 connections and the limit on their number.
 
-At the limit, a new connection evicts one that has no complete request.  Connections that wait for a response are kept.
+At the limit, a new connection evicts one that is idle or still sending its request. Connections that are waiting for a
+response are kept.
 """
 
 from __future__ import annotations
@@ -45,17 +46,17 @@ class ApiChannel(HTTPChannel):
         self.auth = auth
 
     def reserve_budget(self, body_bytes: int) -> None:
-        """Reserve receive budget for a request body, and pause reading until it is available."""
+        """Reserve memory for a request body from the port's receive budget, and pause reading until it is available."""
         budget: ReceiveBudget = self.site.budget
         if not budget.enter(self, body_bytes):
             self.transport.pauseProducing()
 
     def on_budget_available(self) -> None:
-        """Resume reading, now that receive budget is reserved for the body."""
+        """Resume reading, now that memory is reserved for the request body."""
         self.transport.resumeProducing()
 
     def on_stalled(self) -> None:
-        """Time the request out, because its body has stalled while others wait for receive budget."""
+        """Time the request out, because its body has stalled while other requests are waiting for memory."""
         self.site.budget.leave(self)
         self.timeoutConnection()
 
@@ -68,7 +69,7 @@ class ApiChannel(HTTPChannel):
             super().resetTimeout()  # type: ignore[no-untyped-call]
 
     def allContentReceived(self) -> None:
-        """Release the receive budget, and mark the connection as waiting for a response."""
+        """Release the memory reserved for the request body, and mark the connection as waiting for a response."""
         self.site.budget.leave(self)
         self.site.limiter.mark_busy(self)
         super().allContentReceived()  # type: ignore[no-untyped-call]
@@ -97,7 +98,7 @@ class LimitedConnection(Protocol):
     """A connection that counts towards a :class:`ConnectionLimiter`."""
 
     def timeoutConnection(self) -> None:
-        """Close the connection, which has no complete request, to free its slot."""
+        """Close this connection, which is idle or still sending its request, to make room for another client."""
 
 
 class ConnectionLimiter:

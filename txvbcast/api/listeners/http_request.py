@@ -82,7 +82,10 @@ class BoundedRequest(Request):
         return None if value is None else value.decode("latin-1")
 
     def gotLength(self, length: int | None) -> None:
-        """Reserve receive budget for the body, or reject one that is far too large.  ``length`` is None if chunked."""
+        """Reserve memory for the request body, or reject a body that is far too large.
+
+        ``length`` is None for a chunked body.
+        """
         self.content = BytesIO()
         if length is not None and length > self.bytes_max + EXCESS_BYTES_MAX:
             self._cut_off_client()

@@ -80,7 +80,10 @@ class ListenerSet:
             tls.use(credentials)
 
     def for_native(self, port: Any) -> TlsSniffer:
-        """Return the listener for the native port, whose protocol itself reports unexpected TLS handshakes."""
+        """Return the listener for the native client port.
+
+        If TLS is disabled, the native protocol itself rejects TLS handshakes.
+        """
         return self._listener("client", port, (), tls12=False)
 
     def for_http(self, site: Any) -> TlsSniffer:
@@ -132,7 +135,9 @@ class ListenerSet:
             del self._plaintext_seen[next(iter(self._plaintext_seen))]
 
     def _report_rejected(self, address: str, port: str) -> None:
-        """Raise a rate-limited event for a rejected plaintext client, which may predate the switch to TLS-only."""
+        """Emit a rate-limited event for a rejected plaintext client, so that operators can find clients not yet
+        configured for TLS.
+        """
         if self._is_new((address, port)):
             reason = f"rejected a plaintext client at {address}, because listen.{port} requires TLS; {_ADVICE[port]}"
             self._emit("program_refused", reason, {"address": address, "port": port})
@@ -154,7 +159,7 @@ class ListenerSet:
         self._is_open = is_open
 
     def is_own_name(self, host: str) -> bool:
-        """Return whether a ``Host`` header is valid for this node.  Any host is, unless the node is TLS-only."""
+        """Return whether a ``Host`` header is valid for this node. Every host is valid unless the node is TLS-only."""
         return self._is_open or is_own_name(host, self._names)
 
     def _own_names(self) -> tuple[str, ...]:

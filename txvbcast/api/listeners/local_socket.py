@@ -55,10 +55,10 @@ def is_own(uid: int) -> bool:
 
 
 def _may_serve(uid: int) -> bool:
-    """Return whether a command trusts a node that runs as ``uid``.
+    """Return whether a ``vbcast`` command may trust a local socket whose server runs as user ``uid``.
 
-    Besides root and the caller's own user, root also trusts system accounts, which run nodes as services, and the user
-    who invoked sudo.
+    Every user trusts root and their own user ID. Root also trusts system accounts, which run nodes as services, and the
+    user who invoked sudo.
     """
     if is_own(uid):
         return True

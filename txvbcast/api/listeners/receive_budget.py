@@ -11,10 +11,11 @@ from typing import Any, Final, Protocol
 
 from txvbcast.runtime.sockets import READ_BYTES
 
-#: The budget of one port.  By default, a request that fits in a single socket read needs no reservation.
+#: The memory that one port may spend on partially received requests. By default, a request that fits in a single socket
+#: read needs no reservation.
 BUDGET_BYTES: Final = 64 * 1024 * 1024
 
-#: How long a request with a reservation may stall while others are waiting.
+#: How long a request that has reserved memory may stall while other requests are waiting for memory.
 STALL_S: Final = 2.0
 
 
@@ -22,10 +23,12 @@ class BudgetWaiter(Protocol):
     """A connection with a partially received request."""
 
     def on_budget_available(self) -> None:
-        """Resume reading, because the budget has been reserved."""
+        """Resume reading the request, because memory has now been reserved for it."""
 
     def on_stalled(self) -> None:
-        """Abandon the request and release its budget, because it has stalled while others are waiting."""
+        """Abandon the request and release its memory, because it has stalled while other requests are waiting for
+        memory.
+        """
 
 
 class ReceiveBudget:
@@ -46,7 +49,7 @@ class ReceiveBudget:
         self._next_check: Any = None  # an IDelayedCall while others wait
 
     def enter(self, waiter: BudgetWaiter, size_bytes: int) -> bool:
-        """Reserve budget for a request, unless it already has a reservation.
+        """Reserve memory for a partially received request, unless it already has a reservation.
 
         :param size_bytes: the request's full size, which must not exceed the whole budget.
         :return: False if the request has to wait; ``waiter.on_budget_available`` is called later.
@@ -65,7 +68,7 @@ class ReceiveBudget:
         self._stalled.discard(waiter)
 
     def leave(self, waiter: BudgetWaiter) -> None:
-        """Release the budget of a completed or abandoned request, and pass it on to waiting requests."""
+        """Release the memory reserved for a completed or abandoned request, and assign it to waiting requests."""
         self._waiting.pop(waiter, None)
         self._stalled.discard(waiter)
         self._free_bytes += self._reserved.pop(waiter, 0)

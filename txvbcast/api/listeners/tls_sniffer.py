@@ -94,7 +94,10 @@ class TlsSniffer(Factory):
     # --- called by the connections ---
 
     def begin_handshake(self, host: str, timeout: Callable[[], None]) -> IDelayedCall | None:
-        """Count a new handshake and return its timeout call, or None if ``host`` has too many in progress."""
+        """Count a new TLS handshake from ``host``, and schedule ``timeout`` for when it has taken too long.
+
+        :return: the delayed call, or None if ``host`` has too many handshakes in progress.
+        """
         if self._handshakes[host] >= HANDSHAKES_MAX:
             return None
         self._handshakes[host] += 1

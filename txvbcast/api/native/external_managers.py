@@ -1,4 +1,6 @@
-"""Deliver work to external resource managers over the native port."""
+"""Answer the long polls with which external resource managers fetch transactions and vote requests over the native
+port.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from txvbcast.wire import client_messages as m
 
 
 class ExternalManagerHost:
-    """An external resource manager, with the queries that are waiting for its work.
+    """An external resource manager on this node, with the clients' long polls that are waiting for new transactions.
 
     :param later: calls a function at the end of the current reactor turn, when no entry is partially applied.
     """
@@ -24,7 +26,7 @@ class ExternalManagerHost:
         manager.subscribe(self._on_work)
 
     def wait(self, wake: Callable[[], None]) -> None:
-        """Call ``wake`` once, when there may be new work."""
+        """Call ``wake`` once, when there may be new transactions or vote requests for a client."""
         self._waiting[wake] = None
 
     def forget(self, wake: Callable[[], None]) -> None:
@@ -51,10 +53,10 @@ def served(
 
 
 class ExternalManagerQueries:
-    """The external resource managers' work queries on one connection.
+    """The long polls (AskWork queries) that external resource managers have sent on one connection.
 
-    :param ready: called with a query that can now be answered.  The query returns through :meth:`ask_work` once the
-        client is reading.
+    :param ready: called with a waiting query that can now be answered. The caller passes it to :meth:`ask_work` again
+        once the connection can accept a response.
     """
 
     def __init__(self, ready: Callable[[m.AskWork], None]) -> None:
@@ -64,9 +66,9 @@ class ExternalManagerQueries:
         self._waiting: dict[int, Callable[[], None]] = {}
 
     def ask_work(self, served: ExternalManagerHost, query: m.AskWork, applied: int) -> m.Work | None:
-        """Return the next work, or None if the query has to wait.
+        """Return the next transactions or vote requests for a client's long poll, or None if the query has to wait.
 
-        A waiting query is answered later, unless the application moves to another connection.
+        A waiting query is answered later, unless the client moves to another connection.
         """
         registration = self._outstanding.get(query.query)
         if registration is None:
@@ -86,7 +88,9 @@ class ExternalManagerQueries:
         self._ready(query)
 
     def forget(self, query: int) -> None:
-        """Cancel a work query and end its registration, because the application stopped or moved to another node."""
+        """Cancel a long poll and detach its client from the resource manager, because the client stopped or moved to
+        another node.
+        """
         registration = self._outstanding.pop(query, None)
         if registration is not None:
             wake = self._waiting.pop(query, None)
@@ -95,7 +99,7 @@ class ExternalManagerQueries:
             self._leave(registration)
 
     def leave(self) -> None:
-        """Cancel all work queries and end all registrations on this connection."""
+        """Cancel all long polls on this connection, and detach their clients from the external resource managers."""
         for query in tuple(self._outstanding):
             self.forget(query)
         for registration in tuple(self._registered):

@@ -31,7 +31,8 @@ WATCHES_MAX: Final = 1024
 class WatchedKv:
     """A key-value store that clients can read, with the watches that are waiting for its changes.
 
-    :ivar leases: the store's lessor, or None if its leases are not timed.
+    :ivar leases: the lessor that tracks the expiry of this store's leases, or None if the store does not support
+        leases.
     """
 
     def __init__(
@@ -50,7 +51,10 @@ class WatchedKv:
 def stores(
     key_values: Iterable[KeyValueManager], leases: LeaseControl | None, later: Callable[[Callable[[], None]], None]
 ) -> Mapping[str, WatchedKv]:
-    """Wrap a node's key-value stores, and index them by name.  Only the first store gets the lessor."""
+    """Wrap a node's key-value stores, and index them by name.
+
+    Only the first store supports leases, so only it gets ``leases``.
+    """
     return {kv.name: WatchedKv(kv, None if index else leases, later) for index, kv in enumerate(key_values)}
 
 
@@ -65,8 +69,8 @@ class _Watch:
 class KeyQueries:
     """The watch queries on one connection.
 
-    :param ready: called with a query that can now be answered.  The query returns through :meth:`ask_changes` once the
-        client is reading.
+    :param ready: called with a waiting query that can now be answered. The caller passes it to :meth:`ask_changes`
+        again once the connection can accept a response.
     """
 
     def __init__(self, ready: Callable[[m.AskChanges], None]) -> None:
@@ -89,10 +93,11 @@ class KeyQueries:
     # --- changes --------------------------------------------------------------------------------
 
     def ask_changes(self, store: WatchedKv, query: m.AskChanges, applied: int) -> ToClient | None:
-        """Return the changes that the query asks for, or None if it has to wait for some.
+        """Return the key changes that a watch query asks for, or None if it has to wait for a change.
 
-        :param applied: the last applied seq. A query that starts beyond it must have passed a read barrier, so that
-            it is known to be beyond the end of the cluster's log.
+        :param applied: the seq of the last entry that this node has applied. If the query starts after it, the caller
+            must have completed a read barrier first, because the query is then treated as starting beyond the end of
+            the cluster's log.
         """
         state: Any = store.kv.store
         if not state.revision:

@@ -59,7 +59,11 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
 
 
 def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:
-    """Return the permission that must be held while a query waits, or None if it is checked only once."""
+    """Return the permission that the caller must keep while a long poll or subscription is open, as an action and a key
+    range.
+
+    Return None for other queries, whose permissions are checked only once.
+    """
     match query:
         case m.AskChanges():
             return Action.READ, with_prefix(query.prefix.encode())

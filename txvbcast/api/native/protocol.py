@@ -138,7 +138,7 @@ class ClientProtocol(TwistedProtocol):
         self._connection.reject(reason)
 
     def _leave(self, reason: str) -> None:
-        """Enter the closing state, which every disconnect goes through.  Log ``reason`` unless it is empty."""
+        """Enter the closing state and release the connection's resources. Log ``reason`` unless it is empty."""
         self._clear_deadline()
         if self._closing():
             return
@@ -190,7 +190,7 @@ class ClientProtocol(TwistedProtocol):
             self._on_partial_frame()
 
     def _on_partial_frame(self) -> None:
-        """Reserve receive budget for a partially received frame, and start its deadline."""
+        """Reserve memory for a partially received frame, and start the timeout within which the rest must arrive."""
         if not self._port.budget.enter(self, self._decoder.begun_bytes):
             self._awaits_budget, self._partial = True, False
             self._clear_deadline()
@@ -200,15 +200,17 @@ class ClientProtocol(TwistedProtocol):
             self._set_deadline(FRAME_S, self._on_frame_timeout)
 
     def on_budget_available(self) -> None:
-        """Resume reading a partial frame, now that receive budget is reserved for it."""
+        """Resume reading a partially received frame, now that memory is reserved for it."""
         self._awaits_budget = False
         if not self._full:
             self._on_partial_frame()
             self._tcp.resumeProducing()
 
     def on_stalled(self) -> None:
-        """Reject the client, because its partial frame has stalled while others wait for receive budget."""
-        if not self._full:  # otherwise it is the node that has stopped reading
+        """Reject the client, because its partially received frame has stalled while other clients are waiting for
+        memory.
+        """
+        if not self._full:  # otherwise the stall is due to this node having paused reading
             self._connection.refuse(
                 "a partial message stalled while other clients were waiting for memory; send smaller messages"
             )
@@ -316,9 +318,9 @@ class ClientPort(Factory):
     """The protocol factory of the native client port.
 
     :param reactor: provides IReactorTime.
-    :param hello_timeout_s: see :data:`HELLO_TIMEOUT_S`.
-    :param unread_bytes_max: see :data:`UNREAD_BYTES_MAX`.
-    :param unread_s: see :data:`UNREAD_S`.
+    :param hello_timeout_s: how long a new connection may take to send ClientHello.
+    :param unread_bytes_max: how many bytes of responses a client may leave unread before it is disconnected.
+    :param unread_s: how long a client may leave responses unread before it is disconnected.
     """
 
     noisy = False
@@ -372,7 +374,11 @@ class ClientPort(Factory):
             next(iter(self._closing)).abort()
 
     def _evict_one(self) -> None:
-        """Evict the connection whose loss matters least: a standby, or else the oldest one without a handshake."""
+        """Close the least valuable connection to make room for a new one.
+
+        That is a connection that a client keeps open only for failover or, if there is none, the oldest connection that
+        has not sent ClientHello.
+        """
         if not self.connections.evict_standby():
             next(iter(self._awaiting_hello)).reject(
                 f"{len(self._awaiting_hello)} connections to this node have not sent ClientHello yet, "

@@ -61,7 +61,7 @@ def kind_of(error: errors.SubmissionError) -> FailureKind:
 
 
 class QueryNode(Protocol):
-    """The part of the driver that queries use.  The driver documents the contracts and errors."""
+    """The methods of the node's driver that queries use. See the driver for their full contracts and errors."""
 
     @property
     def applied(self) -> int:
@@ -80,7 +80,9 @@ class QueryNode(Protocol):
 
     @property
     def serves_local_reads(self) -> bool:
-        """Whether a read may skip the read barrier."""
+        """Whether this node may serve a local read from its own data, without first confirming that it is up to
+        date.
+        """
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
@@ -224,7 +226,8 @@ class QueryHandler:
     def _passed(self, _: object, query: Any) -> None:
         del self._barriers[query.query]
         if isinstance(query, m.Follow) and query.place is not None and self._is_behind(query):
-            # The position is from a log that the cluster has lost, so every retained event is new to the client.
+            # The client's position is beyond the end of the cluster's log, as after a restore from a backup. Every
+            # retained event is therefore new to the client.
             query = msgspec.structs.replace(query, place=m.Place(seq=1, inactive=query.place.inactive))
         self._ready(query)
 
@@ -233,9 +236,9 @@ class QueryHandler:
         if failure.check(CancelledError):
             return
         if isinstance(query, m.Follow):
-            self._ready(query)  # the events themselves report the loss of the quorum
+            self._ready(query)  # subscribe anyway: the events themselves report the loss of the quorum
             return
-        if isinstance(query, m.AskChanges):  # a watch outlasts the loss of the quorum: the client asks again
+        if isinstance(query, m.AskChanges):  # a watch survives the loss of the quorum: the client repeats its query
             assert query.first is not None
             self._send_message(m.Changes(query.query, query.first, told=query.told))
             return
@@ -388,7 +391,10 @@ class QueryHandler:
         return None
 
     def _begin(self, query: m.Follow) -> _Subscriber:
-        """Determine where a subscription starts, and report that position if the client sent one."""
+        """Determine the event at which a subscription starts.
+
+        If the query has a resume position, confirm the start to the client.
+        """
         log, position = self._node.events, query.place
         subscriber = _Subscriber(log.newest_id if query.after is None else max(0, query.after))
         if position is None:
@@ -406,7 +412,7 @@ class QueryHandler:
         return subscriber
 
     def _newest_position(self) -> m.Place:
-        """Return the position just after everything that has happened so far."""
+        """Return the event stream position for a subscription that starts now and receives only future events."""
         epochs = (e["epoch"] + 1 for e in reversed(self._node.events.since(0)) if e["kind"] == "master_changed")
         members = self._node.status()["members"]
         inactive = tuple(member["node_id"] for member in members if member["standing"] == "inactive")
@@ -472,10 +478,10 @@ def _message(query: int, event: interfaces.Event, missed: int = 0) -> m.Event:
 
 
 def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interfaces.Event]:
-    """Return the retained cluster-wide events that come after ``position``.
+    """Return the retained cluster-wide events that come after a subscriber's ``position``.
 
-    An absence can be announced before the log records it.  Such an event has no seq, so it counts as new if the next
-    event about that member is new, or if there is no later one.
+    An absence can be announced before the log records it. Such an event has no seq, so it counts as new if the next
+    event about that member is new, or if there is no later event about that member.
     """
     found = []
     is_next_new: dict[int, bool] = {}
@@ -495,7 +501,7 @@ def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interf
 
 
 def _without_duplicates(events: Iterable[interfaces.Event], inactive: set[int]) -> list[interfaces.Event]:
-    """Drop the inactive events of members that the subscriber already knows to be inactive."""
+    """Drop the events that report a member as inactive when the subscriber has already been told so."""
     found = []
     for event in events:
         if event.get("standing") == "inactive" and event["node_id"] in inactive:

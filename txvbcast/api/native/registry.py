@@ -57,8 +57,8 @@ class ClientConnections:
         """Create the session for a new connection.
 
         :param host: the local address that the client connected to.
-        :param send: sends a message to the client.  It may be called from inside any method of the session.
-        :param hang_up: closes the connection after the last message has been sent.
+        :param send: sends a message to the client. It may be called from inside any method of the session.
+        :param close: closes the connection after the last message has been sent.
         :param peer: the client's address.
         """
         return ClientConnection(self, host, send, close, peer)
@@ -70,9 +70,10 @@ class ClientConnections:
         self._notify_leaving(reason, 0)
 
     def admit(self, connection: ClientConnection, standby: bool) -> str:
-        """Admit a client after its handshake.  Return the reason for rejecting it, or an empty string.
+        """Admit a client after its handshake. Return the reason for rejecting it, or an empty string.
 
-        :param standby: whether this is a standby connection, which never evicts another one.
+        :param standby: whether the client keeps this connection open only for failover. Such a connection never evicts
+            another one.
         """
         if self.leaving:
             return f"{self.leaving}; connect to another node"
@@ -101,7 +102,9 @@ class ClientConnections:
         )
 
     def set_standby(self, connection: ClientConnection, standby: bool) -> None:
-        """Record whether a connection is a standby."""
+        """Record whether the client keeps ``connection`` open only for failover, as opposed to sending requests over
+        it.
+        """
         if standby:
             self._standbys[connection] = None
             connection.queries.on_standby()
@@ -109,7 +112,7 @@ class ClientConnections:
             self._standbys.pop(connection, None)
 
     def evict_standby(self) -> bool:
-        """Evict the oldest standby connection.  Return False if there is none."""
+        """Close the oldest connection that a client keeps open only for failover. Return False if there is none."""
         connection = next(iter(self._standbys), None)
         if connection is not None:
             connection.leave("standby connection evicted to admit an active client")
@@ -126,7 +129,11 @@ class ClientConnections:
         self._standbys.pop(connection, None)
 
     def usable(self) -> tuple[bool, bool]:
-        """Return whether the node serves transactions itself, and whether it forwards them instead."""
+        """Return two flags for the Welcome message: whether this node processes transactions itself, and whether it
+        forwards them.
+
+        It forwards them while it is absent or catching up. Both flags are false if it has no master or no quorum.
+        """
         status = self.node.status()
         has_master = status["master"] is not None and status["quorum"]["ok"]
         is_normal = status["state"] == "normal"

@@ -49,7 +49,7 @@ OUTSTANDING_MAX: Final = 2048
 #: Approximate limit on the size of the results in one message.  The rest follow in further messages.
 RESULTS_BYTES_MAX: Final = 4 * 1024 * 1024
 
-#: A larger result is not sent.
+#: The maximum size of one transaction's result. For a larger result, the client receives an error instead.
 RESULT_BYTES_MAX: Final = 16 * 1024 * 1024
 
 #: Maximum length of a session ID.
@@ -63,7 +63,10 @@ _REASON_CHARS_MAX: Final = 400
 
 
 class ClientNode(QueryNode, Protocol):
-    """The part of the driver that the native port uses.  The driver documents the contracts and errors."""
+    """The methods of the node's driver that the native port uses.
+
+    See the driver for their full contracts and errors.
+    """
 
     @property
     def events(self) -> EventSource:
@@ -72,10 +75,10 @@ class ClientNode(QueryNode, Protocol):
     def submit_validated(
         self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: SubmitSink
     ) -> int:
-        """Submit transactions and return a ticket.  ``sink`` receives one result for each."""
+        """Submit transactions, and report the outcome of each to ``sink``. Return a ticket for :meth:`forget`."""
 
     def forget(self, ticket: int) -> None:
-        """Stop delivering the results for ``ticket``."""
+        """Stop reporting the outcomes of the submission that ``ticket`` identifies."""
 
 
 @attrs.frozen
@@ -99,7 +102,7 @@ class PortInfo:
 
 
 class ConnectionRegistry(Protocol):
-    """A session's view of :class:`txvbcast.api.native.registry.ClientConnections`, which documents the members."""
+    """The part of :class:`txvbcast.api.native.registry.ClientConnections` that a session uses."""
 
     node: ClientNode
     access: Access
@@ -113,21 +116,26 @@ class ConnectionRegistry(Protocol):
         """Admit a client.  Return the reason for rejecting it, or an empty string."""
 
     def set_standby(self, connection: ClientConnection, standby: bool) -> None:
-        """Record whether a connection is a standby."""
+        """Record whether the client keeps ``connection`` open only for failover, as opposed to sending requests over
+        it.
+        """
 
     def gone(self, connection: ClientConnection) -> None:
         """Remove a closed connection."""
 
     def usable(self) -> tuple[bool, bool]:
-        """Return whether the node serves transactions itself, and whether it forwards them instead."""
+        """Return two flags: whether this node processes transactions itself, and whether it forwards them to another
+        node.
+        """
 
 
 class SubmitSink:
-    """The driver's sink for the results of one ``Submit`` message, or of a part of one.
+    """The receiver of the outcomes of one ``Submit`` message's transactions, or of a slice of them, which it sends to
+    the client.
 
     :param begin: the offset of the first transaction in that message.
     :ivar left: the number of transactions that have no result yet.
-    :ivar ticket: the driver's ticket, or 0 until it has returned one.
+    :ivar ticket: the ID that the driver assigned to the submission, or 0 until it has returned one.
     """
 
     __slots__ = ("_begin", "_connection", "_number", "left", "ticket")
@@ -140,7 +148,12 @@ class SubmitSink:
         self.ticket = 0
 
     def committed(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """Send the results of the transactions from offset ``place`` on, which start at ``seq`` and ``index``."""
+        """Send the client the results of consecutive committed transactions.
+
+        :param offset: the position of the first of them in the submission.
+        :param seq: the log entry that contains them.
+        :param index: the position of the first of them in that entry.
+        """
         if len(results) > 1 and sum(map(len, results)) > RESULTS_BYTES_MAX:
             half = len(results) // 2
             self.committed(offset, seq, index, results[:half])
@@ -243,7 +256,7 @@ class ClientConnection:
         self._end(Refused(reason, self._connections.facts.nodes(self._host)), reason if should_log else "")
 
     def leave(self, reason: str) -> None:
-        """Ask a standby client to leave, and close the connection."""
+        """Send Leaving to a client that keeps this connection open only for failover, and close the connection."""
         self._end(Leaving(reason), "")
 
     def send_node_list(self) -> None:
@@ -382,7 +395,10 @@ class ClientConnection:
             self._submit_validated(part, begin)
 
     def _allowed(self, message: Submit) -> Iterator[tuple[int, Submit]]:
-        """Yield each run of permitted transactions with its offset, and report the others as forbidden."""
+        """Split ``message`` into slices of consecutive permitted transactions, and yield each slice with its offset.
+
+        Transactions that the caller lacks the permission for are reported to the client as forbidden.
+        """
         access, auth, store = self._connections.access, self.auth, self._connections.key_values.get(message.rm)
         found = []
         for offset, payload in enumerate(message.payloads):
