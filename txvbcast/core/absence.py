@@ -1,7 +1,8 @@
-"""This node's side of an absence.
+"""The protocol by which this node announces a planned absence, such as a live migration, and rejoins afterwards.
 
-To leave, the node announces the absence (INACTIVE), drains its flights and hands over mastership. To return, it sends
-RESUMED, catches up, and sends NORMAL once it serves clients again. See ``docs/design/absences.md``.
+To leave, the node announces the absence (INACTIVE), completes its outstanding flights (proposed transaction batches)
+and hands over mastership. To return, it sends RESUMED, catches up, and sends NORMAL once it serves clients again. See
+``docs/design/absences.md``.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ LEAVE_AFTER_TIMEOUTS = 1
 class AbsenceProtocol:
     """The steps by which this node leaves for a VM change and returns from it.
 
-    :ivar reconcile: makes this node, if it is the master, order any standing changes that the log still lacks.
+    :ivar reconcile: a callback that, on the master, appends any changes of member status that the log still lacks.
     """
 
     context: ReplicaContext
@@ -98,10 +99,10 @@ class AbsenceProtocol:
     # --- proxy announcements about this node -------------------------------------------
 
     def on_proxy_announcement(self, kind: str, expected_ms: int, source: str, key: tuple[int, int]) -> bool:
-        """Adopt a proxy announcement about this node as one of its own VM changes.
+        """Adopt an absence that another node has announced on this node's behalf, as if this node had announced it.
 
-        The announcement is ignored if it is already known, or if this node is returning from an absence, because it
-        then refers to the past.
+        The announcement is ignored if it is already known, or if this node is returning from an absence, because the
+        announcement is then stale.
 
         :returns: whether the announcement was adopted.
         """
@@ -129,13 +130,13 @@ class AbsenceProtocol:
             self._skip_to(key)
 
     def _skip_to(self, key: tuple[int, int]) -> None:
-        """Raise this node's absence number to one that other nodes already know, so that it is not reused."""
+        """Advance this node's absence counter to a number that other nodes have already used for it, to avoid reuse."""
         if key[0] == self.context.incarnation:
             self.changes.skip_to(key[1])
             self.own.core.announced_number = max(self.own.core.announced_number, key[1])
 
     def end_change(self, change_id: int, outcome: str) -> None:
-        """End a VM change. The absence ends with the last change."""
+        """End one VM change. The node's absence ends when no VM change is left in progress."""
         if not self.changes.end(change_id, outcome):
             return
         if self.changes:
@@ -152,7 +153,7 @@ class AbsenceProtocol:
         self.own.machine.changes_over()
 
     def on_tick(self) -> None:
-        """End overdue VM changes, and leave if the time for draining has run out."""
+        """End overdue VM changes, and become inactive if the time allowed for outstanding flights has expired."""
         for change_id in self.changes.overdue():
             self.context.reach(CoverageProbe.CHANGE_OVERDUE)
             self.end_change(change_id, "overdue")
@@ -185,12 +186,12 @@ class AbsenceProtocol:
         )
 
     def resend_announcement(self, master: int) -> None:
-        """Resend the announcement if the master has not answered it, since either message may have been lost."""
+        """Resend this node's absence announcement if the master has not replied, in case a message was lost."""
         if self.changes.unanswered and self.own.core.announced:
             self.context.send(master, self._announcement())
 
     def continue_leaving(self) -> None:
-        """Become inactive once this node's flights are decided and mastership is handed over, or time is up."""
+        """Become inactive once outstanding flights are complete and mastership is handed over, or after a timeout."""
         if self.own.state != "leaving":
             return
         late = self.context.now_s >= self._leave_by_s
@@ -227,7 +228,7 @@ class AbsenceProtocol:
     # --- its own standing ---------------------------------------------------------------
 
     def on_own_standing(self, signal: OwnStandingChanged) -> None:
-        """Send the messages that a change of this node's own state requires."""
+        """Send the absence protocol's messages after this node has started leaving, left, or started returning."""
         if signal.state == "leaving":
             self.continue_leaving()
         elif signal.state == "inactive":
@@ -268,7 +269,10 @@ class AbsenceProtocol:
     # --- learning this node's standing from the master ----------------------------------
 
     def on_own_entry(self, entry: StandingEntry) -> None:
-        """Follow a log entry about this node, unless it concerns an earlier incarnation or absence."""
+        """Update this node's state from a log entry that sets its standing (normal, inactive, catching up or failed).
+
+        The entry is ignored if it concerns an earlier incarnation or absence.
+        """
         standing, key = entry.standing, (entry.incarnation, entry.change_id)
         if key < self._key or not self.disks.is_self_registered:
             return
@@ -284,7 +288,9 @@ class AbsenceProtocol:
             self.own.machine.marked_absent()
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        """Follow the standing that the master's heartbeat reports for this node."""
+        """Update this node's state to match the standing (such as failed) that the master's heartbeat reports for
+        it.
+        """
         if self.own.state in ("leaving", "inactive") or not self.disks.is_self_registered:
             return
         key = (heartbeat.incarnation, heartbeat.change_id)
@@ -301,7 +307,10 @@ class AbsenceProtocol:
             self.check_normal_without_entry(heartbeat.ordered)
 
     def _answer(self, heartbeat: Heartbeat) -> None:
-        """Send RESUMED at most once per beat. The master replies with a heartbeat, so this would otherwise loop."""
+        """Reply to a heartbeat with RESUMED, at most once per heartbeat number.
+
+        The master responds to RESUMED with another heartbeat, so the exchange would otherwise loop.
+        """
         if (heartbeat.epoch, heartbeat.beat) != self._answered:
             self._answered = (heartbeat.epoch, heartbeat.beat)
             self.context.send(self.following.master, self._resumed())
@@ -309,7 +318,8 @@ class AbsenceProtocol:
     def check_normal_without_entry(self, ordered: int) -> None:
         """Return to normal without waiting for a log entry, if the log already lists this node as normal.
 
-        This happens when the log never recorded the absence, or when that entry was dropped with its epoch.
+        This happens when the log never recorded the absence, or when the entry that did was truncated after a change of
+        master.
 
         :param ordered: the last seq of the master's log, in which this node is normal.
         """

@@ -21,7 +21,7 @@ _INFORMATIVE = ("done", "overdue")
 
 @attrs.frozen
 class Prediction:
-    """The accuracy of the estimates for the latest absences of one kind and source.
+    """Statistics on how well the durations of recent absences of one kind and source were estimated.
 
     :ivar count: the number of done or overdue absences considered, at most ``PAST_MAX``.
     :ivar overdue: how many of them timed out because their end was not reported.
@@ -31,7 +31,7 @@ class Prediction:
         the member would have been marked failed.
     :ivar needed_ms: the estimate that would have covered 90% of the absences.
     :ivar needed_margin: the ``inactivity.margin`` that would have covered 90% of the absences.
-    :ivar basis: the basis of the latest estimate; see :mod:`txvbcast.core.estimator`.
+    :ivar basis: the method that produced the latest estimate; see :mod:`txvbcast.core.estimator`.
     """
 
     kind: str

@@ -14,8 +14,9 @@ from typing import Final
 
 import attrs
 
-#: With fewer pending transactions than this, none is rejected for delay. Clients that wait for their results are not an
-#: overload, and neither is the backlog of a busy node whose disk stalls for a few milliseconds.
+#: No transaction is rejected for queueing delay while fewer than this many are pending. A short queue is not an
+#: overload: it comes from clients that wait for each result, or from a busy node whose disk stalls for a few
+#: milliseconds.
 OVERLOAD_PENDING_MIN: Final = 2048
 #: If nothing completes for this multiple of ``limits.wait``, the cluster is stalled rather than overloaded.
 STALL_WAITS: Final = 2
@@ -23,7 +24,7 @@ STALL_WAITS: Final = 2
 
 @attrs.define(eq=False)
 class Admission:
-    """Overload detection for one coordinator.
+    """Overload detection for the queue of transactions that clients have submitted to this node.
 
     :ivar wait_s: the value of ``limits.wait``.
     :ivar moved_s: when transactions last completed, or when the queue last stopped being empty.

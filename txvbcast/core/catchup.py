@@ -1,11 +1,12 @@
-"""Log catch-up: serve and fetch a range of the log, one window at a time.
+"""Log catch-up: serve and fetch a range of the log, one window (a size-limited batch of entries) at a time.
 
-Three kinds of node fetch entries: a candidate that adopts the best log among its grants, a follower that adopts the log
-described by a START, and a follower that has missed entries of the log that it already follows.
+Three kinds of node fetch entries: a candidate that copies the most up-to-date log among its voters, a follower that
+adopts a new master's log as described by the START message, and a follower that has missed entries from its current
+master.
 
-Each window is written as soon as it arrives. During an adoption the log keeps its old log epoch until it is complete.
-Until then it does not count in the new epoch, and it still holds every committed entry that it had (see
-``docs/design/replication.md``).
+Each window is written as soon as it arrives. While a node adopts a new master's log, its own log stays labelled with
+the old epoch until the transfer is complete. Until then the node does not count towards the new epoch's quorums, and it
+still holds every committed entry that it had (see ``docs/design/replication.md``).
 
 A request for compacted entries is answered with a snapshot, in chunks, like Raft's InstallSnapshot. The snapshot and
 the entries after it replace the receiver's log atomically.
@@ -30,7 +31,7 @@ from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Entries, Entry, Fetch, Fetch
 #: because the serving node cannot respond to clients while it handles a window.
 WINDOW_BYTES = 1 << 17
 WINDOW_ENTRIES = 64
-#: A peer that has sent no request for this many heartbeat timeouts no longer counts as being served.
+#: A peer that has sent no fetch request for this many heartbeat timeouts is assumed to have stopped catching up.
 SERVED_TIMEOUTS = 20
 
 
@@ -73,7 +74,7 @@ class Transfer:
         return self.next_seq > self.last
 
     def fetch(self, now_s: float) -> Fetch | FetchSnapshot:
-        """Return the request for the next window or snapshot chunk, and record its time."""
+        """Return the request for the next batch of entries or snapshot chunk, and record when it was made."""
         self.asked_s = now_s
         if self.name:
             return FetchSnapshot(self.epoch, self.log_epoch, self.name, self.offset)
@@ -102,7 +103,10 @@ class Transfer:
         return True
 
     def on_chunk_stored(self, context: ReplicaContext, event: SnapshotChunkStored) -> bool:
-        """Request the chunk after a stored one. Return True if none is left; the caller then calls :meth:`advance`."""
+        """Request the next snapshot chunk, now that the previous one is on disk.
+
+        :returns: True if the snapshot is complete. The caller must then call :meth:`advance`.
+        """
         if event.state is not None:
             self.accept_snapshot(event.state)
             return True
@@ -111,7 +115,7 @@ class Transfer:
         return False
 
     def accept_chunk(self, chunk: SnapshotChunk) -> bool:
-        """Record a snapshot chunk. Return False unless it is the next chunk, or the first of a different snapshot."""
+        """Record a snapshot chunk if it is the next one expected or begins another snapshot. Return whether it was."""
         if (chunk.epoch, chunk.log_epoch) != (self.epoch, self.log_epoch):
             return False
         is_next = (chunk.name, chunk.offset) == (self.name, self.offset) and chunk.offset < chunk.size
@@ -127,7 +131,7 @@ class Transfer:
         self.name, self.offset = "", 0
 
     def advance(self, context: ReplicaContext, journal: Journal, committed: int) -> bool:
-        """Write the received entries and request the next window.
+        """Write the received entries to the log, and request the next batch.
 
         :param committed: the source's commit watermark, which also holds for the matching part of this node's log.
         :returns: True if the transfer is complete. The caller must then write the entries left in ``received``.
@@ -184,7 +188,7 @@ class FetchServer:
     _token: int = 0
 
     def has_sent(self, seq: int) -> bool:
-        """Return whether a member that was sent a snapshot is still fetching and needs entries up to ``seq``."""
+        """Return whether a member that received a snapshot is still catching up and needs log entries up to ``seq``."""
         since_s = self.context.now_s - self.context.config.heartbeat.timeout_s * SERVED_TIMEOUTS
         return any(sent_seq < seq and asked_s >= since_s for sent_seq, asked_s in self.sent.values())
 
@@ -231,7 +235,7 @@ class FetchServer:
             self.context.send(peer, SnapshotChunk(fetch.epoch, fetch.log_epoch, *header, event.data))
 
     def on_snapshot_unreadable(self, token: int) -> None:
-        """Reject the request, so that the peer asks another member."""
+        """Reject a fetch because this node's snapshot is corrupt, so that the peer asks another member."""
         asked = self._take(token)
         if asked is not None:
             peer, fetch = asked

@@ -14,14 +14,14 @@ from txvbcast.wire.messages import SnapshotChecksum
 
 
 class Verdict(enum.Enum):
-    """The result for one member, or for the whole check."""
+    """The outcome of comparing checksums in a corruption check, for one member or for the whole cluster."""
 
     OK = "ok"
     #: The checksum differs from the majority's.
     OUTVOTED = "outvoted"
     #: Checksums differ, and no majority says which is right.
     UNDECIDED = "undecided"
-    #: The member has other resource managers or row types than most.
+    #: The member's resource managers or row types differ from most members', so its checksum cannot be compared.
     NOT_COMPARABLE = "not_comparable"
     #: The member has sent no checksum.
     MISSING = "missing"
@@ -31,7 +31,7 @@ class Verdict(enum.Enum):
 
 @attrs.frozen
 class MemberResult:
-    """One member's checksum, if it sent one, and the verdict on it."""
+    """One member's result in a corruption check: its checksum, if it sent one, and how that compares with the rest."""
 
     node_id: int
     checksum: int | None
@@ -58,7 +58,7 @@ class CheckReport:
         agreed: SnapshotChecksum | UnsetType,
         pending: bool,
     ) -> CheckReport:
-        """Judge the checksums ``sums`` of ``members``, where ``agreed`` is the majority's."""
+        """Build a report by comparing each member's checksum in ``sums`` with the majority's checksum ``agreed``."""
         results = (
             MemberResult(node, sums[node].checksum, _verdict(sums[node], sums.values(), agreed))
             if node in sums
@@ -78,7 +78,7 @@ class CheckReport:
 
     @property
     def differing(self) -> tuple[int, ...]:
-        """The members that are outvoted, or that disagree without a majority."""
+        """The IDs of the members whose checksums differ from the majority's, or disagree when there is no majority."""
         verdict = self.verdict
         is_bad = verdict in (Verdict.OUTVOTED, Verdict.UNDECIDED)
         return tuple(member.node_id for member in self.members if is_bad and member.verdict is verdict)

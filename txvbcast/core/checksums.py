@@ -25,7 +25,7 @@ GROUPS_MAX = 8
 
 
 def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecksum | UnsetType:
-    """Return the checksum that more than half of ``members`` nodes have, and at least two."""
+    """Return the checksum shared by a majority of ``members`` nodes and by at least two, or UNSET if there is none."""
     most, count = Counter(sums).most_common(1)[0] if sums else (UNSET, 0)
     return most if count > 1 and 2 * count > members else UNSET
 
@@ -71,8 +71,8 @@ class CheckResults:
     def publish(self) -> tuple[ChecksumGroup, ...] | UnsetType:
         """Return the checksums for the master's next heartbeat.
 
-        :raises StateDiffers: the previous heartbeat showed that this node is outvoted. The master stops only now, so
-            that the other nodes know why.
+        :raises StateDiffers: the previous heartbeat showed that this node's checksum differs from the majority's. The
+            master stops only after sending that heartbeat, so that the other nodes know why.
         """
         _stop_if_outvoted(self.own, self._agreed())
         self.on_reply(self.context.me, self.own or UNSET)
@@ -87,14 +87,16 @@ class CheckResults:
     def on_published(self, groups: tuple[ChecksumGroup, ...] | UnsetType) -> None:
         """Record the checksums in the master's heartbeat.
 
-        :raises StateDiffers: this node is outvoted.
+        :raises StateDiffers: this node's checksum differs from the majority's.
         """
         if groups:
             self._merge({node: group.state_sum for group in groups for node in group.members})
             _stop_if_outvoted(self.own, self._agreed())
 
     def report(self, seq: int) -> CheckReport:
-        """Return the results so far of the check at ``seq``, or of a later one that has replaced it."""
+        """Return the results so far of the corruption check at log entry ``seq``, or of a later check that replaced
+        it.
+        """
         members, normal = self._members(), self.journal.committed_table.normal
         sums = {node: each for node, each in self.published.items() if each.seq >= seq and node in members}
         pending = any(node in normal and node not in sums for node in members)
@@ -102,7 +104,10 @@ class CheckResults:
         return CheckReport.of(seq, members, sums, majority(sums.values(), len(members)), pending)
 
     def _members(self) -> list[int]:
-        """Return the members that hold data. Absent ones count too: a majority is one of the whole cluster."""
+        """Return the IDs of the members that hold data.
+
+        Absent members are included, because the majority is counted over the whole cluster.
+        """
         rows = self.journal.committed_table.members
         return [row.node_id for row in rows if row.role is not Role.WITNESS and row.has_joined]
 
@@ -111,7 +116,8 @@ class CheckResults:
         return majority([each for node, each in self.published.items() if node in members], len(members))
 
     def _merge(self, sums: Mapping[int, SnapshotChecksum]) -> None:
-        # Until this node has applied an entry, a recovery that loses writes could still give its seq to another.
+        # Ignore checksums for entries that this node has not applied yet: after a recovery that loses writes, the same
+        # seq could be reused for a different entry.
         applied = [(node, each) for node, each in sums.items() if each.seq <= self.journal.applied]
         known = [*self.published.items(), *applied]
         if not known:

@@ -12,7 +12,10 @@ from txvbcast.wire.messages import Run
 
 
 class OriginFlights(msgspec.Struct, frozen=True):
-    """The numbers of the completed flights of one origin's latest incarnation: all below ``floor``, plus ``above``."""
+    """The snapshot's record of which flights (transaction batches) from one node are complete, for deduplication.
+
+    It covers the latest incarnation of node ``origin``: all flight numbers below ``floor``, plus those in ``above``.
+    """
 
     origin: int
     incarnation: int
@@ -34,7 +37,7 @@ class CompactionPoint:
 
 
 class CompactedPrefix(msgspec.Struct, frozen=True):
-    """A summary of the committed log up to ``seq``.
+    """Snapshot metadata that summarizes the committed log up to ``seq``, replacing the compacted entries.
 
     :ivar payload_bytes: the total payload size of the entries.
     :ivar runs: the latest epochs in the log, each with its first seq.

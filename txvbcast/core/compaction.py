@@ -20,7 +20,7 @@ from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Standing
 
 #: Bytes that each entry counts towards the next snapshot, besides its payload. It approximates the replay cost.
 ENTRY_BYTES = 2048
-#: Multiple of ``queue.max_bytes`` that is retained for a member that is fetching the entries after a snapshot.
+#: While a member is fetching the entries after a snapshot, the log may grow to this multiple of ``queue.max_bytes``.
 SERVED_TIMES = 4
 #: Approximate size of an entry on disk, excluding its payload.
 ROW_BYTES = 256
@@ -59,7 +59,7 @@ class Compaction:
             self._take_snapshot()
 
     def on_snapshot_corrupt(self) -> None:
-        """Replace the snapshot now; a witness copies one from another member."""
+        """Replace this node's corrupt snapshot by taking a new one or, on a witness, by copying another member's."""
         if self.journal.is_bootstrapped:
             self._take_snapshot()
 
@@ -70,7 +70,9 @@ class Compaction:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_entries_corrupt(self, token: int) -> None:
-        """Drop the entries that the snapshot covers, and answer the member that asked for some with the snapshot."""
+        """Handle corrupt log entries that the snapshot covers: drop them, and send the snapshot to the fetching
+        member.
+        """
         if self.journal.snapshot_seq > self.journal.begin:
             self.journal.drop(self.journal.snapshot_seq)
         self.server.on_read(token, ())

@@ -34,8 +34,8 @@ COMMIT_NOTIFY = "news"
 PAST_KEPT = 100
 #: Number of (kind, source) pairs for which past durations are retained.
 PAIRS_KEPT = 200
-#: Messages that count towards a quorum. Peers at feature level 1 count them by node rather than by disk, so a node with
-#: a new disk does not send them to such peers.
+#: Messages that count towards a quorum. Peers at feature level 1 cannot tell a replaced disk from the original, so a
+#: node with a new disk does not send these messages to such peers.
 QUORUM_MESSAGES = (Claim, Grant, Stored, QuorumCheckReply)
 
 
@@ -55,7 +55,8 @@ class ReplicaContext:
     :ivar incarnation: this node's current incarnation.
     :ivar incarnations: every incarnation that this process has had.
     :ivar links: the identity of the peer on each open link.
-    :ivar mute_to: peers whose older version would mistake this node's disk for the one that it replaced.
+    :ivar mute_to: the peers that are sent no votes or acknowledgements, because their older version would mistake this
+        node's new disk for the one that it replaced.
     :ivar past_s: the durations of this node's past VM changes by kind and source, oldest first.
     :ivar reached: the coverage probes that this replica has hit. Only tests may read it.
     """
@@ -96,13 +97,16 @@ class ReplicaContext:
                 self.learn(past.kind, past.source, past.actual_s, past.outcome)
 
     def set_wall_clock(self, unix_s: float) -> None:
-        """Note the present wall-clock time; 0 means that it is unknown."""
+        """Record the current wall-clock time in Unix seconds; 0 means that it is unknown."""
         if unix_s:
             self._unix_offset_us = round(1e6 * (unix_s - self.now_s))
 
     @property
     def unix_us(self) -> int:
-        """The wall-clock time in microseconds, or 0 if it is unknown.  It only chooses the size of a revision jump."""
+        """The wall-clock time in microseconds, or 0 if it is unknown.
+
+        It is used only to choose how far key-value revisions advance after a recovery that may have lost writes.
+        """
         return 0 if self._unix_offset_us is None else max(0, round(1e6 * self.now_s) + self._unix_offset_us)
 
     def is_member(self, node_id: int) -> bool:
@@ -110,14 +114,14 @@ class ReplicaContext:
         return any(member.id == node_id for member in self.members)
 
     def set_members(self, members: tuple[MemberLine, ...]) -> None:
-        """Replace the member list with the log's, and signal if it has changed."""
+        """Replace the member list with the one from the log, and signal ``MembersChanged`` if it differs."""
         if members != self.members:
             self.members = members
             self.others = tuple(member.id for member in members if member.id != self.me)
             self.signal(MembersChanged())
 
     def learn(self, kind: str, source: str, actual_s: float, outcome: str) -> None:
-        """Record the duration of a done or overdue VM change for future estimates. Other outcomes are ignored."""
+        """Record how long a VM change took, for future estimates. Cancelled and failed changes are ignored."""
         if outcome not in ("done", "overdue"):
             return
         lengths_s = self.past_s.pop((kind, source), deque(maxlen=PAST_KEPT))
@@ -127,11 +131,13 @@ class ReplicaContext:
             del self.past_s[next(iter(self.past_s))]  # evict the least recently used pair
 
     def answer_within_s(self, timeout_s: float) -> float:
-        """Return the time that a peer may take to respond if the response must arrive within ``timeout_s``."""
+        """Return ``timeout_s`` shortened by a margin, so that a reply can still reach the requester before it times
+        out.
+        """
         return max(timeout_s - self.config.heartbeat.interval_s, timeout_s / 2)
 
     def is_own(self, flight: FlightId) -> bool:
-        """Return whether this process proposed ``flight``."""
+        """Return whether this process proposed the flight (transaction batch) with this ID."""
         return flight.origin == self.me and flight.incarnation in self.incarnations
 
     def add_link(self, peer: int, identity: Identity) -> None:
@@ -140,7 +146,7 @@ class ReplicaContext:
         self.update_muted()
 
     def update_muted(self) -> None:
-        """Recompute ``mute_to`` after a change of the links or of this node's disk id."""
+        """Recompute which older-version peers must not receive this node's votes and acknowledgements (``mute_to``)."""
         is_new = self.disk_id.startswith(NEW_DISK)
         self.mute_to = {peer for peer, identity in self.links.items() if is_new and identity.level < 2}
 
@@ -176,7 +182,10 @@ class ReplicaContext:
         self.signals.append(signal)
 
     def reach(self, probe: CoverageProbe) -> None:
-        """Record that a coverage probe was hit. This never affects behaviour."""
+        """Record that a rare code path was reached, for the simulator's coverage report.
+
+        This never affects behaviour.
+        """
         self.reached.add(probe)
 
     def notify(self, kind: str, node_id: int, reason: str, facts: Mapping[str, object] | None = None) -> None:

@@ -27,14 +27,14 @@ from txvbcast.wire.messages import Flight, FlightId, ForwardRefused, Label, Mode
 
 #: Encoded size of an item in a flight, excluding its payload.
 ITEM_OVERHEAD_BYTES = 16
-#: Encoded size of a label in a flight, excluding its names.
+#: Encoded size of a label in a flight, excluding its resource manager name and session ID.
 LABEL_OVERHEAD_BYTES = 64
 
 _deadline_s = attrgetter("deadline_s")
 
 
 class QueuedSubmission(msgspec.Struct, frozen=True):
-    """Submitted transactions that are not in a flight yet.
+    """Submitted transactions that are waiting to be batched into a flight (the unit proposed as one log entry).
 
     :ivar flight_bytes: the space that the transactions need in a flight.
     """
@@ -80,9 +80,9 @@ def _label_bytes(label: Label) -> int:
 
 @attrs.define(eq=False)
 class Coordinator:
-    """This node's queued transactions and outstanding flights.
+    """This node's queued transactions and outstanding flights (batches that are proposed as one log entry each).
 
-    Only transactions with the same mode and timeout share a flight, so that all later handling is per flight.
+    Only transactions with the same commit mode and timeout share a flight, so that all later handling is per flight.
 
     :ivar absent_s: for each member that is not normal, when its announced absence began, or None if it is not inactive.
     :ivar refusing: the reason why new submissions are rejected, or an empty string.
@@ -171,7 +171,10 @@ class Coordinator:
             self._propose(self._next_batch())
 
     def forward(self, master: int) -> None:
-        """Forward the queued transactions to another member while this node is away. They stay queued if none can."""
+        """Forward the queued transactions to another member while this node is inactive or catching up.
+
+        The transactions stay queued if no member can accept them.
+        """
         to = self.forwarding.choose(self.absent_s, master)
         while to and self._may_send:
             self.forwarding.forward(to, self._next_id(), self._next_batch())
@@ -259,7 +262,7 @@ class Coordinator:
         return found if found is not None and found.core.flight.id == flight else None
 
     def on_vote(self, peer: int, vote: Vote) -> None:
-        """Count a member's vote. A vote on a completed flight is ignored."""
+        """Count a member's 2PC or 3PC vote on a proposed flight. A vote on a completed flight is ignored."""
         flight = self._find(vote.flight)
         if flight is not None:
             flight.machine.voted(peer, vote.refused)
@@ -281,7 +284,7 @@ class Coordinator:
         )
 
     def on_peer_present(self, peer: int) -> None:
-        """Require the votes of ``peer`` again, now that it is normal."""
+        """Wait for the votes of ``peer`` on new transactions again, now that it has returned to normal."""
         self.absent_s.pop(peer, None)
 
     def on_peer_absent(self, peer: int, announced: bool) -> None:
@@ -332,7 +335,10 @@ class Coordinator:
         ]
 
     def on_applied(self, flight: FlightId, seq: int) -> None:
-        """Advance one of this node's flights after its entry was applied here."""
+        """Handle the local application of a flight's log entry. If this node proposed the flight, reply to its clients.
+
+        The clients of a 3PC flight keep waiting until every normal member has stored the entry.
+        """
         mine = self._find(flight)
         if mine is None:
             if flight.origin == self.context.me:
@@ -345,7 +351,10 @@ class Coordinator:
         self._sweep()
 
     def on_installed(self) -> None:
-        """Report an unknown outcome for flights that an installed snapshot covers, since it has no results."""
+        """Report an unknown outcome for this node's pending flights that a snapshot from another member covers.
+
+        A snapshot does not contain the transactions' results.
+        """
         for flight in tuple(self.in_progress.values()):
             if flight.core.phase == "decided" and self.journal.finished(flight.core.flight.id):
                 self.context.reach(CoverageProbe.FLIGHT_PASSED_OVER)
@@ -360,9 +369,10 @@ class Coordinator:
         self._sweep()
 
     def on_own_standing(self, seq: int) -> None:
-        """Fence the flights that this node proposed before its standing changed at ``seq``.
+        """Abandon the flights that this node proposed before log entry ``seq`` changed its standing.
 
-        Their transactions are proposed again in new flights, while the clients keep waiting.
+        That entry fences them, so they can never take effect. Their transactions are proposed again in new flights,
+        while the clients keep waiting.
         """
         for flight in tuple(self.in_progress.values()):
             if flight.core.phase in ("voting", "decided") and flight.core.flight.born < seq:
@@ -370,7 +380,7 @@ class Coordinator:
         self._sweep()
 
     def on_ask(self, peer: int, flight: FlightId) -> None:
-        """Answer a participant that asks about a flight which this node has completed or given up.
+        """Reply with WITHDRAW to a member that asks about a flight which this node has completed or abandoned.
 
         The WITHDRAW carries this node's applied seq: if the flight is not in the log by then, it never will be.
         """
@@ -437,7 +447,7 @@ class Coordinator:
 
     @property
     def idle(self) -> bool:
-        """Whether every flight of this node is decided and applied here."""
+        """Whether none of this node's flights (proposed transaction batches) is still waiting to be applied locally."""
         return not any(flight.core.phase in ("voting", "decided") for flight in self.in_progress.values())
 
     def _sweep(self) -> None:

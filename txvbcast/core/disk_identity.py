@@ -1,8 +1,8 @@
-"""Track the registered disk of each member, and re-admit members whose disk has changed.
+"""Track which disk (data directory) may vote for each member, and re-admit members whose disk has changed.
 
-Promises are stored on disks, so a node whose data directory was emptied, rolled back or copied may have lost some.
-Quorums are therefore counted by disk, and the log registers one disk for each member. A member with any other disk must
-be re-admitted. See ``docs/design/disk-identity.md``.
+A node stores its election votes (promises) on disk, so a node whose data directory was emptied, rolled back or copied
+may have lost some. Quorums are therefore counted by disk, and the log registers one disk for each member. A member with
+any other disk must be re-admitted. See ``docs/design/disk-identity.md``.
 """
 
 from __future__ import annotations
@@ -46,11 +46,12 @@ _MAY_NOT_BOOTSTRAP = (
 
 @attrs.frozen
 class KnownDisk:
-    """The progress that a disk has reported. Falling behind any of it shows that the disk has lost data.
+    """The votes and log position that a peer's disk has reported. A later, lower report shows that it lost data.
 
-    :ivar latest: the last Hello. It may describe writes that were not yet durable, so it binds only that process.
-    :ivar promised: the highest epoch that the disk has granted.
-    :ivar log: (log_epoch, seq) of the most advanced log in the disk's grants.
+    :ivar latest: the identity from the peer's last Hello. It may describe writes that were not yet durable, so it is
+        compared only with later reports from the same process.
+    :ivar promised: the highest epoch for which the disk has voted.
+    :ivar log: (log_epoch, seq) of the most advanced log that the disk has reported with a vote.
     """
 
     latest: Identity
@@ -60,12 +61,12 @@ class KnownDisk:
 
 @attrs.define(eq=False)
 class DiskRegistry:
-    """This node's view of the disks of all members.
+    """This node's record of which disk (data directory) each member uses, and whether that disk may vote.
 
     :ivar identities: each peer's identity on its most recent link.
     :ivar known: the reported progress of each disk, by disk id.
     :ivar untrusted: the disks that have lost data, each with the evidence.
-    :ivar lost: members whose disks an operator has given up.
+    :ivar lost: the members whose disks an operator has declared permanently lost.
     """
 
     context: ReplicaContext
@@ -79,7 +80,9 @@ class DiskRegistry:
     # --- which disks count -----------------------------------------------------------------
 
     def is_registered(self, node_id: int) -> bool:
-        """Return whether the disk last seen at ``node_id`` is trusted and registered for it in this node's log."""
+        """Return whether ``node_id`` last connected with the disk that the log registers for it, and that is
+        trusted.
+        """
         if node_id == self.context.me:
             return self.counts(node_id, self.context.disk_id)
         identity = self.identities.get(node_id)
@@ -100,13 +103,19 @@ class DiskRegistry:
 
     @property
     def is_self_registered(self) -> bool:
-        """Whether this node has applied the entry that registers its disk, and runs under that incarnation."""
+        """Whether this node has applied the log entry that registers its disk, and uses the incarnation assigned
+        there.
+        """
         member = self.journal.applied_table[self.context.me]
         return is_same_disk(member.disk_id, self.context.disk_id) and self.context.incarnation >= member.incarnation
 
     @property
     def may_lead(self) -> bool:
-        """Whether this node may claim mastership: it is a voter, or no quorum of registered disks is reachable."""
+        """Whether this node may start an election.
+
+        A witness never may. Any other node may if it is a voter with its registered disk, or if no quorum is reachable,
+        in which case the cluster may need to bootstrap.
+        """
         if self.context.config.witness:
             return False
         if self.journal.table[self.context.me].voter and self.is_registered(self.context.me):
@@ -126,11 +135,16 @@ class DiskRegistry:
         return (identity.log_epoch, identity.stored) > (self.journal.log_epoch, self.journal.tail)
 
     def elects(self, grants: Mapping[int, Grant], best: Grant) -> bool:
-        """Return whether ``grants`` form a quorum according to the best log among them."""
+        """Return whether the votes in ``grants`` are a quorum of the voters listed in ``best``, the newest log's
+        vote.
+        """
         return ElectionQuorum.of_grant(best).has_quorum(self._grantors(grants))
 
     def bootstrap_members(self, grants: Mapping[int, Grant], best: Grant) -> dict[int, Identity]:
-        """Return the members that bootstrap together without a quorum: all that are not given up, or none."""
+        """Return the identities of the members that can bootstrap the cluster together, by node ID.
+
+        A bootstrap requires a vote from every member whose disk was not declared lost. Otherwise the result is empty.
+        """
         election_quorum = self._election_quorum(ElectionQuorum.of_grant(best))
         logs = {(grant.log_epoch, grant.stored) for grant in grants.values() if grant.log_epoch}
         if election_quorum.is_restored and len(logs) > 1:
@@ -159,13 +173,16 @@ class DiskRegistry:
         return {**grantors, self.context.me: _grantor(self.identity)}
 
     def _election_quorum(self, found: ElectionQuorum) -> ElectionQuorum:
-        """Return ``found``, with this node's current disk counted as registered if an operator gave up disks here."""
+        """Return the quorum rules ``found``, adjusted for recovery from a lost disk.
+
+        If an operator has declared a disk lost on this node, this node's current disk counts as registered.
+        """
         own = {self.context.me: self.context.disk_id} if self.lost else {}
         return attrs.evolve(found, disks={**found.disks, **own})
 
     @property
     def strangers(self) -> frozenset[int]:
-        """The connected members whose current disk does not derive from their registered one."""
+        """The IDs of the connected members whose disk is neither their registered disk nor a copy of it."""
         election_quorum, grantors = ElectionQuorum.of_log(self.journal), self._present_grantors(self.context.links)
         strangers = (
             node_id for node_id, grantor in grantors.items() if not election_quorum.may_bootstrap(node_id, grantor)
@@ -173,7 +190,7 @@ class DiskRegistry:
         return frozenset(filter(self.context.is_member, strangers))
 
     def _all(self, election_quorum: ElectionQuorum) -> frozenset[int]:
-        """Return all members of that log, except those whose disk was given up or that never had one."""
+        """Return the members that a bootstrap requires: all except those that never had a disk or have lost it."""
         if self.journal.table.names_members and election_quorum.disks:
             return election_quorum.owners - self.lost
         return frozenset({self.context.me, *self.context.others} - self.lost)
@@ -230,7 +247,7 @@ class DiskRegistry:
         )
 
     def removal_notice(self, peer: int) -> str | None:
-        """Return the notice that tells a peer to exit because its removal is committed, or None."""
+        """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
         if peer not in self.journal.applied_table.removed:
             return None
         return (
@@ -256,7 +273,7 @@ class DiskRegistry:
             self.known[disk_id] = KnownDisk(identity) if known is None else attrs.evolve(known, latest=identity)
 
     def on_grant(self, grant: Grant) -> None:
-        """Record the promise and the log position that a disk reports in its grant."""
+        """Record the epoch and log position in a peer's election vote, to detect later if its disk loses data."""
         known = self.known.get(grant.disk_id)
         if known is not None:
             promised, log = max(known.promised, grant.epoch), max(known.log, (grant.log_epoch, grant.stored))
@@ -271,7 +288,7 @@ class DiskRegistry:
         if identity.start == latest.start:
             promised, log = max(promised, latest.promised), max(log, (latest.log_epoch, latest.stored))
             if epochs.master_of(self.journal.log_epoch) == peer:
-                # It ordered them.
+                # The peer was the master that wrote this epoch's entries, so it must have them all.
                 log = max(log, (self.journal.log_epoch, self.journal.last_of(self.journal.log_epoch)))
         if identity.promised < promised:
             return f"the disk has lost its promise of epoch {epochs.text(promised)}"
@@ -282,7 +299,7 @@ class DiskRegistry:
     # --- this node's own disk -----------------------------------------------------------------
 
     def mark_untrusted(self, evidence: str) -> None:
-        """Give this node's disk a new id, because it may have lost promises. The log is kept."""
+        """Give this node's disk a new ID, because it may have lost election votes. The log is kept."""
         context = self.context
         context.reach(CoverageProbe.DISK_UNTRUSTED)
         self._names += 1
@@ -294,18 +311,21 @@ class DiskRegistry:
         self.notify_untrusted(evidence)
 
     def notify_untrusted(self, evidence: str) -> None:
-        """Emit an event that reports this disk's new id and the evidence against the old one."""
+        """Emit a ``node_disk`` event with this disk's new ID, and the evidence that it was copied or rolled back."""
         context = self.context
         reason = f"this node's disk may have been copied or rolled back ({evidence}); the cluster will re-admit it"
         context.notify("node_disk", context.me, reason, {"disk_id": context.disk_id, "was": context.was})
 
     def on_row(self, row: MemberRow) -> None:
-        """Persist the new incarnation if an applied row about this node assigns one to its current disk."""
+        """Persist a new incarnation number for this node, if an applied membership row assigns one to its disk."""
         if is_same_disk(row.disk_id, self.context.disk_id) and row.incarnation > self.context.incarnation:
             self.journal.begin_incarnation(row.incarnation)
 
     def on_incarnation_kept(self, incarnation: int) -> bool:
-        """Switch to an incarnation that the log assigned and that is now durable. Return False if it is stale."""
+        """Start using the incarnation number that the log assigned, now that it is durable.
+
+        Return False if it is stale.
+        """
         context = self.context
         row = self.journal.applied_table[context.me]
         if not is_same_disk(row.disk_id, context.disk_id) or incarnation <= context.incarnation:
@@ -318,12 +338,13 @@ class DiskRegistry:
     # --- entries that the master orders -----------------------------------------------------------------
 
     def admission_entry(self, member: Member) -> MembersEntry | None:
-        """Return the entry that registers a member's current disk without a vote, or None if none is due."""
+        """Return the log entry that admits a member's new disk as a non-voter, or None if no admission is due now."""
         identity = self.context.links.get(member.node_id)
         if identity is None or self.journal.table.level < 2 or self.is_registered(member.node_id):
             return None
         if identity.disk_id in self.untrusted or self._is_admitting:
-            return None  # it will reconnect with a new disk id, or must wait until the previous member has its vote
+            # The member will reconnect with a new disk ID, or must wait until the previously admitted one is a voter.
+            return None
         self.context.reach(CoverageProbe.COPIED_DISK_ADMITTED if identity.was else CoverageProbe.NEW_DISK_ADMITTED)
         kind = "a copied or rolled-back disk" if identity.was else "a new disk"
         row = self._new_incarnation_row(member, identity, voter=False)
@@ -331,7 +352,7 @@ class DiskRegistry:
 
     @property
     def _is_admitting(self) -> bool:
-        """Whether a re-admitted member is still catching up. Admitting more would leave even fewer voters."""
+        """Whether a member with a new disk is still catching up. Admitting another would leave even fewer voters."""
         return any(
             member.disk_id and not member.voter and member.standing is Standing.CATCHING_UP
             for member in self.journal.table.members
@@ -385,12 +406,18 @@ class DiskRegistry:
         return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
 
     def _disk_to_register(self, member: Member) -> str:
-        """Return the disk id to register for a member, given that a log at feature level 1 registers none."""
+        """Return the disk ID to record for a member when the feature level is raised, or ``NO_DISK`` if it is not
+        trusted.
+
+        A log at feature level 1 records no disk IDs, so the ID is taken from the member's Hello.
+        """
         disk_id = self._identity(member.node_id).disk_id
         return disk_id if self.counts(member.node_id, disk_id) else NO_DISK
 
     def bootstrap_entry(self, bootstrap_members: Mapping[int, Identity]) -> MembersEntry:
-        """Return the entry that registers the disks of the bootstrap members, each of which will store the log."""
+        """Return the log entry that bootstraps the cluster, by registering the disks of ``bootstrap_members`` as
+        voters.
+        """
         rows = tuple(
             self._bootstrap_row(member, bootstrap_members.get(member.node_id)) for member in self.journal.table.members
         )

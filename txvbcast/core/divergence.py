@@ -22,9 +22,9 @@ _ADVICE = "keep this data directory, because it may hold writes that the cluster
 
 @attrs.frozen
 class Conflict:
-    """A divergence from one process of a peer.
+    """A record that the log of a peer's running process has diverged from this node's log.
 
-    :ivar start: identifies that process, as in its Hello.
+    :ivar start: the random ID of that process, from its Hello message.
     :ivar was_master: whether the peer was this node's master when the conflict was found.
     """
 
@@ -35,9 +35,10 @@ class Conflict:
 
 @attrs.define(eq=False)
 class Divergence:
-    """Compares this node's log with those of its peers.
+    """Detects peers whose committed log contradicts this node's log.
 
-    :ivar conflicts: by peer.  A conflict lasts until the peer restarts, because some evidence is only seen once.
+    :ivar conflicts: the detected conflicts, by peer ID. A conflict lasts until the peer restarts, because some evidence
+        is only seen once.
     """
 
     context: ReplicaContext
@@ -46,7 +47,7 @@ class Divergence:
     conflicts: dict[int, Conflict] = attrs.field(factory=dict)
 
     def summary(self, has_quorum: bool) -> LogSummary:
-        """Describe this node's log for a Hello."""
+        """Return the summary of this node's log that its Hello message carries, so that peers can detect divergence."""
         journal = self.journal
         is_restored = journal.table.is_restored
         points = {self._point(journal.committed), self._point(journal.tail), journal.chain.origin}
@@ -85,11 +86,13 @@ class Divergence:
         return evidence and self.describe(peer, evidence)
 
     def describe(self, peer: int, evidence: str) -> str:
-        """Return the reason for a conflict in words that are true on both sides."""
+        """Format the message for a log divergence. It names both nodes by ID, so that either of them can log it."""
         return "the logs of nodes {} and {} have diverged: {}".format(*sorted((self.context.me, peer)), evidence)
 
     def is_given_up(self, identity: Identity) -> bool:
-        """Return whether this log has given up the peer's disk, under its present id or an earlier one."""
+        """Return whether this node's log marks the peer's disk as permanently lost, under its current or a former
+        ID.
+        """
         return not {identity.disk_id, *identity.was.split()}.isdisjoint(self._given_up)
 
     def _am_given_up(self, theirs: LogSummary) -> bool:
@@ -111,7 +114,10 @@ class Divergence:
         return next((f"they differ at or before entry {point.seq}" for point in differing), None)
 
     def _differs(self, point: ChainPoint, is_committed: bool) -> bool:
-        """Two logs agree up to an entry that both have committed, or that both have from the same epoch."""
+        """Return whether the peer's log entry ``point`` proves that its log has diverged from this node's.
+
+        Two logs must agree up to any entry that both have committed, or that both have from the same epoch.
+        """
         epoch = self.journal.epoch_at(point.seq)
         if not is_committed and epoch != point.epoch:
             return False
@@ -120,14 +126,16 @@ class Divergence:
     # --- acting on them ---
 
     def record(self, peer: int, start: int, reason: str, was_master: bool = False) -> None:
-        """Remember a conflict with that process of the peer, and report it once."""
+        """Record that the log of the peer's process ``start`` has diverged, and emit one ``log_diverged`` event for
+        it.
+        """
         known = self.conflicts.get(peer)
         if known is None or known.start != start:
             self.conflicts[peer] = Conflict(start, reason, was_master)
             self.context.notify("log_diverged", peer, reason, {})
 
     def on_link(self, peer: int, identity: Identity) -> None:
-        """Forget the conflict with an earlier process of the peer."""
+        """Clear a recorded log divergence when the peer reconnects after a restart."""
         if peer in self.conflicts and self.conflicts[peer].start != identity.start:
             del self.conflicts[peer]
 

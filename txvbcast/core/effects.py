@@ -70,7 +70,7 @@ class SetTimer(msgspec.Struct, frozen=True):
 
 
 class DropDatagrams(msgspec.Struct, frozen=True):
-    """Discard the datagrams queued in the socket, because they predate a pause."""
+    """Discard the datagrams queued in the UDP socket, because they arrived while this node was paused and are stale."""
 
 
 class ResetLinks(msgspec.Struct, frozen=True):
@@ -88,7 +88,8 @@ class MembersKnown(msgspec.Struct, frozen=True):
 class ReadLog(msgspec.Struct, frozen=True):
     """Read entries ``first`` to ``last`` from the store; answered by LogRead(token, ...).
 
-    :ivar is_covered: the snapshot can be sent instead, so corruption is answered by CoveredEntriesCorrupt.
+    :ivar is_covered: whether the snapshot covers the first entry. If so, the driver responds to corrupt entries with
+        ``CoveredEntriesCorrupt``, and the snapshot is sent instead.
     """
 
     token: int
@@ -125,7 +126,10 @@ class ReceiveSnapshotChunk(msgspec.Struct, frozen=True):
 
 
 class RetainSnapshot(msgspec.Struct, frozen=True):
-    """Make the last received snapshot this node's own. The driver responds with ``SnapshotRetained``."""
+    """Keep the snapshot just received from another member as this node's snapshot on disk, without installing it.
+
+    The driver responds with ``SnapshotRetained``.
+    """
 
 
 class Install(msgspec.Struct, frozen=True):
@@ -135,13 +139,13 @@ class Install(msgspec.Struct, frozen=True):
 
 
 class Prepare(msgspec.Struct, frozen=True):
-    """Ask the resource managers for their votes; answered by Prepared."""
+    """Ask the resource managers to vote on a flight of transactions. The driver responds with ``Prepared``."""
 
     flight: Flight
 
 
 class Release(msgspec.Struct, frozen=True):
-    """Tell the resource managers to abort what they prepared for this flight."""
+    """Make the resource managers abort the transactions that they prepared for this flight, which will not commit."""
 
     flight: FlightId
     reason: str
@@ -172,7 +176,7 @@ class LeaseMessageReceived(msgspec.Struct, frozen=True):
 
 
 class SubmissionSlice(msgspec.Struct, frozen=True):
-    """A run of ``count`` consecutive transactions of one submission, starting at offset ``place``.
+    """A range of ``count`` consecutive transactions within one client submission, starting at offset ``place``.
 
     :ivar ticket: the driver's id for the submission.
     :ivar in_doubt: the transactions were forwarded and the response was lost, so a later failure does not prove that
@@ -190,7 +194,7 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
 
 
 class ReplyCommitted(msgspec.Struct, frozen=True):
-    """Report to the clients of one of this node's flights that their transactions are committed.
+    """Report to the waiting clients that their transactions were committed in log entry ``seq``.
 
     :ivar indices: the offset in the entry at which each slice starts.
     """
@@ -246,7 +250,7 @@ class SubmitForwarded(msgspec.Struct, frozen=True):
 
 
 class ForgetResults(msgspec.Struct, frozen=True):
-    """Discard the results of one of this node's flights, because no client is waiting for them."""
+    """Discard the results of a flight (transaction batch) that this node proposed, because no client is waiting."""
 
     flight: FlightId
 
@@ -317,7 +321,7 @@ class MoveAnswered(msgspec.Struct, frozen=True):
 
 
 class StopAllowed(msgspec.Struct, frozen=True):
-    """The response to ``StopRequested``: the node may now shut down."""
+    """Tell the driver that the node may now shut down, in response to ``StopRequested``."""
 
 
 class Notify(msgspec.Struct, frozen=True):

@@ -39,13 +39,13 @@ from txvbcast.wire.messages import (
 
 #: How long an empty, lone node waits before it bootstraps a cluster. Existing members dial at least once a second.
 ALONE_S = 1.5
-#: Upper limit of the backoff between handbacks to a member that fails to take over.
+#: Upper limit of the backoff between attempts to return mastership to a lower-ID member that fails to take over.
 HANDBACK_PAUSE_S_MAX = 600.0
 
 
 @attrs.define(eq=False)
 class HandoverPlan:
-    """A handover that waits until the successor holds the whole log."""
+    """A planned leadership transfer to node ``to``, which waits until that node has stored the whole log."""
 
     to: int
     why: HandoverWhy
@@ -54,11 +54,11 @@ class HandoverPlan:
 
 @attrs.define(eq=False)
 class Election:
-    """One node's claims, grants and handovers.
+    """One node's election policy: when to become a candidate, whom to vote for, and when to transfer leadership.
 
     :ivar master_heard_s: when the followed master last sent a message that only a master sends.
     :ivar refused_s: when the master's address last refused a connection.
-    :ivar blocked_reasons: by peer, the reason that it has reported why no master can be elected.
+    :ivar blocked_reasons: each peer's reported reason why no master can be elected.
     :ivar pauses_s: by peer, the extra delay before the next handback if the last one did not make it master. Each
         failed attempt stalls the cluster for up to a heartbeat timeout.
     """
@@ -91,12 +91,17 @@ class Election:
         return self.context.now_s - self.master_heard_s <= self.liveness.timeout_of(master)
 
     def on_master_heard(self) -> None:
-        """Record a message that only a master sends. Other messages prove liveness, but not mastership."""
+        """Reset the election timeout after a message that only a master sends.
+
+        Other messages prove that the sender is alive, but not that it is still the master.
+        """
         self.master_heard_s = self.context.now_s
         self.pauses_s.pop(self.following.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
-        """Stop waiting for ``node_id`` to time out as master, because it has shown that it is no longer one."""
+        """Expire the election timeout at once if ``node_id`` is the master, because it has restarted or stepped
+        down.
+        """
         if node_id == self.following.master:
             self.context.reach(CoverageProbe.MASTER_KNOWN_GONE)
             self.master_heard_s = -inf
@@ -105,10 +110,11 @@ class Election:
                 self._answer_probe(peer, nonce)
 
     def on_refused(self, peer: int) -> None:
-        """Handle a refused connection to ``peer``. If it is the master, probe without waiting for the timeout.
+        """Handle a refused connection to ``peer``. If it is the master, start a pre-vote without waiting for the
+        timeout.
 
-        The first node in claim order probes at once, so it does not compete with the others. If the refusal came from a
-        firewall, the other members still hear from the master and the probe has no effect.
+        Only the highest-priority candidate starts at once, so that candidates do not compete. If the refusal came from
+        a firewall, the other members still hear from the master and the pre-vote has no effect.
         """
         if peer == self.following.master and self.mastership.core.role == "follower":
             self.context.reach(CoverageProbe.MASTER_REFUSES_CONNECTIONS)
@@ -134,7 +140,7 @@ class Election:
         return peer.standing is Standing.INACTIVE
 
     def on_tick(self) -> None:
-        """Check the timeouts of the master, the current probe or claim, and any planned handover."""
+        """Check the timeouts of the master's heartbeats, the current pre-vote or election, and any planned handover."""
         core = self.mastership.core
         if core.role == "follower":
             self._maybe_suspect()
@@ -185,7 +191,7 @@ class Election:
         return is_alone and self.context.now_s - self.context.started_s < ALONE_S
 
     def _suspect(self, reason: str) -> None:
-        """Probe before claiming: this node's view may be stale, and a claim deposes the current master."""
+        """Start a pre-vote. This node's view may be stale, and a real election would depose a working master."""
         self.mastership.machine.suspect(reason)
         self._check_probe()
 
@@ -200,7 +206,7 @@ class Election:
     # --- others' claims ------------------------------------------------------------
 
     def on_probe(self, peer: int, probe: Probe) -> None:
-        """Answer a PROBE, which asks whether this node has also lost the master."""
+        """Reply to a pre-vote request (PROBE) with whether this node has also lost contact with the master."""
         self.saw(probe.epoch)
         self.on_master_gone(peer)  # a master does not probe
         self._answer_probe(peer, probe.nonce)
@@ -214,12 +220,14 @@ class Election:
 
     @property
     def _takes_over(self) -> bool:
-        """Whether this node is claiming as the master's chosen successor, which other members may not know yet."""
+        """Whether this node is a candidate because the outgoing master chose it, which other members may not know
+        yet.
+        """
         candidacy = self.mastership.core.candidacy
         return candidacy is not None and candidacy.why is ClaimWhy.HANDOVER
 
     def on_probe_reply(self, peer: int, reply: ProbeReply) -> None:
-        """Record whether a peer has lost the master, and claim if enough peers have."""
+        """Count a pre-vote response, and start an election if enough peers have also lost contact with the master."""
         self.saw(reply.epoch)
         self.blocked_reasons.pop(peer, None)
         if reply.hindrance:
@@ -243,7 +251,7 @@ class Election:
         return any(peer not in self.blocked_reasons and self.disks.is_ahead(peer) for peer in lost)
 
     def on_claim(self, peer: int, claim: Claim) -> None:
-        """Grant or reject a candidate's claim. A grant is sent only once the promise is durable."""
+        """Grant or reject a candidate's vote request (CLAIM). The vote is sent only once it is durable."""
         journal = self.journal
         self.saw(claim.epoch)
         if peer != epochs.master_of(claim.epoch):
@@ -283,7 +291,7 @@ class Election:
         journal.when_durable((Send(peer, self.mastership.core.own_grant(claim.epoch)),))
 
     def on_refuse(self, refuse: Refuse) -> None:
-        """Step down if a peer has promised a higher epoch than this node's term or claim."""
+        """Step down as master or candidate if a peer's rejection shows that it has voted in a higher epoch."""
         self.saw(refuse.promised)
         core = self.mastership.core
         epoch = core.term.epoch if core.term else core.candidacy.epoch if core.candidacy else 0
@@ -292,7 +300,10 @@ class Election:
             self.mastership.machine.stand_down(f"a peer promised epoch {epochs.text(refuse.promised)}: {refuse.reason}")
 
     def on_fetch_refused(self, refused: FetchRefused) -> None:
-        """Claim again if the holder of the best log rejects this candidate's fetch; give up if it is corrupt."""
+        """Handle a voter's refusal to send this candidate the most up-to-date log.
+
+        The candidate starts a new election, unless that voter's snapshot is corrupt, in which case it steps down.
+        """
         candidacy = self.mastership.core.candidacy
         if candidacy is None or candidacy.transfer is None:
             return
@@ -305,7 +316,9 @@ class Election:
             self.mastership.machine.claim(candidacy.why, candidacy.of_epoch, None)
 
     def on_handoff(self, peer: int, handoff: Handoff) -> None:
-        """Claim the epoch for which the outgoing master has chosen this node as its successor."""
+        """Start an election at once, because the outgoing master chose this node as its successor (Raft's
+        TimeoutNow).
+        """
         self.saw(handoff.epoch)
         if epochs.master_of(handoff.epoch) != self.context.me or epochs.master_of(handoff.grant.log_epoch) != peer:
             return
@@ -320,7 +333,7 @@ class Election:
             self.context.reach(CoverageProbe.HANDOFF_BELOW_PROMISE)
 
     def saw(self, epoch: int) -> None:
-        """Record an observed epoch, so that this node's next claim is higher."""
+        """Record an epoch seen in a message, so that this node's next election uses a higher one."""
         core = self.mastership.core
         core.highest_seen = max(core.highest_seen, epoch)
 
@@ -344,7 +357,7 @@ class Election:
         )
 
     def plan_handover(self, to: int, why: HandoverWhy) -> None:
-        """Stop ordering, wait until ``to`` holds the whole log, then hand over to it."""
+        """Plan a leadership transfer: stop appending entries, and hand over once node ``to`` has the whole log."""
         term = self.mastership.term
         assert term is not None
         self.plan = HandoverPlan(to, why, self.context.now_s + self.context.config.heartbeat.timeout_s)
@@ -352,7 +365,7 @@ class Election:
         self.advance()
 
     def cancel_plan(self, reason: str) -> None:
-        """Cancel the planned handover and resume ordering, unless the successor's epoch is already promised."""
+        """Cancel the planned handover and resume appending entries, unless this node has voted for the successor."""
         term = self.mastership.term
         if self.plan is not None and term is not None and self.mastership.core.role != "handing_over":
             self.context.notify(

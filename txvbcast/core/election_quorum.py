@@ -1,8 +1,8 @@
 """Election quorum rules, as pure functions over immutable values.
 
-A candidate needs grants from a majority of the voters, each from the disk that the log registers for it. If the log is
-empty, or too many disks are new or untrusted, the cluster must bootstrap instead. That requires every member to be
-present, so that no entry held by any of them is lost.
+A candidate needs votes (grants) from a majority of the voters, each from the disk that the log registers for that
+voter. If the log is empty, or too many disks are new or untrusted, the cluster must bootstrap instead. That requires
+every member to be present, so that no entry held by any of them is lost.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from txvbcast.wire.messages import NEW_DISK, DiskRow, Grant
 
 @attrs.frozen
 class Grantor:
-    """A disk that takes part in an election, as described by its node's Hello.
+    """The disk (data directory) with which a node votes in an election, as described by its Hello message.
 
-    :ivar was: the disk's former ids, separated by spaces. It has their log, but may have lost their promises.
+    :ivar was: the disk's former IDs, separated by spaces. The disk still has the log that it had under those IDs, but
+        may have lost the votes that it cast.
     """
 
     disk_id: str
@@ -30,7 +31,7 @@ class Grantor:
 
 @attrs.frozen
 class ElectionQuorum:
-    """The election rules that follow from one log.
+    """The quorum rules for an election, derived from the voters and disks that one node's log lists.
 
     :ivar voters: the ids of the voters; empty until the log is bootstrapped.
     :ivar disks: the registered disk of each member.
@@ -43,12 +44,12 @@ class ElectionQuorum:
 
     @classmethod
     def of_grant(cls, grant: Grant) -> ElectionQuorum:
-        """Return the rules for the log that ``grant`` describes."""
+        """Return the quorum rules according to the log of the node that sent the vote ``grant``."""
         return cls._of(grant.stored, grant.voters, grant.disks or ())
 
     @classmethod
     def of_log(cls, journal: Journal) -> ElectionQuorum:
-        """Return the rules for this node's own log."""
+        """Return the quorum rules according to this node's own log."""
         return cls._of(journal.tail, journal.table.voters if journal.is_bootstrapped else (), journal.disks)
 
     @classmethod
@@ -64,7 +65,7 @@ class ElectionQuorum:
 
     @property
     def owners(self) -> frozenset[int]:
-        """The members whose disk may hold entries that no other disk has."""
+        """The IDs of the members that have a disk, and so may hold log entries that no other member has."""
         return frozenset(
             node_id for node_id, disk_id in self.disks.items() if disk_id != NO_DISK or node_id in self.voters
         )
@@ -80,7 +81,10 @@ class ElectionQuorum:
         )
 
     def may_bootstrap(self, node_id: int, grantor: Grantor) -> bool:
-        """Return whether ``grantor`` is or derives from the member's registered disk, or the log accepts any disk."""
+        """Return whether this disk may take part in a bootstrap as member ``node_id``.
+
+        It must be the member's registered disk or a copy of it, unless the log is empty or was restored from a backup.
+        """
         named = self.disks.get(node_id, "")
         return self.is_empty or any(is_same_disk(named, each) for each in (grantor.disk_id, *grantor.was.split()))
 
@@ -109,7 +113,7 @@ class ElectionQuorum:
         return self._why_no_quorum(grantors, self._relevant_members(grantors, members), old)
 
     def _relevant_members(self, grantors: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
-        """Return the members to report on: the voters if their presence would suffice, otherwise all members."""
+        """Return the members to name in a no-quorum message: only the voters, unless a bootstrap needs all members."""
         unregistered = {node_id for node_id, grantor in grantors.items() if not self.is_registered(node_id, grantor)}
         return (
             members if not self.voters or unregistered.intersection(self.voters) else members.intersection(self.voters)

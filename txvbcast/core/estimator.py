@@ -1,7 +1,7 @@
-"""Estimate how long a VM change will take.
+"""Estimate how long a VM change, such as a live migration, will take (the patent's timeout calculation module).
 
-This is the patent's timeout calculation module. An estimate comes from the platform, from a formula over the facts of
-the change, from the durations of earlier changes, or from a fixed time per kind. See ``docs/adapters/estimates.md``.
+An estimate comes from the platform, from a formula over reported details such as memory size and bandwidth, from the
+durations of earlier changes, or from a fixed time per kind of change. See ``docs/adapters/estimates.md``.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ PASSES_MAX = 10.0
 #: Kinds that copy the guest's whole memory.
 _COPYING = frozenset(("migrate_out", "migrate_in", "snapshot", "suspend"))
 
-#: By kind: the fact that gives the amount added or removed, and the seconds per unit on top of the fixed time.
+#: For kinds whose duration grows with the memory or CPUs added or removed: the name of the reported value that gives
+#: the amount, and the seconds per unit to add to the fixed time.
 _GROWING: Mapping[str, tuple[str, float]] = {
     "memory": ("memory_delta_bytes", 1.0 / 2**30),
     "vcpu": ("vcpu_delta", 0.2),

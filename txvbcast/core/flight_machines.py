@@ -1,4 +1,4 @@
-"""State machines for a flight at its coordinator and at a participant.
+"""State machines for a flight (a batch of transactions) on the node that proposes it and on those that vote on it.
 
 There is one machine per flight, not one per transaction. See ``docs/design/replication.md``.
 """
@@ -31,7 +31,7 @@ from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, V
 
 
 class CoordinatorInputs(Protocol):
-    """The inputs of the state machine for a flight that this node proposed."""
+    """The inputs of the state machine that tracks a flight (transaction batch) that this node proposed."""
 
     def voted(self, peer: int, refused: tuple[Refusal, ...]) -> None:
         """Count a member's vote."""
@@ -43,7 +43,7 @@ class CoordinatorInputs(Protocol):
         """Fail the waiting clients, because their deadline has passed."""
 
     def sent_again(self, to: int) -> None:
-        """Resend the flight to node ``to``, which has a new link or is the new master."""
+        """Resend the flight's proposal to node ``to``, which has reconnected or is the new master."""
 
     def applied(self, seq: int) -> None:
         """Report success to the clients, because this node has applied the flight."""
@@ -55,10 +55,12 @@ class CoordinatorInputs(Protocol):
         """Report success for a 3PC flight, because every normal member has stored it."""
 
     def fenced(self) -> None:
-        """Abandon the flight, because the log shows that it can never take effect."""
+        """Abandon the flight, because a logged change of its proposer's standing means that it can never take
+        effect.
+        """
 
     def passed_over(self, reason: str) -> None:
-        """Report an unknown outcome, because an installed snapshot covers the flight."""
+        """Report an unknown outcome, because this node skipped the flight's log entry by installing a snapshot."""
 
     def _settled(self) -> None:
         """Decide the flight: all required votes have arrived, and at least one transaction was accepted."""
@@ -69,9 +71,10 @@ class CoordinatorInputs(Protocol):
 
 @attrs.define(eq=False)
 class CoordinatorCore:
-    """The data of a flight that this node coordinates.
+    """The commit progress of a flight (transaction batch) that this node has proposed.
 
-    :ivar unanswered: the slices whose clients are still waiting, each with its offset in the flight, in order.
+    :ivar unanswered: the ranges of transactions whose clients are still waiting, each with its offset in the flight, in
+        order.
     :ivar timeout_s: the timeout that the clients requested.
     :ivar deadline_s: the earliest deadline among the clients.
     :ivar proposed_s: when the flight was proposed.
@@ -104,11 +107,14 @@ class CoordinatorCore:
 
     @property
     def done(self) -> bool:
-        """Whether the flight needs no more attention."""
+        """Whether the flight has completed or was abandoned, so that the coordinator can discard it."""
         return self.phase == "done"
 
     def propose(self) -> None:
-        """Send the proposal to every member. A master's own broadcast flight travels in the ORDER instead."""
+        """Send the proposal to every member.
+
+        A master does not send its own broadcast-mode flights separately, because its ORDER message carries them.
+        """
         if self.flight.mode.voted or self.master != self.context.me:
             self.sent_to_all = True
             self.context.send_all(Propose(self.flight))
@@ -116,7 +122,10 @@ class CoordinatorCore:
             self.context.send(self.master, Propose(self.flight))
 
     def send_decision(self) -> None:
-        """Send DECIDE to the master. A broadcast flight needs none, because its proposal requests the ordering."""
+        """Ask the master to append the flight to the log (DECIDE), now that voting has finished.
+
+        A broadcast-mode flight needs no DECIDE, because the master appends it as soon as it is proposed.
+        """
         if self.flight.mode.voted and self.master:
             self.context.send(self.master, Decide(self.flight.id, self.accepted))
 
@@ -126,7 +135,7 @@ class CoordinatorCore:
         return slices.count(self.unanswered)
 
     def take_slices(self) -> tuple[SubmissionSlice, ...]:
-        """Remove and return all slices that have no result yet."""
+        """Remove and return the ranges of submitted transactions whose clients have no result yet."""
         taken = tuple([tx_slice for _, tx_slice in self.unanswered])
         self.unanswered = []
         return taken
@@ -144,7 +153,7 @@ class CoordinatorCore:
 
 
 def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCore], Any]:
-    """Build the machine. Also return its ``decided`` state, in which flights without voting start."""
+    """Build the coordinator's state machine. Also return its ``decided`` state, where flights without voting start."""
     builder = TypeMachineBuilder(CoordinatorInputs, CoordinatorCore)
     voting = builder.state("voting")
     decided = builder.state("decided")
@@ -280,7 +289,7 @@ class CoordinatedFlight:
 
     @classmethod
     def propose(cls, core: CoordinatorCore, waited: frozenset[int]) -> CoordinatedFlight:
-        """Propose the flight and wait for the votes of ``waited``. If that set is empty, decide it at once."""
+        """Propose the flight and wait for votes from the members in ``waited``. If there are none, skip the voting."""
         core.propose()
         if waited:
             core.phase, core.waiting = "voting", set(waited)
@@ -296,7 +305,7 @@ class ParticipantInputs(Protocol):
     """The inputs of the state machine for a 2PC or 3PC flight on a node that votes on it."""
 
     def asked(self) -> None:
-        """Prepare the flight, or repeat the vote if the proposal is a duplicate."""
+        """Ask the resource managers to vote on the flight, or resend the vote if the proposal is a duplicate."""
 
     def prepared(self, refused: tuple[Refusal, ...]) -> None:
         """Send the resource managers' vote to the coordinator."""
@@ -305,12 +314,12 @@ class ParticipantInputs(Protocol):
         """Finish the flight, because its entry was applied. Applying also releases its rejected transactions."""
 
     def released(self, reason: str) -> None:
-        """Abort the flight, because it was withdrawn or fenced."""
+        """Abort the prepared transactions, because the flight was withdrawn or can no longer take effect."""
 
 
 @attrs.define(eq=False)
 class ParticipantCore:
-    """The data of a flight that this node votes on.
+    """The voting progress of a flight (transaction batch) that was proposed to this node.
 
     :ivar since_s: when the resource managers were asked to prepare it.
     :ivar phase: the name of the machine's state, for other components and for diagnostics.
@@ -377,7 +386,9 @@ ParticipantMachine = _participant_machine()
 
 @attrs.define(eq=False)
 class HeldFlight:
-    """A proposal that this node holds, with its state machine (None for a broadcast flight, which has no vote).
+    """A proposed flight that this node keeps in memory until it is applied or aborted.
+
+    ``machine`` tracks this node's vote. It is None for a broadcast-mode flight, which needs no vote.
 
     :ivar payload_bytes: the size of its transactions, excluding labels.
     """
@@ -388,7 +399,7 @@ class HeldFlight:
 
     @classmethod
     def make(cls, context: ReplicaContext, flight: Flight) -> HeldFlight:
-        """Wrap a newly received proposal."""
+        """Create the record for a newly received flight, with a state machine if the flight needs a vote."""
         core = ParticipantCore(context, flight)
         return cls(core, ParticipantMachine(core) if flight.mode.voted else None, flight_bytes(flight))
 

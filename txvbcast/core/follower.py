@@ -37,13 +37,13 @@ from txvbcast.wire.messages import (
 AHEAD_MAX = 10_000
 #: A follower that lacks more entries than this fetches them from another follower, to spare the master.
 SPARED_ENTRIES = 4 * WINDOW_ENTRIES
-#: The pause after a corrupt snapshot if there is no other member left to ask.
+#: How long to wait before fetching again after receiving a corrupt snapshot, if no other member can be asked.
 RETRY_S = 10.0
 
 
 @attrs.define(eq=False)
 class Follower:
-    """This node's replication of the log of the master that it follows.
+    """The follower's side of log replication: the state of copying the current master's log.
 
     :ivar epoch: the epoch of the master last heard from, or 0. Its log may not be adopted yet.
     :ivar master: the master of that epoch.
@@ -77,7 +77,9 @@ class Follower:
 
     @property
     def adopted(self) -> bool:
-        """Whether this node has adopted the log of the followed epoch and promised no higher epoch."""
+        """Whether this node's log has been matched to the current master's, and the node has not voted in a later
+        epoch.
+        """
         return self.epoch != 0 and self.epoch == self.journal.log_epoch == self.journal.promised
 
     @property
@@ -102,7 +104,7 @@ class Follower:
     # --- adopting a log ------------------------------------------------------------
 
     def on_start(self, start: Start) -> None:
-        """Begin to adopt the log with which the master's epoch starts."""
+        """Handle a new master's START: find where this node's log differs from the master's, and fetch the rest."""
         self._check_origin(start)
         journal = self.journal
         if start.epoch > journal.log_epoch:
@@ -141,7 +143,7 @@ class Follower:
             )
 
     def on_entries(self, entries: Entries) -> None:
-        """Handle a window of fetched entries."""
+        """Store a batch of log entries that another member has sent in response to a fetch."""
         transfer = self._transfer_wanted()
         if transfer is not None and transfer.take(entries):
             if not transfer.complete:
@@ -165,14 +167,19 @@ class Follower:
             self._advance()
 
     def _transfer_wanted(self) -> Transfer | None:
-        """Return the current transfer, or cancel it and return None if a higher epoch has been promised since."""
+        """Return the log fetch in progress, or cancel it and return None if this node has since voted in a later
+        epoch.
+        """
         if self.transfer is not None and self.transfer.epoch < self.journal.promised:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_PROMISE)
             self.transfer = None
         return self.transfer
 
     def on_fetch_refused(self, refused: FetchRefused) -> None:
-        """Retry a rejected fetch at the master. If the master rejected it, its log has changed: request its START."""
+        """Handle a rejected request for log entries by asking the master instead.
+
+        If the master itself rejected the request, its log has changed, so request a new description of it (START).
+        """
         transfer = self.transfer
         if transfer is None or (transfer.epoch, transfer.log_epoch) != (refused.epoch, refused.log_epoch):
             return
@@ -191,14 +198,16 @@ class Follower:
         return max(others, default=self.master) if spares_master else self.master
 
     def _avoid(self, source: int) -> bool:
-        """Prefer other members to ``source``.  Return False if none is left; all are then tried again."""
+        """Avoid fetching from ``source`` again. If that leaves no member, reset the list and return False."""
         self.avoided.add(source)
         if self.context.links.keys() <= self.avoided:
             self.avoided.clear()
         return bool(self.avoided)
 
     def _change_source(self, transfer: Transfer) -> None:
-        """Start over with another member after a corrupt snapshot, or after a pause if there is none."""
+        """Restart a snapshot download that was corrupt: at once from another member, or after a delay if there is
+        none.
+        """
         has_other = self._avoid(transfer.source)
         transfer.source, transfer.name, transfer.offset = self._source(0), "", 0
         if has_other:
@@ -207,14 +216,14 @@ class Follower:
             transfer.asked_s = self.context.now_s + RETRY_S  # on_tick asks again
 
     def _ask_master(self, transfer: Transfer) -> None:
-        """Repeat the current request to the master, because its source rejected it or timed out."""
+        """Resend the current fetch request to the master, because the previous source rejected it or timed out."""
         if transfer.source != self.master:
             self.context.reach(CoverageProbe.MASTER_ASKED_INSTEAD)
             transfer.source, transfer.name, transfer.offset = self.master, "", 0
         self.context.send(self.master, transfer.fetch(self.context.now_s))
 
     def want_start(self) -> None:
-        """Request the START of the followed epoch, unless its log is already adopted or being fetched."""
+        """Ask the master to describe its log (START), unless this node already has that log or is fetching it."""
         if self.epoch != self.journal.log_epoch and self.transfer is None:
             self.context.send(self.master, WantStart(self.epoch))
 
@@ -256,7 +265,7 @@ class Follower:
     # --- appending entries---------------------------------------------------------
 
     def on_order(self, order: Order, is_awaited: bool = True) -> None:
-        """Handle an ORDER from the followed master.
+        """Append the log entry in an ORDER (Raft's AppendEntries) from the master, or buffer it if there is a gap.
 
         :param is_awaited: whether anything on this node waits for new commits. If not, applying them is postponed until
             the write is durable, because the master is waiting for that write.
@@ -272,7 +281,7 @@ class Follower:
             self.ahead[order.seq] = _without_payload(order)
 
     def on_watermarks(self, ordered: int, committed: int, everywhere: int) -> None:
-        """Record the master's watermarks."""
+        """Record the master's last seq, commit watermark and fully replicated watermark."""
         self.ordered = max(self.ordered, ordered)
         self.committed = max(self.committed, committed)
         if everywhere > self.everywhere:
@@ -305,13 +314,15 @@ class Follower:
         return self.committed > self.journal.committed or self.risen
 
     def advance_commit(self) -> None:
-        """Raise the commit watermark to the master's, as far as the adopted log reaches."""
+        """Raise this node's commit watermark to the master's, but not beyond the end of this node's log."""
         if self._has_log and (self.journal.commit(self.committed) or self.risen):
             self.risen = False
             self.context.signal(Advanced())
 
     def _take_window(self) -> list[Entry]:
-        """Remove and return up to one window of next entries whose ORDERs and payloads have both arrived."""
+        """Dequeue the next consecutive entries whose ORDERs and payloads have both arrived, up to the size of one
+        write.
+        """
         entries: list[Entry] = []
         space = WINDOW_BYTES
         seq = self.journal.tail + 1

@@ -1,8 +1,8 @@
 """Forward the transactions of an absent but still running node to a normal member, which submits them.
 
-The transactions then travel in that member's flights under its timeouts, so they proceed even if this node is paused.
-If the link is lost before the results arrive, transactions with a request ID are resubmitted and deduplicated. The
-outcome of the others is unknown.
+That member proposes the transactions as its own, so they can commit even if this node is then paused. If the link is
+lost before the results arrive, transactions with a request ID are resubmitted and deduplicated. Transactions without a
+request ID are reported as having an unknown outcome.
 """
 
 from __future__ import annotations

@@ -22,14 +22,14 @@ _INPUT = struct.Struct("!QQQI")
 def next_hash(parent: int, entry: Entry) -> int:
     """Return the 63-bit hash of ``entry``, given the hash of the entry before it.
 
-    The payload enters through its CRC-32, which is fast and enough against accidents.
+    Only the CRC-32 of the entry's contents is hashed, which is fast and sufficient to detect accidental differences.
     """
     data = _INPUT.pack(parent, entry.seq, entry.epoch, crc32(bodies.encode(entry)))
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big") >> 1 or 1
 
 
 class ChainHead(msgspec.Struct, frozen=True):
-    """The part of the chain that a snapshot stores: its origin, and the hash of the snapshot's last entry."""
+    """The state of the log's hash chain in a snapshot: the chain's first entry, and the last covered entry's hash."""
 
     origin: ChainPoint
     hash: int
@@ -60,12 +60,12 @@ class Chain:
         return self.origin.hash if seq == self.origin.seq else None
 
     def head_at(self, seq: int) -> ChainHead | None:
-        """Return what a snapshot at ``seq`` has to store, or None if the chain starts later."""
+        """Return the hash chain state to store in a snapshot at ``seq``, or None if the chain starts after ``seq``."""
         value = self.at(seq)
         return ChainHead(self.origin, value) if self.origin is not None and value else None
 
     def reset(self, seq: int, head: ChainHead | None) -> None:
-        """Continue from a snapshot at ``seq``."""
+        """Reset the hash chain to the state stored in a snapshot at ``seq``."""
         self.origin = None if head is None else head.origin
         self._first, self._hashes = seq, array("Q", [NO_HASH if head is None else head.hash])
 
@@ -76,7 +76,7 @@ class Chain:
         self._hashes.append(NO_HASH if self.origin is None else next_hash(self._hashes[-1], entry))
 
     def truncate(self, first: int) -> None:
-        """Remove the entries from ``first`` on."""
+        """Remove the hashes of the entries from seq ``first`` on, because the log was truncated."""
         del self._hashes[first - self._first :]
         if self.origin is not None and self.origin.seq >= first:
             self.origin = None

@@ -31,7 +31,7 @@ _STANDINGS = {"normal": Standing.NORMAL, "leaving": Standing.NORMAL, "inactive":
 
 @attrs.define(eq=False)
 class Heartbeats:
-    """The periodic exchange between a master and its followers.
+    """The periodic exchange of heartbeats and replies between a master and its followers.
 
     :ivar count_stored: records that a member has stored this term's log up to a seq.
     :ivar resume_ordering: orders the flights and standing changes that arrived while the term was paused.
@@ -80,7 +80,10 @@ class Heartbeats:
         self.context.out.append(SendDatagram(peer, self._make(term, peer)))
 
     def _may_be_losing_datagrams(self, peer: int) -> bool:
-        """Return whether a firewall may be dropping datagrams, so the link should be tried before ``peer`` fails."""
+        """Return whether ``peer`` has been silent for so long that its heartbeats should also be sent over TCP.
+
+        A firewall may be dropping UDP datagrams, which would otherwise get a healthy peer marked as failed.
+        """
         present = self.peers[peer].core.standing in (Standing.NORMAL, Standing.CATCHING_UP)
         return present and self.liveness.silence_s(peer, self.context.now_s) > self.liveness.timeout_s / 2
 
@@ -123,7 +126,11 @@ class Heartbeats:
         self.absence.on_heartbeat(message)
 
     def _is_unchecked(self, peer: int, epoch: int) -> bool:
-        """A datagram needs no link, but a new epoch is only trusted from a peer whose log was compared on a link."""
+        """Return whether to ignore a heartbeat because the sender's log has not been checked for divergence.
+
+        Logs are compared when a TCP link opens. A datagram needs no link, so a new epoch is accepted only from a linked
+        peer.
+        """
         return peer not in self.context.links and epoch != self.following.epoch and bool(self.journal.chain.last)
 
     def _reply(self, peer: int, message: Heartbeat) -> HeartbeatReply:
@@ -163,20 +170,22 @@ class Heartbeats:
     # --- quorum checks -------------- ------------------------------------------------------
 
     def on_quorum_check(self, peer: int, message: QuorumCheck) -> None:
-        """Confirm to the master that this node has not promised a higher epoch."""
+        """Confirm the master's leadership by replying to its quorum check, unless this node has voted in a later
+        epoch.
+        """
         if self.watch.is_master(peer, message.epoch):
             disk_id = self.context.disk_id if self.journal.table.level > 1 else UNSET
             self.context.send(peer, QuorumCheckReply(message.epoch, message.nonce, disk_id))
 
     def on_quorum_check_reply(self, peer: int, message: QuorumCheckReply) -> None:
-        """Count a member's confirmation that it has not promised a higher epoch."""
+        """Count a member's confirmation that this node is still the master."""
         term = self.mastership.core.term
         if term is not None and self.disks.accepts(peer, message.disk_id or ""):
             self.checks.on_reply(term, peer, message)
             self._resume_if_proved(term)
 
     def prove(self, term: MasterTerm) -> None:
-        """Suspend ordering after this master was paused, until a quorum confirms that it is still the master."""
+        """Stop appending entries after this master's process was paused, until a quorum confirms its leadership."""
         term.paused = "confirming the quorum after a pause"
         self.checks.prove(term)
         self._resume_if_proved(term)
@@ -191,7 +200,7 @@ class Heartbeats:
         self.resume_ordering()
 
     def on_read(self, peer: int, message: Read) -> None:
-        """Queue a node's request for the seq that its linearizable reads must wait for."""
+        """Queue a node's request for a read index: the seq that it must apply before serving a linearizable read."""
         term = self.mastership.core.term
         if term is not None:
             self.checks.on_read(term, peer, message.nonce)

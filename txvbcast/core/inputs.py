@@ -45,7 +45,7 @@ class SnapshotLoaded(msgspec.Struct, frozen=True):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A message from a peer, over its link or as a datagram."""
+    """A message was received from a peer, over its TCP link or as a UDP datagram."""
 
     peer: int
     message: Message
@@ -101,7 +101,7 @@ class PeerRefused(msgspec.Struct, frozen=True):
 
 
 class TimerFired(msgspec.Struct, frozen=True):
-    """A timer that :class:`~txvbcast.core.effects.SetTimer` asked for is due."""
+    """A timer set by a :class:`~txvbcast.core.effects.SetTimer` effect has expired."""
 
     key: str
 
@@ -177,7 +177,10 @@ class SnapshotUnreadable(msgspec.Struct, frozen=True):
 
 
 class CoveredEntriesCorrupt(msgspec.Struct, frozen=True):
-    """The response to a ``ReadLog`` effect that began at an entry covered by the snapshot and found corruption."""
+    """A ``ReadLog`` effect found corrupt entries, but began at an entry that the snapshot covers.
+
+    The snapshot can therefore be sent instead.
+    """
 
     token: int
 
@@ -188,7 +191,7 @@ class Submitted(msgspec.Struct, frozen=True):
     :ivar ticket: the driver's id for the submission, unique within this process.
     :ivar items: one payload per transaction.
     :ivar timeout_s: how long the client waits for a result.
-    :ivar labels: the labels of the transactions, in order.
+    :ivar labels: the resource managers and request IDs of the transactions, in order.
     """
 
     ticket: int
@@ -199,14 +202,14 @@ class Submitted(msgspec.Struct, frozen=True):
 
 
 class Prepared(msgspec.Struct, frozen=True):
-    """The resource managers' answer to a Prepare effect."""
+    """The resource managers have voted on a flight, in response to a ``Prepare`` effect."""
 
     flight: FlightId
     refused: tuple[Refusal, ...]
 
 
 class ReadRequested(msgspec.Struct, frozen=True):
-    """A client asks for a linearizable read."""
+    """A client has requested a linearizable read."""
 
     ticket: int
     timeout_s: float
@@ -243,9 +246,9 @@ class MemberAbsent(msgspec.Struct, frozen=True):
 
 
 class ChangeUpdated(msgspec.Struct, frozen=True):
-    """New facts or a new estimate for a VM change in progress.
+    """An adapter or operator has reported new details or a new duration estimate for a VM change in progress.
 
-    :ivar expected_s: the expected remaining duration, or None to estimate it from all facts so far.
+    :ivar expected_s: the expected remaining duration, or None to estimate it from all details reported so far.
     """
 
     change_id: int
@@ -278,7 +281,7 @@ class DiskUntrusted(msgspec.Struct, frozen=True):
 
 
 class ReplaceRequested(msgspec.Struct, frozen=True):
-    """An operator gives up a member's disk, accepting the loss of entries that only that disk held.
+    """An operator has declared a member's disk permanently lost, accepting the loss of entries that only it held.
 
     :ivar unix_s: the wall-clock time.
     """
@@ -296,7 +299,7 @@ class MemberChangeRequested(msgspec.Struct, frozen=True):
 
 
 class MasterMoveRequested(msgspec.Struct, frozen=True):
-    """An operator wants node ``to`` to be master."""
+    """An operator has requested a transfer of mastership to node ``to``."""
 
     ticket: int
     to: int

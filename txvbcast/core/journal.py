@@ -25,15 +25,15 @@ from txvbcast.core.signals import IncarnationKept, Signal, SnapshotInstalled
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine, MembersEntry, Run
 
-#: Maximum number of epoch runs that describe a log in a START or GRANT.
+#: Maximum number of epoch runs (ranges of entries from one epoch) that describe a log in a START or GRANT message.
 RUNS_MAX = 64
-#: A member's new disk starts its incarnations at the next multiple of 2 to this power, which restarts of the previous
-#: disk can never reach.
+#: When a member gets a new disk, its incarnation number jumps to the next multiple of 2**INCARNATION_BITS. Restarts
+#: with the previous disk can never count that high.
 INCARNATION_BITS = 32
 
 
 class LogDiverged(Exception):
-    """A message shows that the log of ``peer`` contradicts this one.  It is raised before the log is changed."""
+    """A message shows that the log of ``peer`` contradicts this node's log. Raised before the log is modified."""
 
     def __init__(self, peer: int, evidence: str) -> None:
         super().__init__(evidence)
@@ -41,7 +41,7 @@ class LogDiverged(Exception):
 
 
 def flight_bytes(flight: Flight) -> int:
-    """Return the size of a flight's transactions, excluding labels."""
+    """Return the total payload size in bytes of a flight's transactions."""
     return sum(map(len, flight.items))
 
 
@@ -59,14 +59,19 @@ def members_of(entry: Entry) -> tuple[int, ...]:
 
 @attrs.define
 class SeenFlights:
-    """The completed flights of one origin's latest incarnation: all numbers below ``floor``, plus ``above``."""
+    """The set of one node's completed flights (transaction batches), which keeps each from being applied twice.
+
+    It covers that node's latest incarnation: all flight numbers below ``floor``, plus those in ``above``.
+    """
 
     incarnation: int = 0
     floor: int = 1
     above: set[int] = attrs.field(factory=set)
 
     def holds(self, flight: FlightId) -> bool:
-        """Return whether the flight must never be ordered again, because it was applied or its origin gave it up."""
+        """Return whether the flight must not enter the log again, because it was applied or its proposer abandoned
+        it.
+        """
         if flight.incarnation != self.incarnation:
             return flight.incarnation < self.incarnation
         return flight.number < self.floor or flight.number in self.above
@@ -83,11 +88,11 @@ class SeenFlights:
 
     @classmethod
     def of(cls, seen: OriginFlights) -> SeenFlights:
-        """Load the set from its form in a snapshot."""
+        """Create the set of completed flights from its record in a snapshot."""
         return cls(seen.incarnation, seen.floor, set(seen.above))
 
     def seen(self, origin: int) -> OriginFlights:
-        """Return the form in which a snapshot stores the set."""
+        """Return the set of completed flights of node ``origin`` as a record for a snapshot."""
         return OriginFlights(origin, self.incarnation, self.floor, tuple(sorted(self.above)))
 
 
@@ -100,9 +105,9 @@ class _Write(msgspec.Struct, frozen=True):
 
 
 class Journal:
-    """The log of one node.
+    """The in-memory state of one node's replicated log.
 
-    :ivar promised: the highest epoch that this node has promised.
+    :ivar promised: the highest epoch that this node has voted in or accepted; it rejects messages from lower epochs.
     :ivar log_epoch: the epoch whose log this node has adopted.
     :ivar tail: the last seq.
     :ivar stored: the last seq that is durable under ``log_epoch``, or -1 until the adoption itself is durable.
@@ -162,12 +167,17 @@ class Journal:
 
     @property
     def names_disk(self) -> bool:
-        """Whether a membership entry, which may register a disk, is uncommitted. No entry may follow it until then."""
+        """Whether the log has an uncommitted membership entry.
+
+        Such an entry may change which disks can vote, so nothing may be appended until it is committed.
+        """
         return bool(self._tables) and any(entry.members for entry in self.open_standings)
 
     @property
     def is_bootstrapped(self) -> bool:
-        """Whether the log has voters: it is not empty and does not end with a bootstrap entry."""
+        """Whether the cluster's bootstrap has finished: the log is not empty and does not end with a bootstrap
+        entry.
+        """
         return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
 
     @property
@@ -178,7 +188,7 @@ class Journal:
 
     @property
     def disks(self) -> tuple[DiskRow, ...]:
-        """The disks that the log registers."""
+        """The ID of the disk that the log registers for each member."""
         return tuple(DiskRow(member.node_id, member.disk_id) for member in self.table.members if member.disk_id)
 
     def next_incarnation(self, node_id: int) -> int:
@@ -193,7 +203,7 @@ class Journal:
         return self._run_at(seq)[0]
 
     def _run_at(self, seq: int) -> tuple[int, int]:
-        """Return the epoch and last seq of the run that contains ``seq``, or zeros if there is none."""
+        """Return the epoch of entry ``seq`` and the last seq from that epoch, or zeros if the entry is unknown."""
         if not self._runs or not self._runs[0].first <= seq <= self.tail:
             return 0, 0
         after = bisect_right(self._runs, seq, key=lambda run: run.first)
@@ -204,7 +214,10 @@ class Journal:
         return next((self._run_at(run.first)[1] for run in reversed(self._runs) if run.epoch == epoch), 0)
 
     def runs(self) -> tuple[int, tuple[Run, ...]]:
-        """Return ``(base, runs)``: the latest ``RUNS_MAX`` epoch runs, which cover all entries after ``base``."""
+        """Describe the log by the first seq of each of its latest ``RUNS_MAX`` epochs.
+
+        :returns: ``(base, runs)``, where ``runs`` covers all entries after seq ``base``.
+        """
         latest = tuple(self._runs[-RUNS_MAX:])
         return (latest[0].first - 1 if latest else self.tail, latest)
 
@@ -228,16 +241,18 @@ class Journal:
         return match
 
     def check_includes_committed(self, peer: int, runs: Sequence[Run], last: int) -> None:
-        """Check the newer log of a peer, which has these ``runs`` and ends at ``last``, before it is adopted.
+        """Check that a peer's newer log contains this node's committed entries, before this node adopts that log.
 
-        :raises LogDiverged: it lacks the last entry that is committed here.
+        :param runs: the first seq of each epoch in the peer's log.
+        :param last: the last seq of the peer's log.
+        :raises LogDiverged: the peer's log lacks the last entry that this node has committed.
         """
         epoch = next((run.epoch for run in reversed(runs) if run.first <= self.committed), 0)
         if last < self.committed or epoch not in (0, self.epoch_at(self.committed)):
             raise LogDiverged(peer, f"node {peer} lacks committed entry {self.committed}")
 
     def check_hash(self, peer: int, seq: int, value: int | UnsetType) -> None:
-        """Check the chain hash of a peer's log that should equal this one up to ``seq``.
+        """Check that a peer's hash of its log up to ``seq`` equals this node's.
 
         :raises LogDiverged: both hashes are known, and they differ.
         """
@@ -249,13 +264,15 @@ class Journal:
         return self._flights.get(flight)
 
     def finished(self, flight: FlightId) -> bool:
-        """Return whether a flight was applied or can never be ordered again."""
+        """Return whether a flight was already applied, or was abandoned by its proposer and can never be applied."""
         seen = self._seen.get(flight.origin)
         return seen is not None and seen.holds(flight)
 
     def is_fenced(self, flight: Flight, table: MembershipTable) -> bool:
-        """Return whether ``table`` fences the flight: its origin's standing or incarnation changed, or it was
-        removed.
+        """Return whether the flight is fenced, meaning that it must not take effect.
+
+        A flight is fenced if ``table`` shows that its proposer was removed, or changed standing or incarnation after
+        proposing it.
         """
         member = table.origin(flight.id.origin)
         return member is None or flight.born < member.since or flight.id.incarnation < member.incarnation
@@ -346,9 +363,10 @@ class Journal:
         self._persist(entries=tuple(linked))
 
     def replace(self, match: int, entries: Sequence[Entry], snapshot: SnapshotInfo | None = None) -> None:
-        """Replace the entries after ``match`` with ``entries`` from the promised epoch's log, without adopting it.
+        """Replace the entries after seq ``match`` with fetched ``entries``, without changing ``log_epoch``.
 
-        The promise is persisted no later than the entries, so that they never count in a lower epoch.
+        The promised epoch is persisted no later than the entries, so that they never count towards a quorum in a lower
+        epoch.
 
         :param snapshot: a snapshot that replaces the log up to ``match``.
         """
@@ -364,7 +382,7 @@ class Journal:
         founding: Callable[[], MembersEntry] | None = None,
         snapshot: SnapshotInfo | None = None,
     ) -> None:
-        """Atomically adopt the log of ``epoch``: keep the entries up to ``match``, then append ``entries``.
+        """Atomically switch to the log of the master of ``epoch``: truncate after ``match``, then append ``entries``.
 
         :param founding: returns the bootstrap entry to append after ``entries`` as the first entry of ``epoch``, if
             any.
@@ -418,7 +436,7 @@ class Journal:
         self._persist(promised_epoch=epoch)
 
     def change_disk(self, disk_id: str, was: str) -> None:
-        """Persist this disk's new id, and discard the replies that were waiting to be sent under the old one."""
+        """Persist this disk's new ID, and discard the unsent replies that carry the old ID."""
         self._waiting.clear()
         self._persist(disk_id=disk_id, was=was)
 
@@ -428,7 +446,7 @@ class Journal:
         self.when_durable(signals=(IncarnationKept(incarnation),))
 
     def mark(self) -> None:
-        """Add a compaction point at the last applied entry."""
+        """Record the last applied entry as a position up to which the log may later be compacted."""
         before = self.marks[-1].seq if self.marks else 0
         if before > self._first:
             del self._bytes[: before - self._first]
@@ -545,7 +563,10 @@ class Journal:
         self._release(effects, signals)
 
     def on_persisted(self, token: int) -> bool:
-        """Handle completed writes. Return whether ``stored`` rose under the current log epoch."""
+        """Handle the completion of disk writes up to ``token``.
+
+        Return whether the durable part of the log has grown.
+        """
         done: _Write | None = None
         while self._writes and self._writes[0].token <= token:
             done = self._writes.popleft()

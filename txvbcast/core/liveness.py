@@ -1,7 +1,8 @@
 """Liveness tracking: when each peer was last heard from, its timeout, and this node's own scheduling delay.
 
-A very late tick means that this node was paused or starved. It then restarts all silence timers before it suspects any
-peer. Smaller delays extend its timeouts for other nodes. Safety does not depend on this module.
+If the periodic timer (the tick) fires very late, this node was paused or starved of CPU. The node then restarts every
+peer's timeout before it suspects any of them. Smaller delays only extend those timeouts. Safety does not depend on this
+module.
 """
 
 from __future__ import annotations
@@ -44,11 +45,14 @@ class Liveness:
         return self.heartbeat.interval_s / TICKS_PER_HEARTBEAT
 
     def begin(self, now_s: float, peers: tuple[int, ...]) -> None:
-        """Restart the silence timers of ``peers``."""
+        """Restart the failure timeouts of ``peers``, as if each had just been heard from."""
         self.heard_s = dict.fromkeys(peers, now_s)
 
     def on_tick(self, now_s: float) -> float:
-        """Record a tick. Return its delay in seconds if that indicates a pause, otherwise 0."""
+        """Record that the periodic timer fired.
+
+        Return how late it was if this node must have been paused, otherwise 0.
+        """
         late_s, was_stopped = max(0.0, now_s - self._expected_s), now_s > self.stopped_after_s
         self._expected_s = now_s + self.tick_s
         self.stopped_after_s = self._expected_s + STOPPED_AFTER_TIMEOUTS * self.heartbeat.timeout_s
@@ -72,7 +76,11 @@ class Liveness:
         return self.heartbeat.timeout_s + self.leeway_s
 
     def timeout_of(self, peer: int) -> float:
-        """Return the timeout for ``peer``. A longer timeout of its own counts, as it falls back to the link later."""
+        """Return how long ``peer`` may be silent before it is considered failed.
+
+        If the peer is configured with a longer timeout than this node, that value is used, because the peer then waits
+        longer before it falls back from UDP to TCP.
+        """
         return max(self.heartbeat.timeout_s, self.theirs_s.get(peer, 0.0)) + self.leeway_s
 
     def is_silent(self, peer: int, now_s: float) -> bool:

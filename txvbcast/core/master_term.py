@@ -23,16 +23,17 @@ from txvbcast.wire.messages import Entry, Flight, MembersEntry, Mode, Order, Sta
 
 #: A pseudo node id that stands for all members.
 ALL_MEMBERS = 0
-#: Minimum interval between commit notifications to members that are not waiting for one but may have watchers. None is
-#: sent while ORDERs carry the same information.
+#: Minimum interval between commit notifications to members that have no client waiting for the commit, but may have key
+#: watchers. No notification is sent while ORDER messages carry the same information.
 NOTIFY_INTERVAL_S = 0.005
-#: A commit larger than this is not notified at once. More entries probably follow, and storing those comes first.
+#: If more than this many bytes were newly committed, the commit notification is delayed. More entries probably follow,
+#: and followers should store those first.
 NOTIFY_BYTES_MAX = 16 << 10
 
 
 @attrs.define(eq=False)
 class MasterTerm:
-    """The state of the master of ``epoch``.
+    """The master's replication state for one epoch: each member's progress, and pending commit notifications.
 
     :ivar start_last: the last seq of the log with which the epoch started.
     :ivar bootstrap_members: during a bootstrap, the members that must all store the log before anything is ordered.
@@ -66,12 +67,14 @@ class MasterTerm:
     notify_timer_seq: int | None = None
 
     def start_message(self) -> Start:
-        """Return the START that describes the log which the other members must adopt."""
+        """Return the START message, with which a new master describes the log that the other members must adopt."""
         base, runs = self.journal.runs()
         return Start(self.epoch, base, runs, self.journal.tail, self.founding or UNSET)
 
     def open(self) -> None:
-        """Open the term once a majority has stored its initial log, and notify all members."""
+        """Mark the new master as established, now that a majority has stored its initial log, and notify all
+        members.
+        """
         self.opened = True
         self.at_everywhere.appendleft((self.start_last, ALL_MEMBERS))
         self.notify_now(ALL_MEMBERS)
@@ -92,7 +95,7 @@ class MasterTerm:
     # --- ordering ------------------------------------------------------------------
 
     def order_flight(self, flight: Flight, accepted: tuple[int, ...] | None) -> None:
-        """Append the accepted part of a flight to the log, and send the ORDER to all members."""
+        """Append a flight's accepted transactions to the log as one entry, and replicate it with an ORDER message."""
         entry = Entry(self.journal.tail + 1, self.epoch, flight=accepted_part(flight, accepted))
         # Members must apply earlier entries before they vote. For a broadcast, only the coordinator is waiting.
         if flight.mode.voted:
@@ -142,7 +145,9 @@ class MasterTerm:
         self.count()
 
     def count(self) -> None:
-        """Recompute ``committed`` and ``everywhere``, and schedule notifications if they rose."""
+        """Recompute the commit watermark and the fully replicated watermark, and schedule notifications if they
+        rose.
+        """
         reached = majority_watermark(self.journal.table.voters, self.stored)
         # Nothing is committed until a majority has stored the whole initial log (start_last). Until then, a later epoch
         # could still overwrite a shorter prefix, even one that a majority holds.
@@ -204,7 +209,10 @@ class MasterTerm:
         self.context.out.append(SetTimer(COMMIT_NOTIFY, NOTIFY_INTERVAL_S))
 
     def on_notify_timer(self) -> None:
-        """Notify all members of commits that no ORDER has carried, and rearm the timer while commits continue."""
+        """Send all members any commit watermark that no ORDER message has carried yet.
+
+        The timer is rearmed for as long as entries keep committing.
+        """
         notify_timer_seq, self.notify_timer_seq = self.notify_timer_seq, None
         if notify_timer_seq is None:
             return  # the timer was armed in an earlier term
@@ -215,7 +223,7 @@ class MasterTerm:
             self.notify_now(ALL_MEMBERS)
 
     def notify_waiting(self) -> None:
-        """Send COMMITTED to the members that are waiting for it."""
+        """Send the commit watermark (COMMITTED) to the members that are waiting for a commit to reply or to vote."""
         if not self.to_notify and not self._is_awaited():
             return
         recipients, self.to_notify = self.to_notify, set()
@@ -246,7 +254,6 @@ class MasterTerm:
 
 
 def _is_reached(waiting: deque[tuple[int, int]], seq: int) -> bool:
-    """Return whether the first waiter's seq is at most ``seq``."""
     return bool(waiting) and waiting[0][0] <= seq
 
 

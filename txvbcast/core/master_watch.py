@@ -18,7 +18,8 @@ from txvbcast.wire.messages import Refuse
 
 #: A node without a master for this many heartbeat timeouts rejects new transactions.
 QUORUM_LOST_AFTER_TIMEOUTS = 3
-#: The corresponding limit for a node that has had no master since startup, when other members may be starting too.
+#: A node that has had no master since startup waits this many heartbeat timeouts before it rejects transactions. The
+#: wait is longer because other members may be starting too.
 STARTING_TIMEOUTS = 25
 
 
@@ -54,13 +55,14 @@ class MasterWatch:
         return self.following.master
 
     def check(self) -> bool:
-        """Notify the other components if the ordering master or its epoch has changed. Return whether it has."""
+        """Notify the other components if a different master or epoch is now accepting entries. Return whether so."""
         term = self.mastership.core.term
         master = self.master if term is None or not term.paused else 0
         now = (master, self.journal.log_epoch) if master else (0, 0)
         if now == self.known:
             return False
-        # A new term of the same node counts as a new master, because it has forgotten what was sent in the last one.
+        # A new epoch of the same node counts as a new master, because requests sent in the previous epoch must be
+        # resent.
         self.known = now
         self._propagate(*now)
         return True
@@ -101,7 +103,7 @@ class MasterWatch:
     def is_master(self, peer: int, epoch: int) -> bool:
         """Return whether ``peer`` is accepted as the master of ``epoch``, and follow it if so.
 
-        A deposed master is sent a REFUSE with the higher promise.
+        A deposed master is sent a REFUSE message with the higher epoch that this node has promised.
         """
         if peer != epochs.master_of(epoch):
             return False

@@ -1,7 +1,8 @@
 """The state machine for this node's role: follower, probing, claiming, starting, master or handing over.
 
-The master is what Raft calls the leader. Epoch changes are safe under any timing; the rules about when to claim only
-affect progress. See ``docs/design/elections.md``.
+In Raft's terms, a probing node is a pre-candidate, a claiming node is a candidate, and the master is the leader. Epoch
+changes are safe under any timing; the rules about when to start an election only affect progress. See
+``docs/design/elections.md``.
 """
 
 from __future__ import annotations
@@ -32,33 +33,35 @@ class MastershipInputs(Protocol):
     """The inputs of the mastership state machine."""
 
     def suspect(self, reason: str) -> None:
-        """Probe whether the other members have also lost contact with the master."""
+        """Start a pre-vote, to ask whether the other members have also lost contact with the master."""
 
     def found(self) -> None:
-        """End a probe round that found no quorum without a master."""
+        """End a pre-vote without an election, because too few members have lost contact with the master."""
 
     def claim(self, why: ClaimWhy, of_epoch: int, handoff: Handoff | None) -> None:
-        """Claim a new epoch, because a quorum has lost the master or the master is handing over."""
+        """Become a candidate for a new epoch, because a quorum has lost the master or the master is handing over."""
 
     def won(self) -> None:
-        """Start the term, because this node has durably adopted the best log among the grants."""
+        """Start acting as master, now that this node has stored the most up-to-date log among its voters."""
 
     def opened(self) -> None:
-        """Open the term, because a majority has adopted this node's log."""
+        """Become the established master, now that a majority has stored this node's log."""
 
     def hand_over(self, to: int, why: HandoverWhy) -> None:
         """Hand over mastership to node ``to``."""
 
     def handed(self) -> None:
-        """Finish a handover, once the promise to the successor is durable and HANDOFF is sent."""
+        """Become a follower at the end of a handover, once the vote for the successor is durable and HANDOFF is
+        sent.
+        """
 
     def stand_down(self, reason: str) -> None:
-        """Become a follower, abandoning the current probe, claim or term."""
+        """Become a follower, abandoning any pre-vote, candidacy or term as master."""
 
 
 @attrs.define(eq=False)
 class Probing:
-    """A PROBE round in progress. ``lost`` holds the members that have reported losing the master."""
+    """A pre-vote round in progress. ``lost`` holds the members that report having lost contact with the master."""
 
     nonce: int
     until_s: float
@@ -68,9 +71,9 @@ class Probing:
 
 @attrs.define(eq=False)
 class Candidacy:
-    """A claim in progress.
+    """This node's candidacy in an election that is in progress.
 
-    :ivar transfer: the fetch of the best log, once a quorum has granted the claim.
+    :ivar transfer: the fetch of the most up-to-date log among the voters, once a quorum has voted for this node.
     :ivar bootstrap_members: the members that bootstrap together if there is no quorum; otherwise empty.
     """
 
@@ -94,7 +97,7 @@ class MastershipCore:
     :ivar highest_seen: the highest epoch seen in any message.
     :ivar granted: the epoch that this process last granted, and the id of the candidate's process. A node whose disk
         was rolled back may claim the same epoch twice.
-    :ivar lost_by: (log_epoch, stored) of the best log in an election that this node could not win.
+    :ivar lost_by: (log_epoch, stored) of the most up-to-date log in an election that this node could not win.
     """
 
     context: ReplicaContext
@@ -128,7 +131,7 @@ class MastershipCore:
         self.context.signal(TermEnded(reason))
 
     def own_grant(self, epoch: int) -> Grant:
-        """Return this node's GRANT for ``epoch``, which describes its log."""
+        """Return this node's vote (GRANT) for ``epoch``, which includes a description of its log."""
         journal = self.journal
         _, runs = journal.runs()
         return Grant(
@@ -284,7 +287,7 @@ class Mastership:
     # --- a claim -------------------------------------------------------------------
 
     def on_grant(self, peer: int, grant: Grant) -> None:
-        """Count a grant for this node's claim, and adopt the best log once there is a quorum."""
+        """Count a vote for this candidate. Once there is a quorum, adopt the most up-to-date log among the voters."""
         candidacy = self.core.candidacy
         if candidacy is None or grant.epoch != candidacy.epoch or candidacy.transfer is not None:
             return
@@ -309,14 +312,17 @@ class Mastership:
             self.core.context.send_others(Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
 
     def _may_lead(self, best: Grant, is_quorum: bool, bootstrap_members: Collection[int]) -> bool:
-        """Return whether the best log allows this node to be master, as a voter or as a bootstrap member."""
+        """Return whether this node may be master according to ``best``, the vote with the most up-to-date log.
+
+        It must be a voter in that log, or take part in a bootstrap.
+        """
         me = self.core.context.me
         named = {row.node_id: row.disk_id for row in best.disks or ()}
         is_voter = me in best.voters and is_same_disk(named.get(me, ""), self.core.context.disk_id)
         return is_voter or (not is_quorum and (not bootstrap_members or me in bootstrap_members))
 
     def give_up(self, reason: str) -> None:
-        """Abandon the current claim, and let a node with a better log claim first next time."""
+        """Abandon this election, and let a node with a more up-to-date log start the next one first."""
         candidacy = self.core.candidacy
         if candidacy is not None and candidacy.grants:
             _, best = self._best(candidacy.grants)
@@ -340,16 +346,17 @@ class Mastership:
         self.advance()
 
     def on_snapshot_chunk(self, transfer: Transfer, chunk: SnapshotChunk) -> None:
-        """Take a snapshot in place of entries that the best log has dropped.
+        """Handle a snapshot chunk that this candidate receives because the entries that it lacks were compacted.
 
-        The candidate cannot leave the election to the holder of that log, because a witness never claims.
+        The candidate cannot leave the election to the node with the newer log, because that node may be a witness,
+        which is never a candidate.
         """
         self.core.context.reach(CoverageProbe.CANDIDATE_LACKS_BEGINNING)
         if transfer.on_chunk(self.core.context, self.core.journal, chunk):
             self.advance()
 
     def on_snapshot_chunk_stored(self, candidacy: Candidacy, event: SnapshotChunkStored) -> None:
-        """Continue after a chunk of that snapshot was stored; the claim lasts as long as it makes progress."""
+        """Continue a candidate's snapshot download after a chunk was stored, and extend the election's deadline."""
         assert candidacy.transfer is not None
         if event.name != candidacy.transfer.name:
             return
@@ -360,7 +367,7 @@ class Mastership:
             self.advance()
 
     def advance(self) -> None:
-        """Write the fetched part of the best log and request more, or adopt the log if it is complete."""
+        """Continue fetching the most up-to-date log as a candidate, and adopt that log once it is complete."""
         candidacy = self.core.candidacy
         if candidacy is None or candidacy.transfer is None:
             return

@@ -1,4 +1,4 @@
-"""Dispatch announcements and applied membership entries to the components that depend on members' standings."""
+"""Dispatch absence announcements and applied membership entries to the components that track member status."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ OPERATOR = "operator"
 
 @attrs.define(eq=False)
 class MemberEvents:
-    """The dispatcher for messages and log entries about members.
+    """The dispatcher for messages and log entries that change a member's status or the member list.
 
-    :ivar reconcile: makes this node, if it is the master, order any standing changes that the log still lacks.
+    :ivar reconcile: a callback that, on the master, appends any changes of member status that the log still lacks.
     """
 
     context: ReplicaContext
@@ -61,7 +61,7 @@ class MemberEvents:
     reconcile: Callable[[], None]
 
     def on_applied(self, entry: Entry) -> None:
-        """Handle an applied standing or membership entry."""
+        """Handle an applied log entry that changes a member's standing (its status) or the member list."""
         if entry.standing is not None:
             self._on_standing_applied(entry.seq, entry.standing)
             return
@@ -77,7 +77,9 @@ class MemberEvents:
             self._on_removed(entry.seq, node_id, entry.members.reason)
 
     def _on_removed(self, seq: int, node_id: int, reason: str) -> None:
-        """Stop waiting for a removed member, and release its flights that were not ordered before ``seq``."""
+        """Stop waiting for a removed member's votes, and abort its proposals that were not in the log before
+        ``seq``.
+        """
         self.proposals.on_standing(node_id, seq)
         self.submissions.on_peer_absent(node_id, announced=False)
         self.submissions.forget(node_id)
@@ -98,14 +100,17 @@ class MemberEvents:
         self.context.out.append(MembersKnown(self.context.members))
 
     def on_member(self, member: Member) -> None:
-        """Handle a row of a snapshot's membership table, in place of the compacted entries that produced it."""
+        """Apply one member's row from a snapshot's membership table, as if its log entries had been replayed."""
         if member.node_id == self.context.me:
             self.disks.on_row(member.row())
         if member.since:
             self._on_standing_applied(member.since, member.entry)
 
     def on_incarnation_kept(self, signal: signals.IncarnationKept) -> None:
-        """Switch to the durable incarnation that the log assigned to this disk, and follow its standing."""
+        """Start using the incarnation number that the log assigned to this node, now that it is durable.
+
+        This node's state is then updated to match its standing in the log.
+        """
         if self.disks.on_incarnation_kept(signal.incarnation):
             self.own.core.announced_number = self.changes.last_number if self.own.core.announced else 0
             self.absence.on_own_entry(self.journal.applied_table[self.context.me].entry)
@@ -126,7 +131,7 @@ class MemberEvents:
             self.monitor.answer(standing.node_id, (standing.incarnation, standing.change_id))
 
     def on_inactive(self, peer: int, message: Inactive) -> None:
-        """Handle an absence announcement, sent by the member itself or by a proxy."""
+        """Handle an absence announcement, sent by the member itself or by another node on its behalf."""
         key = (message.incarnation, message.change_id)
         proxy = message.member != peer
         if not self.context.is_member(message.member) or (proxy and message.revision != REVISION):
@@ -142,7 +147,7 @@ class MemberEvents:
                 self.monitor.answer(peer, key)
 
     def on_absence_over(self, message: AbsenceOver) -> None:
-        """Handle the end or withdrawal of a proxy announcement."""
+        """Handle the end or withdrawal of an absence that was announced on a member's behalf by another node."""
         if message.member == self.context.me:
             self.absence.on_over(message)
         elif self.context.is_member(message.member):
@@ -167,7 +172,7 @@ class MemberEvents:
             self.submissions.on_peer_absent(signal.node_id, signal.standing is Standing.INACTIVE)
 
     def on_resumed(self, peer: int, message: Resumed) -> None:
-        """Handle a returning member's RESUMED as master, or forward it to the master."""
+        """Handle a member's report that its absence has ended (RESUMED). A follower forwards it to the master."""
         term = self.mastership.core.term
         if term is None:
             master = self.heartbeats.watch.master
@@ -189,7 +194,7 @@ class MemberEvents:
 
 
 def _standing(row: MemberRow, reason: str) -> StandingEntry:
-    """Return the standing entry that is equivalent to a row of a membership entry."""
+    """Convert a member's row in a membership entry to the equivalent :class:`StandingEntry`."""
     is_new = row.disk_id == NO_DISK and not row.incarnation
     source = OPERATOR if is_new else "master"
     return StandingEntry(

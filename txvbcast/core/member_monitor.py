@@ -35,7 +35,9 @@ class Departure:
 
 @attrs.define(eq=False)
 class MemberMonitor:
-    """The master's observations that are not in the log yet. They are reset at the start of each term.
+    """The master's failure detector, which turns timeouts and absence messages into log entries about members.
+
+    Its observations are reset at the start of each term.
 
     :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
     :ivar departing: the master's own absence, once it is about to leave.
@@ -54,7 +56,7 @@ class MemberMonitor:
     tail_now: int = 0
 
     def reset(self) -> None:
-        """Discard all observations at the start or end of a term."""
+        """Discard the failure detector's observations when this node becomes or stops being the master."""
         self.resumed.clear()
         self.departing = None
         self.tail_before = self.tail_now = self.journal.tail
@@ -72,7 +74,10 @@ class MemberMonitor:
             self.context.reach(CoverageProbe.RESUMED_OF_EARLIER_ABSENCE)
 
     def reconcile(self, term: MasterTerm) -> None:
-        """Order the membership and standing entries that are due and currently allowed."""
+        """Append the log entries needed to bring the membership table in line with what the master has observed.
+
+        An entry that is not allowed yet, because another change is uncommitted, is left for a later call.
+        """
         if not self.journal.open_standings:
             all_members = self.journal.table.members
             changed = chain(map(self.disks.admission_entry, all_members), map(self.disks.changed_role, all_members))
@@ -118,7 +123,7 @@ class MemberMonitor:
             return self._leave(member, key, self.departing)
         settled = member.standing is Standing.NORMAL and member.absence >= key
         if state in ("returning", "catching_up") and not settled:
-            # The master has adopted the best log, so it lacks nothing.
+            # An elected master has the most up-to-date log, so it does not need to catch up.
             key = max(key, member.absence)
             return self._entry(member, Standing.NORMAL, "is the master, so its log is complete", key, voter=True)
         return None
@@ -218,7 +223,7 @@ class MemberMonitor:
     # --- the answer to an announcement ---------------------------------------------
 
     def answer(self, node_id: int, key: tuple[int, int]) -> None:
-        """Send CONFIRMED or UNSAFE to an absent member, if the entry for its absence is committed."""
+        """Tell a member whether its announced absence is CONFIRMED or UNSAFE, once the entry for it is committed."""
         table = self.journal.committed_table
         member = table.get(node_id)
         if member is None or member.standing is not Standing.INACTIVE or member.absence < key:

@@ -19,10 +19,12 @@ from txvbcast.wire.messages import NEW_DISK, MemberRow, MembersEntry, Role, Stan
 
 #: The disk id of a member that has no registered disk. No real disk has this id.
 NO_DISK = f"{NEW_DISK}none"
-#: The disk id of every member in a log restored from a backup. Any disks may bootstrap it if all members are present.
+#: The placeholder disk ID of every member in a log restored from a backup. Such a log can be bootstrapped with any
+#: disks, provided that all members are present.
 RESTORED = f"{NEW_DISK}restored"
 
-#: Number of former ids that a disk retains. If it changes id more often before it is registered, it counts as new.
+#: Number of former IDs that a disk retains. A disk whose ID changes more often than this before the cluster re-admits
+#: it is treated as a new disk.
 NAMES_KEPT = 16
 
 
@@ -72,7 +74,7 @@ class Member:
 
     @property
     def entry(self) -> StandingEntry:
-        """A standing entry that restates the member's current standing."""
+        """This member's current standing (status) and voter flag, expressed as a :class:`StandingEntry`."""
         return StandingEntry(
             node_id=self.node_id,
             standing=self.standing,
@@ -118,7 +120,7 @@ class Member:
 
     @property
     def has_joined(self) -> bool:
-        """Whether the member has a registered disk that was not given up."""
+        """Whether the member has a registered disk, meaning that it has joined and its disk was not declared lost."""
         return self.disk_id != NO_DISK
 
 
@@ -129,7 +131,7 @@ class MembershipTable:
     :ivar removed: the ids of removed members, which can never be reused.
     :ivar records: permanent notes on the log's history, such as its restoration from a backup.
     :ivar strangers: nodes that are no longer configured, but appear in entries from before the log listed the members.
-    :ivar given_up: the ids of the disks that an operator has given up.
+    :ivar given_up: the IDs of the disks that an operator has declared permanently lost.
     """
 
     members: tuple[Member, ...]
@@ -152,7 +154,9 @@ class MembershipTable:
         return self._by_id.get(node_id) or Member(node_id, Standing.FAILED, voter=False, disk_id=NO_DISK)
 
     def origin(self, node_id: int) -> Member | None:
-        """Return the row that decides whether a flight from ``node_id`` is fenced, or None for a non-member."""
+        """Return the membership row against which proposals from ``node_id`` are validated, or None for a
+        non-member.
+        """
         known = self._by_id.get(node_id)
         if known is not None or self.names_members:
             return known
@@ -180,7 +184,7 @@ class MembershipTable:
 
     @cached_property
     def digest(self) -> str:
-        """A short fingerprint, equal on all nodes that applied the same entries."""
+        """A short hash of the membership table, which is equal on all nodes that have applied the same entries."""
         rows: list[tuple[object, ...]] = [
             (m.node_id, m.standing.value, m.voter, m.absence, m.since) for m in self.members
         ]
@@ -200,21 +204,21 @@ class MembershipTable:
         return any(self[node_id].role is not Role.WITNESS for node_id in node_ids)
 
     def voters_of(self, standing: Standing) -> tuple[int, ...]:
-        """Return the ids of the voters with this standing."""
+        """Return the IDs of the voters that have the given standing, such as normal or inactive."""
         return tuple(member.node_id for member in self.members if member.voter and member.standing is standing)
 
     def ids_of(self, *standings: Standing) -> tuple[int, ...]:
-        """Return the ids of the members with any of these standings."""
+        """Return the IDs of the members that have any of the given standings, such as normal or inactive."""
         return tuple(member.node_id for member in self.members if member.standing in standings)
 
 
 def initial(node_ids: Iterable[int]) -> MembershipTable:
-    """Return the table of an empty log, in which every member is a normal voter."""
+    """Return the membership table of an empty log, in which every member is a normal voter."""
     return MembershipTable(tuple(Member(node_id) for node_id in sorted(node_ids)))
 
 
 def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> MembershipTable:
-    """Return the table that results from the standing entry at ``seq``."""
+    """Return ``table`` updated by log entry ``seq``, which changes one member's standing or voter flag."""
     before = table.origin(entry.node_id)
     if before is None:
         return table
@@ -288,7 +292,9 @@ def majority_watermark(voters: Collection[int], watermarks: dict[int, int]) -> i
 
 
 def claim_rank(table: MembershipTable, node_id: int, without: int = 0) -> int:
-    """Return how many voters should claim before ``node_id``. Normal voters go first, in order of id.
+    """Return this node's position in the order in which voters start elections, which staggers their timeouts.
+
+    The result is the number of voters ahead of ``node_id``. Normal voters go first, in order of ID.
 
     :param without: a node that is known to be leaving and is not counted.
     """
@@ -303,7 +309,7 @@ def claim_rank(table: MembershipTable, node_id: int, without: int = 0) -> int:
 
 @attrs.frozen
 class LeaveStep:
-    """The next standing entry that is needed for a member to leave.
+    """The next log entry that the master must append so that a member can be absent without losing the quorum.
 
     :ivar node_id: the member that the entry concerns. Another absent member may have to lose its vote first.
     :ivar voter: that member's voter flag after the entry.
@@ -316,7 +322,7 @@ class LeaveStep:
 
 
 def leave_step(table: MembershipTable, node_id: int, planned_floor: int) -> LeaveStep:
-    """Return the next entry to order so that ``node_id`` can leave and the remaining members keep a quorum.
+    """Return the next log entry needed for ``node_id`` to be absent while the remaining members keep a quorum.
 
     The voter set shrinks only as far as needed, and never below ``planned_floor``. Inactive members lose their vote in
     order of longest absence, and ``node_id`` last.

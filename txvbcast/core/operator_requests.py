@@ -1,4 +1,4 @@
-"""Operator requests: move mastership, give up a lost disk, or shut down this node."""
+"""Operator requests: move mastership, declare a member's disk lost, or shut down this node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from txvbcast.wire.messages import HandoverWhy, MoveMaster, MoveRefused
 
 #: A request to move mastership times out after this many heartbeat timeouts.
 MOVE_AFTER_TIMEOUTS = 3
-#: Heartbeat timeouts to wait for a master after a disk is given up. The disk stays given up after the wait.
+#: Number of heartbeat timeouts for which a request to declare a disk lost waits for a master to be elected. The
+#: declaration stays in effect after this wait.
 REPLACE_AFTER_TIMEOUTS = 6
 
 
@@ -23,7 +24,7 @@ class OperatorRequests:
     """The operator requests in progress on this node.
 
     :ivar moves: the requested master and the deadline of each move, by ticket.
-    :ivar replaces: the deadline for a master to appear after a disk was given up, by ticket.
+    :ivar replaces: for each request that declared a disk lost, the deadline for a master to be elected, by ticket.
     """
 
     context: ReplicaContext
@@ -73,11 +74,11 @@ class OperatorRequests:
         return ""
 
     def on_move_refused(self, peer: int, message: MoveRefused) -> None:
-        """Fail the moves that the master has rejected."""
+        """Fail the pending requests to move mastership that the master has rejected."""
         self._answer(message.to, message.reason)
 
     def on_master(self, master: int) -> None:
-        """Complete the requests that were waiting for this new master."""
+        """Complete the operator requests that were waiting for ``master`` to be elected."""
         self._answer(master, "")
         self.election.disks.lost.clear()
         for ticket in self.replaces:
@@ -93,7 +94,10 @@ class OperatorRequests:
     # --- giving up a lost disk ------- --------------------------------------------------
 
     def on_replace_requested(self, event: ReplaceRequested) -> None:
-        """Give up a member's disk, so that the others can elect a master without the entries that only it held."""
+        """Declare a member's disk lost, so that the remaining members can elect a master without it.
+
+        Any log entries that only that disk held are lost.
+        """
         refused = self._why_not_replace(event.member)
         if refused:
             self.context.out.append(MoveAnswered(event.ticket, refused))

@@ -1,4 +1,4 @@
-"""The participant: hold proposed flights until they are ordered, and vote on 2PC and 3PC flights."""
+"""Keep proposed flights (transaction batches) until they are in the log, and vote on 2PC and 3PC flights."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ LAGGING_BYTES_MAX = 32 << 20
 
 @attrs.define(eq=False)
 class Participant:
-    """The proposals that this node holds until they are applied or released, and its votes on them.
+    """The proposed flights (transaction batches) that this node keeps until they are applied or aborted.
 
     :ivar held_bytes: the total payload size of the held proposals.
     :ivar decisions: on the master, the accepted offsets of each flight whose coordinator has sent DECIDE.
-    :ivar withdrawn: the withdrawn flights of each origin, so that a late duplicate is not prepared.
+    :ivar withdrawn: the flights that each proposer has withdrawn, so that a late duplicate is not prepared.
     """
 
     context: ReplicaContext
@@ -33,9 +33,10 @@ class Participant:
     withdrawn: dict[int, set[FlightId]] = attrs.field(factory=dict)
 
     def on_propose(self, flight: Flight, voting: bool) -> bool:
-        """Hold a proposal, and prepare it if it needs a vote. Return False if it is stale or exceeds a limit.
+        """Store a proposed flight, and ask the resource managers to vote on it if its mode requires that.
 
-        :param voting: whether this node currently votes. If not, the payload is only held.
+        :param voting: whether this node currently votes. If not, the payload is only stored.
+        :returns: False if the proposal is stale or exceeds a limit.
         """
         if self._is_past(flight):
             if self.journal.is_fenced(flight, self.journal.applied_table):
@@ -109,13 +110,15 @@ class Participant:
                 self._ask(held)
 
     def on_prepared(self, fid: FlightId, refused: tuple[Refusal, ...]) -> None:
-        """Send the resource managers' vote, unless the flight is already resolved."""
+        """Send the resource managers' vote to the flight's proposer, unless the flight was already applied or
+        aborted.
+        """
         held = self.held.get(fid)
         if held is not None and held.machine is not None and held.core.phase == "preparing":
             held.machine.prepared(refused)
 
     def on_decide(self, decide: Decide) -> None:
-        """Record a coordinator's request to order the accepted part of a flight."""
+        """Record which transactions of a flight passed the vote, so that the master can append them to the log."""
         held = self.held.get(decide.flight)
         if held is not None and fits(held.core.flight, decide.accepted) and not self._is_past(held.core.flight):
             self.decisions[decide.flight] = decide.accepted
@@ -123,7 +126,7 @@ class Participant:
             self.context.reach(CoverageProbe.DECISION_IGNORED)
 
     def on_withdraw(self, withdraw: Withdraw) -> None:
-        """Release a withdrawn flight, unless this node has yet to apply entries that may contain it."""
+        """Abort a flight that its proposer has withdrawn, unless unapplied log entries may still contain it."""
         fid = withdraw.flight
         if withdraw.seq > self.journal.applied:
             self.context.reach(CoverageProbe.WITHDRAWN_BEYOND_OWN_LOG)
@@ -136,7 +139,7 @@ class Participant:
         self._release(fid, "withdrawn by its coordinator")
 
     def on_applied(self, fid: FlightId) -> None:
-        """Drop the proposal of a flight whose entry was applied, or skipped as fenced."""
+        """Discard the stored proposal of a flight whose log entry has been applied or skipped."""
         held = self.held.get(fid)
         if held is not None:
             if held.machine is not None:
@@ -144,7 +147,7 @@ class Participant:
             self._drop(fid)
 
     def on_installed(self) -> None:
-        """Release the proposals that an installed snapshot covers or fences.
+        """Abort the stored proposals that a snapshot from another member has made obsolete.
 
         Flights in the log after the snapshot are kept, because this node will apply them.
         """
@@ -153,7 +156,10 @@ class Participant:
                 self._release(fid, "superseded by an installed snapshot")
 
     def on_standing(self, origin: int, seq: int) -> None:
-        """Release the flights that ``origin`` proposed before its standing changed at ``seq``, which fences them."""
+        """Abort the flights that node ``origin`` proposed before log entry ``seq`` changed its standing.
+
+        That entry fences them, so they can never take effect.
+        """
         for fid, held in tuple(self.held.items()):
             if fid.origin == origin and held.core.flight.born < seq:
                 self.context.reach(CoverageProbe.PROPOSAL_FENCED)
@@ -167,7 +173,7 @@ class Participant:
             self._drop(fid)
 
     def ready(self, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
-        """Return the flight and its accepted offsets if the master may order it now, otherwise None."""
+        """Return a flight and the offsets of its accepted transactions if it may be appended to the log, else None."""
         held = self.held.get(fid)
         if held is None or (held.core.flight.mode.voted and fid not in self.decisions):
             return None
@@ -175,7 +181,7 @@ class Participant:
         return (flight, self.decisions.get(fid)) if self.may_be_ordered(flight) else None
 
     def may_be_ordered(self, flight: Flight) -> bool:
-        """Return whether a flight is neither fenced nor already in the log."""
+        """Return whether the master may append this flight: it is not stale (fenced) and not already in the log."""
         journal = self.journal
         if journal.is_fenced(flight, journal.table):
             self.context.reach(CoverageProbe.FENCED_FLIGHT_NOT_ORDERED)
@@ -186,7 +192,7 @@ class Participant:
         return True
 
     def on_tick(self) -> None:
-        """Ask coordinators about flights that have been prepared for a long time."""
+        """Ask for the outcome of each flight that this node voted on long ago and that is still not in the log."""
         timeout_s = self.context.config.response_timeout.normal_s
         for held in self.held.values():
             core = held.core

@@ -85,7 +85,9 @@ class ProxyAnnouncements:
         self.context.send_all(message)
 
     def _next_key(self, node_id: int) -> tuple[int, int]:
-        """Return the key that the member itself would give its next absence, as far as this node knows."""
+        """Return the (incarnation, absence number) pair that the member would use for its next absence, as far as
+        known.
+        """
         core, member = self.peers[node_id].core, self.journal.table[node_id]
         incarnation, change_id = max(core.absence, core.over, member.absence)
         link = self.context.links.get(node_id)
@@ -94,7 +96,7 @@ class ProxyAnnouncements:
         return (max(incarnation, 1), change_id + 1)
 
     def end(self, change_id: int, outcome: str) -> None:
-        """End a proxy announcement at its source's request, and notify all members."""
+        """End an absence that this node announced for another member, and notify all members."""
         announcement = self.announcements.get(change_id)
         if announcement is not None:
             self._close(announcement, outcome)
@@ -108,7 +110,7 @@ class ProxyAnnouncements:
                 self._close(announcement, "overdue")
 
     def on_applied(self, entry: StandingEntry) -> None:
-        """Confirm or close the announcements that an applied standing entry concerns."""
+        """Confirm or end the absences that this node announced for a member, after applying a log entry about it."""
         for announcement in tuple(self.announcements.values()):
             if announcement.member != entry.node_id or (entry.incarnation, entry.change_id) < announcement.key:
                 continue

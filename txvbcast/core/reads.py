@@ -20,7 +20,7 @@ from txvbcast.wire.messages import QuorumCheck, QuorumCheckReply, Read, ReadAt
 
 @attrs.define(eq=False)
 class Round:
-    """A quorum check in progress. Its reads may be served once ``seq`` is applied."""
+    """A round in which the master confirms its leadership. Its reads may be served once ``seq`` is applied."""
 
     nonce: int
     seq: int
@@ -48,7 +48,7 @@ class QuorumChecks:
         self.proving = False
 
     def on_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
-        """Add a node's read request to the next round."""
+        """Queue a node's linearizable read for the next round of leadership confirmation."""
         if self.round is not None:
             self.context.reach(CoverageProbe.READ_JOINS_NEXT_ROUND)
         if not term.opened:
@@ -66,7 +66,7 @@ class QuorumChecks:
         self.begin(term)
 
     def begin(self, term: MasterTerm) -> None:
-        """Start a round if one is needed and none is in progress."""
+        """Ask all members to confirm this node's leadership, if that is needed and no round is in progress."""
         if self.round is not None or not (self.proving or (self.asked and term.opened)):
             return
         self.nonce += 1
@@ -98,7 +98,9 @@ class QuorumChecks:
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
-        """Repeat the current check in case a message was lost, and recount in case the voter set has shrunk."""
+        """Resend the current leadership check in case it was lost, and recount its replies in case voters were
+        removed.
+        """
         if self.round is not None:
             self.context.reach(CoverageProbe.QUORUM_ASKED_AGAIN)
             self.context.send_others(QuorumCheck(term.epoch, self.round.nonce))
@@ -107,7 +109,7 @@ class QuorumChecks:
 
 @attrs.define(eq=False)
 class ReadBatch:
-    """Reads that share one request to the master. ``seq`` is set when the master responds."""
+    """Linearizable reads that share one read index request to the master. ``seq`` is set when the master responds."""
 
     tickets: dict[int, float]
     seq: int | None = None

@@ -1,7 +1,7 @@
-"""Membership changes: add, remove, promote or move one member at a time.
+"""Membership changes: add, remove or promote one member at a time, or change its address.
 
-The node that receives an operator's request repeats it to the master until its own log shows the change, or the master
-rejects it. The master keeps no state for the request, so it survives a change of master.
+The node that receives an operator's request resends it to the master until its own log shows the change, or the master
+rejects it. The master keeps no state for the request, so the request survives a change of master.
 """
 
 from __future__ import annotations
@@ -87,7 +87,9 @@ class Reconfiguration:
                 self._answer(ticket, "")
 
     def on_tick(self, master: int) -> None:
-        """Time out old requests and resend the others, which may have been lost or reached a busy master."""
+        """Fail expired membership requests, and resend pending ones, which may have been lost or ignored by the
+        master.
+        """
         for ticket, (change, until_s) in tuple(self.requests.items()):
             if until_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME)
@@ -103,7 +105,10 @@ class Reconfiguration:
     # --- the master ------------------------------------------------------------------------
 
     def on_change(self, peer: int, change: ChangeMember) -> None:
-        """Order or reject a membership change. A busy master ignores the request, which the sender will repeat."""
+        """Append a requested membership change to the log, or reject it.
+
+        A master that is busy with another change ignores the request, which the sender will repeat.
+        """
         term, table = self.election.mastership.term, self.journal.table
         if term is None or not term.opened or term.blocked_reason or self.journal.open_standings:
             self.context.reach(CoverageProbe.MEMBER_CHANGE_HAS_TO_WAIT)
@@ -206,7 +211,7 @@ class Reconfiguration:
 
 
 def _is_joining(member: Member) -> bool:
-    """Return whether a new or re-admitted member is still waiting for its vote."""
+    """Return whether a new or re-admitted member has yet to connect, or to catch up and become a voter."""
     return not member.has_joined or (member.standing is Standing.CATCHING_UP and not member.voter)
 
 

@@ -313,7 +313,7 @@ class Replica:
 
     @property
     def identity(self) -> Identity:
-        """This node's part of a Hello."""
+        """The description of this node's process, disk and log that it sends in the Hello message of each new link."""
         return msgspec.structs.replace(self.disks.identity, log=self.divergence.summary(self.has_quorum))
 
     # --- start ---------------------------------------------------------------------
@@ -328,7 +328,9 @@ class Replica:
         self.sums.on_retained(event.state_sum)
 
     def _follow_table(self) -> None:
-        """Take the members' standings from a snapshot's table, since this node never sees the compacted entries."""
+        """Initialize each member's status from a snapshot's membership table, since the compacted entries are
+        skipped.
+        """
         self.members.follow_log()
         for member in self.journal.applied_table.members:
             self.members.on_member(member)
@@ -376,7 +378,10 @@ class Replica:
         self._on_message[type(event.message)](event.peer, event.message)
 
     def _on_log_diverged(self, peer: int, evidence: str) -> None:
-        """Stop listening to the peer.  The next Hello tells it why, and decides which of the two must stop."""
+        """Disconnect from a peer whose log has diverged, and ignore its messages.
+
+        The next Hello exchange gives the peer the reason, and decides which of the two nodes must stop.
+        """
         reason = self.divergence.describe(peer, evidence)
         self.divergence.record(peer, self.disks.start_of(peer), reason, was_master=peer == self.following.master)
         if self.mastership.core.candidacy is not None:
@@ -489,7 +494,9 @@ class Replica:
             self.heartbeats.prove(term)
 
     def _reset_links(self, reason: str) -> None:
-        """Close all links and forget them now: whatever is sent before the network reports the loss would be lost."""
+        """Close all links, and treat them as down at once, because any message sent on them from now on would be
+        lost.
+        """
         self.context.out.append(ResetLinks(reason))
         for peer in tuple(self.context.links):
             self._on_peer_down(inputs.PeerDown(peer, reason))
@@ -499,7 +506,10 @@ class Replica:
             self._on_disk_untrusted(f"node {peer} reports: {message.reason}")
 
     def _on_disk_untrusted(self, evidence: str) -> None:
-        """Handle evidence that this node's disk has lost data. It keeps its log, but its promises no longer count."""
+        """Handle evidence that this node's disk has lost data.
+
+        The log is kept, but the node's votes no longer count.
+        """
         self.mastership.machine.stand_down("this node's disk is untrusted")
         self.disks.mark_untrusted(evidence)
         self.own.machine.woke()
@@ -584,7 +594,7 @@ class Replica:
         self.following.drain()
 
     def _order_at_once(self, flight: Flight) -> bool:
-        """Order this master's own broadcast flight directly, without holding it. Return whether that was possible."""
+        """Append this master's own broadcast-mode flight directly to the log, if possible. Return whether it did."""
         term = self.term
         if term is None or term.blocked_reason or flight.mode.voted or not self.proposals.may_be_ordered(flight):
             return False
@@ -619,7 +629,7 @@ class Replica:
             term.order_flight(*ready)
 
     def _resume_ordering(self) -> None:
-        """Order the flights and standing changes that arrived while ordering was suspended."""
+        """Append the transactions and member status changes that arrived while the master had suspended appending."""
         self._order_waiting()
         self._reconcile()
 

@@ -1,8 +1,8 @@
 """Complete the records of absences during which the node's process exited, such as a reboot.
 
-No process sees such an absence end. So a record is written whenever an absence begins, and the next incarnation
-completes it. Monotonic clocks restart with the machine, so the duration is measured by the wall clock and is only as
-accurate as that clock.
+The process that began such an absence never sees it end. So a record is written whenever an absence begins, and the
+next process completes it at startup. Monotonic clocks restart with the machine, so the duration is measured by the wall
+clock and is only as accurate as that clock.
 """
 
 from __future__ import annotations

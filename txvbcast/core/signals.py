@@ -10,25 +10,25 @@ from txvbcast.wire.messages import HandoverWhy, Standing, StandingEntry
 
 
 class ClaimWon(msgspec.Struct, frozen=True):
-    """The candidate has durably adopted the best log under ``epoch``, and may start its term."""
+    """This node has won the election for ``epoch`` and stored the most up-to-date log, so it may start as master."""
 
     epoch: int
 
 
 class TermBegun(msgspec.Struct, frozen=True):
-    """This node is the master of ``epoch`` and may order flights."""
+    """This node has become the master of ``epoch``, and may append transactions to the log."""
 
     epoch: int
 
 
 class TermOpened(msgspec.Struct, frozen=True):
-    """A majority has stored the log of ``epoch``, so the master may order standing changes and serve reads."""
+    """A majority has stored the new master's log, so the master may change members' standings and serve reads."""
 
     epoch: int
 
 
 class TermContinues(msgspec.Struct, frozen=True):
-    """The master may resume ordering."""
+    """The master may resume appending log entries, after a cancelled handover."""
 
 
 class TermEnded(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class TermEnded(msgspec.Struct, frozen=True):
 
 
 class HandedOver(msgspec.Struct, frozen=True):
-    """The promise to the successor is durable, and HANDOFF has been sent."""
+    """This outgoing master has durably voted for its successor, and has sent it the HANDOFF message."""
 
     to: int
     why: HandoverWhy
@@ -49,7 +49,7 @@ class Advanced(msgspec.Struct, frozen=True):
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True):
-    """A snapshot has replaced the log. It may cover or fence outstanding flights."""
+    """A snapshot from another member has replaced this node's log, which may make pending proposals obsolete."""
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class IncarnationKept(msgspec.Struct, frozen=True):
 
 
 class OwnStandingChanged(msgspec.Struct, frozen=True):
-    """This node's own state machine has entered ``state``."""
+    """This node's absence state has changed to ``state``, such as ``leaving``, ``inactive`` or ``normal``."""
 
     state: str
 

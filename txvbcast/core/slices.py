@@ -1,4 +1,4 @@
-"""Track which submissions the unanswered transactions of a flight belong to.
+"""Map the transactions in a flight (a proposed batch) back to the client submissions that still await results.
 
 ``Unanswered`` is a list of (offset in the flight, submission slice) pairs, in ascending order of offset.
 """
@@ -14,7 +14,7 @@ Unanswered = list[tuple[int, SubmissionSlice]]
 
 
 def placed(tx_slices: Sequence[SubmissionSlice]) -> Unanswered:
-    """Lay out ``tx_slices`` consecutively, and return each with its offset."""
+    """Return each range of submitted transactions with the offset that it gets when all are concatenated in order."""
     return list(zip(accumulate([tx_slice.count for tx_slice in tx_slices], initial=0), tx_slices, strict=False))
 
 

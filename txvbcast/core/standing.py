@@ -21,28 +21,28 @@ from txvbcast.wire.messages import SELF, AbsenceOver, Inactive, Standing, Standi
 
 
 class PeerInputs(Protocol):
-    """The inputs of the state machine that tracks a member's standing."""
+    """The inputs of the state machine that tracks a member's standing: normal, inactive, catching up or failed."""
 
     def announced(self, message: Inactive, deadline_s: float) -> None:
-        """Accept an announcement or a new estimate: the member is away until ``deadline_s`` at the latest."""
+        """Mark the member inactive until ``deadline_s`` at the latest, because it announced or extended an absence."""
 
     def ordered_inactive(self, entry: StandingEntry, deadline_s: float) -> None:
-        """Follow a log entry that marks the member inactive."""
+        """Mark the member inactive, as an applied log entry requires."""
 
     def ordered_catching_up(self, entry: StandingEntry) -> None:
-        """Follow a log entry that marks the member as catching up."""
+        """Mark the member as catching up, as an applied log entry requires."""
 
     def ordered_normal(self, entry: StandingEntry) -> None:
-        """Follow a log entry that marks the member normal."""
+        """Mark the member normal, as an applied log entry requires."""
 
     def ordered_failed(self, entry: StandingEntry) -> None:
-        """Follow a log entry that marks the member failed."""
+        """Mark the member failed, as an applied log entry requires."""
 
     def returned(self) -> None:
         """Restore the default timeouts, because the member reports that it is normal again."""
 
     def proxy_expired(self) -> None:
-        """Drop a proxy announcement that ended without being recorded in the log."""
+        """Return the member to normal, because an absence announced on its behalf ended without reaching the log."""
 
 
 @attrs.define(eq=False)
@@ -81,7 +81,7 @@ class PeerCore:
             self.context.signal(PeerChanged(self.node_id, standing, entry, self.seq if entry is not None else 0))
 
     def remember(self, entry: StandingEntry) -> tuple[int, int]:
-        """Record the absence that ``entry`` refers to, and return its key."""
+        """Record the absence that ``entry`` refers to, and return its (incarnation, change_id) pair."""
         key = (entry.incarnation, entry.change_id)
         if key > self.absence:
             self.absence, self.revision = key, -1
@@ -92,7 +92,7 @@ class PeerCore:
         self.over = max(self.over, self.remember(entry))
 
     def end_announcement(self) -> None:
-        """Restore the member's default timeouts."""
+        """Clear the deadline of the member's announced absence, so that the normal failure timeouts apply again."""
         self.deadline_s = None
 
 
@@ -221,13 +221,13 @@ class Peer:
         return True
 
     def on_over(self, message: AbsenceOver) -> None:
-        """End a proxy announcement, unless the member has since announced the absence itself."""
+        """End an absence announced on the member's behalf, unless the member has since announced it itself."""
         if self._is_proxy_announced and self.core.absence == (message.incarnation, message.change_id):
             self.core.context.reach(CoverageProbe.PROXY_ENDED)
             self.core.end_announcement()
 
     def on_tick(self, logged: Standing) -> None:
-        """Return the member to normal if a proxy announcement has ended without being recorded in the log."""
+        """Return the member to normal if an absence announced on its behalf has ended without reaching the log."""
         core = self.core
         past = core.deadline_s is None or core.deadline_s <= core.context.now_s
         if core.standing is Standing.INACTIVE and logged is Standing.NORMAL and self._is_proxy_announced and past:
@@ -235,11 +235,11 @@ class Peer:
 
     @property
     def _is_proxy_announced(self) -> bool:
-        """Whether only a proxy, and not the member itself, has announced its latest absence."""
+        """Whether the member's latest absence was announced only by another node on its behalf."""
         return self.core.revision <= 0 and self.core.source != SELF
 
     def on_entry(self, entry: StandingEntry, deadline_s: float, seq: int = 0) -> None:
-        """Follow a standing entry, unless it concerns an older absence than the one currently announced."""
+        """Update the member's standing from a log entry, unless the member has since announced a newer absence."""
         self.core.seq = seq
         if (entry.incarnation, entry.change_id) < self.core.absence and self.core.deadline_s is not None:
             self.core.context.reach(CoverageProbe.LOG_BEHIND_ANNOUNCEMENT)
@@ -255,7 +255,10 @@ class Peer:
 
 
 class Peers(dict[int, Peer]):
-    """The :class:`Peer` of each current or former member, by node id. Other ids yield a fresh, unstored one."""
+    """The status tracker (:class:`Peer`) of each current or former member, by node ID.
+
+    Looking up any other ID returns a new tracker without storing it.
+    """
 
     def __init__(self, context: ReplicaContext) -> None:
         super().__init__()
@@ -266,7 +269,7 @@ class Peers(dict[int, Peer]):
         return Peer.make(self._context, node_id)
 
     def follow(self) -> frozenset[int]:
-        """Add new members and reset former ones. Return the ids of the former members."""
+        """Add trackers for new members, and reset those of former members. Return the IDs of the former members."""
         members = [member.id for member in self._context.members]
         others = frozenset(self.keys() - set(members))
         for node_id in others:
@@ -290,10 +293,10 @@ class OwnInputs(Protocol):
         """Start returning, because the last VM change has ended."""
 
     def cleared(self) -> None:
-        """Become inactive, because flights are drained and mastership is handed over."""
+        """Become inactive, now that outstanding transactions are complete and mastership is handed over."""
 
     def woke(self) -> None:
-        """Recheck this node's standing after an unannounced pause."""
+        """Check with the master whether this node is still a normal member, after an unannounced pause."""
 
     def marked_normal(self) -> None:
         """Become normal, because the applied log marks this node normal."""
@@ -305,10 +308,10 @@ class OwnInputs(Protocol):
         """Start returning, because the cluster lists this node as inactive, failed or in an earlier incarnation."""
 
     def _was_announced(self) -> None:
-        """Start returning, because the VM changes ended after they were announced."""
+        """Start rejoining the cluster, because this node's VM changes ended after its absence was announced."""
 
     def _was_silent(self) -> None:
-        """Go straight back to normal, because the VM changes ended before they were announced."""
+        """Go straight back to normal, because this node's VM changes ended before its absence was announced."""
 
 
 @attrs.define(eq=False)
@@ -425,7 +428,7 @@ OwnMachine = _own_machine()
 
 @attrs.define(eq=False)
 class OwnStanding:
-    """This node's own standing: the state machine and its data."""
+    """The state machine, with its data, that tracks whether this node is normal, leaving, absent or returning."""
 
     core: OwnCore
     machine: OwnInputs

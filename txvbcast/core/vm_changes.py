@@ -16,7 +16,8 @@ from txvbcast.core.estimator import Estimate, estimate
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.wire.messages import SELF
 
-#: Estimate bases that reflect the remaining work. The others know no more than they did at the start.
+#: The estimation methods that take a change's progress into account. Other methods always return the same duration, so
+#: their results are not announced again.
 FROM_NOW_ON = ("platform", "formula", "learned")
 #: A new estimate is announced only if it moves the end by at least this fraction of the remaining time.
 REFINE_RATIO = 0.2
@@ -24,7 +25,7 @@ REFINE_RATIO = 0.2
 
 @attrs.define(eq=False)
 class VmChange:
-    """A VM change in progress.
+    """A hypervisor operation in progress, such as a live migration, that may pause this node.
 
     :ivar change_id: the id by which the driver knows the change.
     :ivar number: the id by which other members know it (``change_id`` in messages and in the log).
@@ -73,7 +74,7 @@ class VmChanges:
         return bool(self.in_progress)
 
     def next_id(self) -> int:
-        """Allocate a change id for the driver."""
+        """Allocate the ID by which the driver will refer to a new VM change."""
         self.last_id += 1
         return self.last_id
 
@@ -112,11 +113,11 @@ class VmChanges:
         return change
 
     def skip_to(self, number: int) -> None:
-        """Make sure that the next change's number exceeds ``number``, which other members already know."""
+        """Make sure that the next VM change gets a number above ``number``, which other members have already seen."""
         self.last_number = max(self.last_number, number)
 
     def by_proxy(self, number: int) -> VmChange | None:
-        """Return the change that another node announced under ``number``, or None."""
+        """Return the VM change that another node announced for this node as absence ``number``, or None."""
         matching = (change for change in self.in_progress.values() if change.proxy and change.number == number)
         return next(matching, None)
 
@@ -165,7 +166,7 @@ class VmChanges:
         return tuple(change.change_id for change in self.in_progress.values() if change.overdue_s <= self.context.now_s)
 
     def answer(self, upto_number: int, unsafe: str) -> None:
-        """Report the master's verdict to the requesters of all changes up to ``upto_number``."""
+        """Report whether the master confirmed the absence to the requesters of all VM changes up to ``upto_number``."""
         for change in self.in_progress.values():
             if change.number <= upto_number:
                 self._answer(change, ChangeAnswered(change.change_id, not unsafe, unsafe))
@@ -181,12 +182,12 @@ class VmChanges:
 
     @property
     def unanswered(self) -> bool:
-        """Whether any change is still waiting for the master's verdict."""
+        """Whether the master has yet to confirm, or report as unsafe, any VM change in progress."""
         return any(not change.answered for change in self.in_progress.values())
 
     @property
     def holdable(self) -> bool:
-        """Whether all changes in progress are deferrable."""
+        """Whether every VM change in progress can be deferred until the cluster has confirmed the absence."""
         return all(change.holdable for change in self.in_progress.values())
 
     @property
@@ -207,7 +208,10 @@ class VmChanges:
 
     @property
     def source(self) -> str:
-        """The source to announce for the change that ends last: its proxy, or ``self``."""
+        """The source to name in the absence announcement, taken from the VM change that is expected to end last.
+
+        It is ``self``, unless another node announced that change on this node's behalf.
+        """
         latest = self._latest
         return latest.source if latest and latest.proxy else SELF
 

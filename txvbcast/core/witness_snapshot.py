@@ -1,4 +1,4 @@
-"""Copy snapshots to a witness, which stores the log but applies nothing and so cannot take its own.
+"""Copy snapshots to a witness, a voter that stores the log but applies nothing and so cannot take snapshots.
 
 A witness may compact its log only up to a snapshot that it holds, because it could be the last member with that data.
 So it keeps another member's latest snapshot as an opaque file.
@@ -86,7 +86,7 @@ class WitnessSnapshots:
         if not self.is_wanted or event.name != self.name or self._is_busy:
             return False
         if event.is_corrupt:
-            self.name, self.offset = "", 0  # on_tick turns to the next member, as after silence
+            self.name, self.offset = "", 0  # on_tick will try the next member, as it does after a timeout
         elif event.state is None:
             self._ask()
         else:
