@@ -15,9 +15,10 @@ ABSENCES_KEPT = 2000
 
 @attrs.frozen
 class ChangeReceipt:
-    """The result of :meth:`txvbcast.node.absences.Absences.begin`.
+    """The cluster's response to an announced VM change, as returned by ``Absences.begin``.
 
-    :ivar unsafe: why the cluster cannot afford this absence; empty if it can, or if it did not respond.
+    :ivar unsafe: why the cluster cannot tolerate this absence; empty if the absence is safe, or if the cluster did not
+        respond.
     """
 
     change_id: int

@@ -1,7 +1,8 @@
-"""The interface to a node's absences, for adapters, operators and applications.
+"""The API through which adapters, operators and applications announce that a node will be absent.
 
-It begins, updates and ends VM changes in the core, and keeps a record of each. It also reports whether the cluster can
-afford a member's absence, and queues deferrable changes until an absence slot is free.
+It begins, updates and ends VM changes in the protocol core, and keeps a record of each. It also reports whether the
+cluster can tolerate a member's absence, and queues deferrable changes until ``inactivity.at_once`` allows another
+absent member.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Absences:
     :param step: passes an input to the replica.
     :param wall_s: returns the wall-clock time in seconds, for display.
     :param remember: persists the record of a change that has begun or ended.
-    :ivar held: the changes whose platforms are still waiting for clearance.
+    :ivar held: the changes that are still waiting for permission to proceed.
     """
 
     def __init__(
@@ -75,13 +76,13 @@ class Absences:
 
     @property
     def retry_s(self) -> float:
-        """The interval at which a queued change checks for a free absence slot, unless an event comes first."""
+        """The interval in seconds at which a deferred VM change rechecks whether the cluster allows another absence."""
         return self._replica.context.config.heartbeat.timeout_s
 
     # --- changes ---------------------------------------------------------------------------
 
     def hold(self, notice: Notice) -> DeferrableChange:
-        """Announce a VM change: when an absence slot is free if the change is deferrable, and otherwise immediately.
+        """Announce a VM change. A deferrable change first waits until the cluster can tolerate another absence.
 
         :raises ValueError: the kind or member is unknown, or the expected time is not positive.
         """
@@ -107,10 +108,12 @@ class Absences:
         """Announce immediately that a VM change makes a member inactive.
 
         :param expected_s: the expected duration, or None to use the estimator.
-        :param holdable: whether the change waits for the response, so that this node's flights are decided first.
+        :param holdable: whether the change can wait for the response, so that this node first completes its outstanding
+            transactions.
         :param wait_s: the time after which the result is returned unconfirmed.
         :param member: the member for a proxy announcement, or None for this node.
-        :param opened: called with the change ID; before this method returns, unless the core is in a step.
+        :param opened: called with the change ID. This happens before the method returns, unless the protocol core is
+            busy with another input.
         :returns: a Deferred that fires with the cluster's response, or fails with :class:`~txvbcast.errors.NoQuorum` if
             the node stops first.
         :raises ValueError: the kind or member is unknown, or a time is not positive.
@@ -184,7 +187,7 @@ class Absences:
     # --- admission ------- -------------------------------------------------------------------
 
     def refusal(self, member: int | None = None, expected_s: float | None = None) -> str:
-        """Return why the cluster cannot afford a member's absence now, or an empty string if it can.
+        """Return why the cluster cannot tolerate a member's absence now, or an empty string if it can.
 
         :param member: the member, or None for this node.
         :param expected_s: the expected duration of the absence in seconds.
@@ -207,7 +210,10 @@ class Absences:
         return self._slots_full(absent)
 
     def came_before(self, member: int) -> str:
-        """Describe the absences logged before that of ``member`` if they fill all absence slots, or return ``""``."""
+        """Return why ``member`` must wait, if absences logged before its own have reached ``inactivity.at_once``.
+
+        Otherwise return an empty string.
+        """
         table = self._replica.journal.table
         own = table[member]
         since = own.since if own.standing is Standing.INACTIVE else self._replica.journal.tail + 1
@@ -240,7 +246,10 @@ class Absences:
     # --- effects from the core --------------------------------------------------------------------
 
     def on_opened(self, effect: effects.ChangeOpened) -> None:
-        """Record a change to which the core has assigned an ID. Ticket 0 means a proxy announcement about this node."""
+        """Record a VM change to which the protocol core has assigned an ID.
+
+        Ticket 0 means that there is no local requester, because another node announced the change for this node.
+        """
         opening = self._opening.pop(effect.ticket, None)
         length_s = effect.expected_s
         record = ChangeRecord(
@@ -319,7 +328,7 @@ class Absences:
         )
 
     def halt(self) -> None:
-        """Release or fail all waiting callers, because the node has halted."""
+        """Fail or unblock all callers that are waiting on an absence announcement, because the node has halted."""
         self._halted = True
         for held in tuple(self.held):
             held.stop()

@@ -64,7 +64,7 @@ class Admin:
     :param step: passes an input to the replica.
     :param wall_s: returns the wall-clock time in seconds.
     :param node_facts: returns details about this node (name, VMs) for :meth:`status`.
-    :param tickets: the source of tickets, shared with the node's other requests.
+    :param tickets: an iterator of unique IDs that match the core's responses to requests, shared across the node.
     """
 
     def __init__(
@@ -100,10 +100,10 @@ class Admin:
         return self._request_about(to, inputs.MasterMoveRequested)
 
     def replace_member(self, member: int) -> Deferred[None]:
-        """Declare a member's disk lost, so that the others can continue without the entries that only it held.
+        """Declare a member's disk lost, so that the cluster can continue without the entries that only that disk held.
 
         :returns: a Deferred that fires when a master is elected, or after a timeout; :meth:`status` then shows which
-            members are still needed.  It fails with :class:`~txvbcast.errors.Unsafe` if no election needs that disk.
+            members are still needed. It fails with :class:`~txvbcast.errors.Unsafe` if no election needs that disk.
         :raises ValueError: there is no such member.
         """
         return self._request_about(member, partial(inputs.ReplaceRequested, unix_s=self._wall_s()))
@@ -133,7 +133,7 @@ class Admin:
         return deferred
 
     def on_answered(self, effect: effects.MoveAnswered) -> None:
-        """Fire the Deferred of the request that the core has answered."""
+        """Fire the Deferred of an operator request, now that the protocol core has reported its result."""
         deferred = self._pending.pop(effect.ticket)
         if effect.no_quorum:
             deferred.errback(errors.NoQuorum(effect.refused))

@@ -21,8 +21,8 @@ from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry
 
-#: All versions have the same layout.  The number keeps older releases from misreading the content: version 2 may hold
-#: data of feature level 7, and version 3 data of level 8.
+#: The backup format version. All versions have the same layout, but the number keeps older releases from misreading the
+#: content: version 2 may hold data of feature level 7, and version 3 data of feature level 8.
 VERSION: Final = 3
 _FIRST_LINES: Final = tuple(b"txvbcast backup %d\n" % version for version in range(1, VERSION + 1))
 #: The first line of a backup below feature level 8, which the previous release can restore.
@@ -96,9 +96,9 @@ def unpack(chunks: Iterable[bytes]) -> Iterator[Content]:
 
 
 def mark_without_quorum(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Copy a backup, setting ``without_quorum`` in its header.
+    """Copy a backup, marking in its header that no quorum confirmed it to be up to date.
 
-    :raises StoreError: as :func:`unpack`; the copy of a corrupt backup never gets a valid end.
+    :raises StoreError: as for :func:`unpack`. The copy of a corrupt backup is left without a valid final frame.
     """
     parts: list[bytes] = []
     contents = _BackupReader(chunks, parts.append).read()
@@ -115,7 +115,7 @@ def mark_without_quorum(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class _BackupReader:
-    """A reader of one backup.
+    """A streaming decoder that verifies a backup file while reading it.
 
     :param on_read: receives the bytes as they are consumed; the final frame comes in one call.
     """

@@ -17,7 +17,7 @@ class BlockChecksums:
 
     The checksums in the file cover frames, which cannot be verified from an arbitrary offset.
 
-    :ivar corruption: the error of the first :meth:`verified` that has failed, in any thread.
+    :ivar corruption: the error from the first failed call of :meth:`verified` in any thread, or None.
     """
 
     def __init__(self, name: str) -> None:
@@ -27,7 +27,7 @@ class BlockChecksums:
         self._checksums = array("I")
 
     def add(self, data: bytes | bytearray) -> None:
-        """Include the next bytes of the file."""
+        """Update the block checksums with the next bytes of the file."""
         rest = memoryview(data)
         while rest:
             used = self._size % BLOCK_BYTES
@@ -41,8 +41,9 @@ class BlockChecksums:
         return begin, min(end + -end % BLOCK_BYTES, self._size) - begin
 
     def verified(self, offset: int, count: int, data: bytes) -> bytes:
-        """Return ``count`` bytes from ``offset``, given the ``data`` read at :meth:`blocks` of the same arguments.
+        """Verify whole blocks read from the file, and return the ``count`` bytes that start at file offset ``offset``.
 
+        :param data: the bytes of the range that :meth:`blocks` returns for the same ``offset`` and ``count``.
         :raises CorruptStore: the data differs from what was written.
         """
         begin, length = self.blocks(offset, count)
@@ -55,5 +56,6 @@ class BlockChecksums:
 
     def _corrupt(self, what: str) -> CorruptStore:
         message = f"snapshot file {self._name} is {what}"
-        self.corruption = self.corruption or CorruptStore(message)  # not the raised one, whose traceback holds data
+        # Store a separate exception, because the traceback of the raised one would keep the file data in memory.
+        self.corruption = self.corruption or CorruptStore(message)
         return CorruptStore(message)

@@ -22,15 +22,15 @@ from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, SnapshotChecksum
 
 log = Logger()
 
-#: Time left to other work after each step of hashing.
+#: The pause after each step of hashing, during which the node handles other work.
 PAUSE_S: Final = 0.001
-#: After hashing, the next periodic check waits at least this many times as long, so that slower nodes can finish.
+#: The next periodic check waits at least this multiple of the last hashing time, so that slower nodes can finish.
 REST_TIMES: Final = 4
-#: It also waits for this many heartbeats, which carry the checksums.
+#: The next periodic check also waits at least this many heartbeat intervals, because heartbeats carry the checksums.
 REST_HEARTBEATS: Final = 6
 #: A periodic check that could not be started is tried again after at most this long.
 RETRY_S: Final = 10.0
-#: Time allowed for committing a marker.
+#: The timeout for committing the log entry that starts a check.
 SUBMIT_S: Final = 5.0
 
 
@@ -48,7 +48,7 @@ class CheckHost(Protocol):
 
 
 class CorruptionCheck:
-    """The corruption checks of one node.
+    """Schedules and runs one node's corruption checks, in which all members compare checksums of their data.
 
     :param step: passes an input to the replica.
     :param failed: called with an error after which the node cannot continue.
@@ -90,7 +90,10 @@ class CorruptionCheck:
             self._schedule = self._clock.callLater(max(delay_s, 0.0), self._on_due)
 
     def _on_due(self) -> None:
-        """Every node keeps the timer, so that a new master continues the schedule."""
+        """Start a periodic corruption check if this node is the master.
+
+        Every node runs this timer, so that a new master continues the schedule.
+        """
         config = self._host.config
         self._schedule_in(max(min(config.check_interval_s, RETRY_S), config.heartbeat.timeout_s))
         if self._host.replica.master == config.node_id and self._hashing is None and not self._obstacle():
@@ -142,7 +145,7 @@ class CorruptionCheck:
     # --- hashing ---
 
     def begin(self, steps: Iterator[SnapshotChecksum | None]) -> None:
-        """Work through the steps of a checksum, abandoning an earlier one that is not finished."""
+        """Start computing this node's checksum in the background, abandoning any unfinished computation."""
         self.abandon()
         self._last_s = self._clock.seconds()
         self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)

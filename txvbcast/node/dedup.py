@@ -39,7 +39,8 @@ from txvbcast.wire.messages import Label
 RESULTS_MAX = 65_536
 #: Maximum number of sessions kept.
 SESSIONS_MAX = 10_000
-#: The payloads of the latest entries are kept undigested up to this many bytes, including object overhead.
+#: The payloads of the latest entries are kept in full up to this many bytes, including object overhead. Older payloads
+#: are replaced by their digests.
 PAYLOADS_BYTES_MAX = 1 << 20
 _OBJECT_BYTES = 40
 #: Approximate number of results per snapshot row.
@@ -49,9 +50,9 @@ _FORGOTTEN = "this request is a duplicate, and the original's result is no longe
 
 
 class Payloads(msgspec.Struct, eq=False, weakref=True):
-    """The payloads of one entry's transactions, or their digests.
+    """The payloads of one log entry's transactions, or their digests, kept to detect a reused request ID.
 
-    :ivar begin: the offset in the entry of the first of them.
+    :ivar begin: the offset in the entry of the first transaction that this object covers.
     """
 
     items: Sequence[bytes]
@@ -116,7 +117,7 @@ class RequestRange(msgspec.Struct, eq=False):
         return RequestRange(self.first, self.count, self.index, self.rm, self.seq, self.results, self.payloads)
 
     def row(self, digest: Callable[[bytes], int]) -> Row:
-        """Return this range in its snapshot form."""
+        """Return this range of requests and their results as a tuple for storing in a snapshot."""
         self.payloads.shorten(digest)
         begin = self.index - self.payloads.begin
         digests = tuple(self.payloads.digests[begin : begin + self.count])
@@ -157,7 +158,9 @@ class ClientRequests:
         return self.ranges[at] if at >= 0 and number < self.ranges[at].end else None
 
     def knows(self, number: int) -> bool:
-        """Return whether request ``number`` is remembered or finished."""
+        """Return whether request ``number`` of this session was seen before, whether or not its result is still
+        kept.
+        """
         return 0 < number <= self.floor or self.find(number) is not None
 
     def is_all_new(self, request_range: RequestRange) -> bool:
@@ -186,7 +189,7 @@ class ClientRequests:
             self.count += last.count
 
     def drop_lowest(self, count: int) -> None:
-        """Evict the ``count`` lowest requests, raising the floor so that they are not applied again."""
+        """Evict the results of the ``count`` lowest-numbered requests, while still recognizing them as duplicates."""
         while count:
             lowest = self.ranges[0]
             number = lowest.first + min(count, lowest.count) - 1
@@ -327,7 +330,7 @@ class DedupTable:
         self._taken.append(request_range)
 
     def _add_unknown(self, session: ClientRequests, request_range: RequestRange) -> Iterator[int]:
-        """Add the new requests of a range individually, and yield the offsets of the duplicates."""
+        """Record each request of a range that was not seen before, and yield the offsets of the duplicates."""
         for offset in range(request_range.count):
             if session.knows(request_range.first + offset):
                 yield request_range.index + offset
@@ -353,7 +356,8 @@ class DedupTable:
         return session
 
     def _shrink(self) -> None:
-        # Never called in the middle of an entry, so a request found to be a duplicate stays one until its end.
+        # This is never called while an entry is being applied, so a request identified as a duplicate remains known
+        # until the entry is finished.
         while self._kept > RESULTS_MAX or len(self._sessions) > SESSIONS_MAX:
             name, session = next(iter(self._sessions.items()))
             surplus = self._kept - RESULTS_MAX
@@ -366,7 +370,7 @@ class DedupTable:
 
 
 def _ranges(labels: Iterable[Label]) -> Iterator[tuple[str, int, RequestRange]]:
-    """Yield the session, the acknowledged request number and the request range of each label with request IDs."""
+    """For each label with request IDs, yield its session, the last acknowledged request number, and its requests."""
     index = 0
     for label in labels:
         if label.session is not None:

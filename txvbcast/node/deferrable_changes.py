@@ -1,4 +1,4 @@
-"""VM changes that are announced when an absence slot is free, or when they can be deferred no longer."""
+"""Defer a VM change, such as a migration, until the cluster can tolerate another absence or a deadline passes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Notice:
 class Announcer(Protocol):
     """The interface for announcing VM changes, implemented by :class:`txvbcast.node.absences.Absences`.
 
-    :ivar held: the changes whose platforms are still waiting for clearance.
+    :ivar held: the changes that are still waiting for permission to proceed.
     """
 
     clock: Clock
@@ -53,7 +53,7 @@ class Announcer(Protocol):
 
     @property
     def retry_s(self) -> float:
-        """The interval at which a queued change checks for a free absence slot, unless an event comes first."""
+        """The interval in seconds at which a deferred VM change rechecks whether the cluster allows another absence."""
 
     def begin(
         self,
@@ -82,10 +82,13 @@ class Announcer(Protocol):
         """Return the expected total duration of a change in seconds."""
 
     def refusal(self, member: int, expected_s: float | None, /) -> str:
-        """Return why the cluster cannot afford the member's absence now, or an empty string if it can."""
+        """Return why the cluster cannot tolerate the member's absence now, or an empty string if it can."""
 
     def came_before(self, member: int, /) -> str:
-        """Describe the absences logged before that of ``member`` if they fill all absence slots, or return ``""``."""
+        """Return why ``member`` must wait, if absences logged before its own have reached ``inactivity.at_once``.
+
+        Otherwise return an empty string.
+        """
 
 
 @attrs.define(eq=False)
@@ -116,7 +119,7 @@ class DeferrableChange:
     _unsubscribe: Callable[[], None] = lambda: None
 
     def start(self) -> None:
-        """Announce the change now, or queue it for an absence slot."""
+        """Announce the VM change now, or queue it until the cluster can tolerate another absence."""
         if not self.notice.holdable:
             self._announce(0.0)
             return
@@ -144,7 +147,7 @@ class DeferrableChange:
 
     @property
     def unsafe(self) -> str:
-        """The reason why the cluster cannot afford the absence, or an empty string."""
+        """The reason why the cluster cannot tolerate the absence, or an empty string."""
         return "" if self._clearance is None else self._clearance.unsafe
 
     @property
@@ -183,7 +186,7 @@ class DeferrableChange:
             self._next = self.absences.clock.callLater(delay_s, self._check_slot)
 
     def _check_slot(self) -> None:
-        """Announce the change if an absence slot is free, and otherwise check again later."""
+        """Announce the VM change if the cluster can tolerate another absence, and otherwise check again later."""
         if self._announced or self._clearance is not None:
             return
         now_s = self.absences.clock.seconds()
@@ -241,7 +244,7 @@ class DeferrableChange:
         self._clear(Clearance(confirmed=False, unsafe=refused))
 
     def stop(self) -> None:
-        """Release all waiting callers, because the node has halted."""
+        """Unblock the callers that are waiting for permission to proceed, because the node has halted."""
         self._clear(Clearance(confirmed=False, unsafe=errors.NODE_STOPPED))
 
     def _clear(self, clearance: Clearance) -> None:

@@ -166,7 +166,11 @@ class Driver:
         self._delegate()
 
     def _delegate(self) -> None:
-        """Expose the collaborators' request methods.  They are bound directly, to save a call per transaction."""
+        """Expose the request methods of :class:`Submissions`, :class:`Admin` and :class:`CorruptionCheck` on the
+        driver.
+
+        They are bound directly rather than wrapped, to save a function call per transaction.
+        """
         self.submit = self._submissions.submit
         self.submit_many = self._submissions.submit_many
         self.submit_validated = self._submissions.submit_validated
@@ -220,7 +224,10 @@ class Driver:
     # --- lifecycle ------------------------------------------------------------------------
 
     def load(self, files: Iterable[tuple[str, Iterable[bytes]]]) -> int:
-        """Call :meth:`read_snapshot` and :meth:`restore`, before :meth:`start`."""
+        """Load the snapshot on disk into the resource managers, and return the seq after which to replay the log.
+
+        This combines :meth:`read_snapshot` and :meth:`restore`. Call it before :meth:`start`.
+        """
         return self.restore(self.read_snapshot(files))
 
     def read_snapshot(self, files: Iterable[tuple[str, Iterable[bytes]]]) -> Loaded | None:
@@ -246,9 +253,10 @@ class Driver:
         return loaded
 
     def restore(self, snapshot: Loaded | None) -> int:
-        """Hand the result of :meth:`read_snapshot` to the resource managers; return the seq after which to replay.
+        """Restore the resource managers from the result of :meth:`read_snapshot`.
 
-        :raises StoreError: a resource manager rejects it.
+        :returns: the seq after which the log must be replayed.
+        :raises StoreError: a resource manager rejects the snapshot.
         """
         if snapshot is None:
             return 0
@@ -355,15 +363,15 @@ class Driver:
         return self.replica.divergence.check(peer, identity)
 
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
-        """Handle a link that either side has rejected because of such a conflict."""
+        """Handle a link that either side has rejected because the two nodes' logs have diverged."""
         self._step(inputs.PeerDiverged(peer, identity, reason))
 
     def removal_notice(self, peer: int) -> str | None:
-        """Return the removal notice for a peer that was removed from the cluster, or None if it was not."""
+        """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
         return self.replica.disks.removal_notice(peer)
 
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
-        """Return whether ``identity`` has the peer's registered disk."""
+        """Return whether the process with ``identity`` uses the disk that the log registers for member ``peer``."""
         return self.replica.disks.counts(peer, identity.disk_id)
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...] = ()) -> None:
@@ -425,7 +433,10 @@ class Driver:
 
     @property
     def serves_local_reads(self) -> bool:
-        """Whether a read may skip the read barrier.  A restored log may belong to no cluster before its bootstrap."""
+        """Whether this node may serve non-linearizable reads from its own data.
+
+        It may not after a restore from a backup, until a cluster has been bootstrapped from the restored log.
+        """
         return not self.replica.journal.table.is_restored
 
     def _prepare(self, effect: effects.Prepare) -> None:

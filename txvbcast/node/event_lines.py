@@ -45,7 +45,7 @@ _ROLES: Final[Mapping[object, str]] = {
     "handing_over": "giving up mastership",
 }
 
-#: Details that the summary, the reason or the line's correlation field already states.
+#: Event fields that are left out of a log line's details, because the rest of the line already shows them.
 _STATED: Final = frozenset({"standing", "state", "role", "before", "master", "epoch", "suspect"})
 
 _WARNINGS: Final = frozenset({"state_differs", "log_diverged"})
@@ -71,10 +71,10 @@ def _summary(event: Notify) -> str:
 
 
 class EventLevels:
-    """The log levels of one node's events.
+    """Chooses the log level for each of a node's events.
 
-    A node without a master alternates between following and probing. Only the first probe round is logged at info
-    level; further rounds are logged at debug level until the node hears from a master or the epoch changes.
+    A node without a master repeats its pre-vote (probe) indefinitely. Only the first round is logged at info level;
+    further rounds are logged at debug level until the node hears from a master or the epoch changes.
 
     :param master_heard_s: returns the time at which this node last heard from a master.
     """

@@ -1,4 +1,4 @@
-"""The numbered events of one node, of which the most recent are kept."""
+"""An in-memory log of a node's recent cluster events, such as elections and absences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Log each step of each flight on this node. This is verbose, so it is enabled only on request."""
+"""Debug logging of each flight (transaction batch) as it is voted on, applied and answered.
+
+This is verbose, so it is enabled only on request.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from txvbcast.core.inputs import Input
 from txvbcast.node.resource_managers import flight_name
 from txvbcast.wire.messages import Flight
 
-#: The steps belong to the core, which does no logging itself.
+#: Log under the core's namespace: the traced steps happen there, but the core does no logging itself.
 log = Logger("txvbcast.core")
 
 
 def log_effects(event: Input, effects: Sequence[Effect]) -> None:
-    """Log those effects of an input that concern flights."""
+    """Write a debug line for each of the protocol core's effects that prepares, aborts, applies or answers a flight."""
     for effect in effects:
         match effect:
             case Prepare(flight=flight):

@@ -1,4 +1,4 @@
-"""Run a hook's command for one event: its input, its timeout and its result."""
+"""Run a hook's command for one cluster event: pass it the event, enforce its timeout, and collect its result."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ class HookResult:
 
 
 class HookProcess(ProcessProtocol):
-    """The process of a hook's command for one event.
+    """The child process that runs a hook's command for one event.
 
-    The command is finished when its process group is empty. A pause of the node counts as only one tick towards the
-    timeout.
+    The command is finished when its process group is empty. The timeout is counted in timer ticks, so that a pause of
+    the whole VM does not use it up.
 
     :param reactor: provides processes and timers.
     :param event: the event to pass to the command.
@@ -119,7 +119,7 @@ class HookProcess(ProcessProtocol):
         self._ticks.start(TICK_S, now=False)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
-        """Keep the end of the output, and pause reading if this tick's limit is reached."""
+        """Keep the tail of the command's output, and pause reading if the output exceeds the rate limit."""
         self._printed = (self._printed + data)[-PRINTED_BYTES_MAX:]
         self._read_bytes += len(data)
         if self._is_paused:
@@ -130,7 +130,10 @@ class HookProcess(ProcessProtocol):
         return self._read_bytes >= READ_BYTES_MAX
 
     def processExited(self, reason: Failure) -> None:
-        """Record how the first process exited. Others in its group may still run, and output may be unread."""
+        """Record the exit status of the command's main process.
+
+        Its children may still run, and output may be unread.
+        """
         self._exit = _describe_exit(reason.value)
         if self._ticks.running:
             self._ticks.reset()

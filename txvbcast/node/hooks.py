@@ -94,7 +94,7 @@ class Hooks:
 
 
 class Hook:
-    """One item of ``hooks``. Its command runs for one event at a time, in order."""
+    """One configured hook, which runs its command for each matching event, one event at a time and in order."""
 
     def __init__(self, index: int, config: HookConfig, variables: Mapping[str, str], reactor: Any) -> None:
         self.config = config

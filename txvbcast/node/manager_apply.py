@@ -25,10 +25,10 @@ _ONLY_BYTES = {bytes}
 
 
 class Applier:
-    """The caller of the resource managers' commit methods.
+    """Applies committed transactions by calling the resource managers' commit methods.
 
     :param managers: the resource managers, by name.
-    :param held_at_start: the seq that each manager had already applied at startup.  Entries up to it are skipped.
+    :param held_at_start: the seq that each manager had already applied at startup. Entries up to it are skipped.
     :ivar missing: the managers that the log has transactions for, but that this node does not have.
     """
 
@@ -52,7 +52,7 @@ class Applier:
                 cast(Any, manager).jump_revision(min_revision, seq)
 
     def apply_run(self, run: Run) -> Sequence[bytes]:
-        """Apply a run, and return one result for each of its transactions."""
+        """Apply a batch of transactions to its resource manager, and return one result for each transaction."""
         manager = self._managers.get(run.rm)
         if manager is None:
             if run.rm != NOBODY and run.rm not in self.missing:
@@ -81,7 +81,7 @@ class Applier:
 
 
 def _apply_function(manager: Any) -> _Apply:
-    """Return a function that applies a run to ``manager``, and adds the log position to any exception."""
+    """Return a function that applies a batch of transactions to ``manager``, adding the log position to any error."""
     if IBatchResourceManager.providedBy(manager):
         return partial(_apply_batch, manager)
     return lambda run: [_apply_one(manager, tx) for tx in run]

@@ -92,9 +92,10 @@ class ManagerSnapshots:
         return Loaded({name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()})  # type: ignore[valid-type]
 
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
-        """Capture the changes since the previous snapshot.  Return no parts if a manager cannot provide its data.
+        """Capture the resource managers' changes since the previous snapshot, as one part per manager or table.
 
-        Tables come before the managers' own rows: by then a busy store has many of those at hand without a lookup.
+        The result is empty if a manager cannot provide its data. Tables are listed before the managers' own rows as an
+        optimization: by the time its own rows are read, a busy store can supply many of them without a lookup.
         """
         names = sorted(self._managers)
         parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
@@ -104,7 +105,9 @@ class ManagerSnapshots:
 
     @property
     def unscannable(self) -> str:
-        """The name of a manager that prevents a full snapshot because it cannot list its rows, or an empty string."""
+        """The name of a resource manager that prevents a full snapshot because it cannot list its rows, or an empty
+        string.
+        """
         tables = (self.incremental | self._tables).items()
         return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
 
@@ -167,7 +170,7 @@ class ManagerSnapshots:
         self._dedup.restore_rows(loaded.parts.get(DEDUP_PART, {}))
 
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
-        """Capture the rows and tables of all incremental managers after entry ``seq``; see :func:`checksum_steps`.
+        """Return an iterator that checksums all incremental managers' data as of entry ``seq``, in short steps.
 
         A manager that started with data of its own is left out, because this node has not seen all of its rows.
         """

@@ -1,4 +1,4 @@
-"""Collect the resource managers' votes on a flight, and abort what they prepared but will not apply."""
+"""Collect the resource managers' votes on proposed transactions, and abort those that will not be applied."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _Prepare = Callable[[Tx], PrepareAnswer]
 
 @attrs.define(eq=False)
 class Ballot:
-    """The votes of this node's resource managers on one flight.
+    """The votes of this node's resource managers on one flight (a proposed batch of transactions).
 
     :ivar open: the number of votes that are still missing.
     :ivar yes: the transactions that were prepared individually, by index in the flight.
@@ -54,7 +54,7 @@ class Ballot:
 
 
 class VoteCollector:
-    """The votes of one node's resource managers.
+    """Asks this node's resource managers to vote on 2PC and 3PC transactions, and tracks what they have prepared.
 
     :param managers: the resource managers, by name.
     :ivar ballots: the flights that were put to the vote and are not decided yet.
@@ -149,7 +149,7 @@ class VoteCollector:
             self._abort(tx)
 
     def settle(self, fid: FlightId, kept: frozenset[int]) -> None:
-        """Close the ballot of a flight, and abort every prepared transaction whose index is not in ``kept``."""
+        """End the voting on a flight, and abort every prepared transaction whose index is not in ``kept``."""
         ballot = self.ballots.pop(fid, None)
         if ballot is None:
             return
@@ -164,7 +164,7 @@ class VoteCollector:
                     self._abort(tx)
 
     def _abort(self, tx: Tx) -> None:
-        """Abort ``tx``.  A failure affects only what that manager has reserved, so the node keeps running."""
+        """Abort a prepared transaction. An error is only logged, because it does not affect the replicated state."""
         maybeDeferred(self._managers[tx.rm].abort, tx).addErrback(self._on_abort_failed, tx)
 
     def _on_abort_failed(self, failure: Failure, tx: Tx) -> None:

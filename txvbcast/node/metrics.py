@@ -1,4 +1,4 @@
-"""A node's counters for metrics and the dashboard. Latency is observed once per flight, not per transaction."""
+"""A node's counters for metrics and the dashboard. Latency is measured once per log entry, not per transaction."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ FAILURES: Final[Mapping[type[errors.SubmissionError], str]] = {
 
 @attrs.define
 class Latencies:
-    """A latency histogram of the flights of one mode, from the first transaction's submission to its reply.
+    """A histogram of commit latency for one commit mode.
+
+    Each flight (transaction batch) is one sample, measured from its first transaction's submission to the reply.
 
     :ivar flights: the non-cumulative count for each bucket of :data:`BOUNDS_S`, and then for all longer flights.
     :ivar sum_s: the sum of all latencies.
@@ -38,7 +40,7 @@ class Latencies:
     transactions: int = 0
 
     def observe(self, latency_s: float, transactions: int) -> None:
-        """Record a flight whose clients have received their replies."""
+        """Record the commit latency of one batch of transactions whose clients have received their replies."""
         self.flights[bisect_left(BOUNDS_S, latency_s)] += 1
         self.sum_s += latency_s
         self.transactions += transactions

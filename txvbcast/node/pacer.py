@@ -54,7 +54,8 @@ class Pacer:
         """End the current step, and begin the next when ``what`` fires."""
         collections, resumed_s = self._resumed
         took_s = thread_time() - resumed_s
-        if _collections() == collections:  # a garbage collection is not this step's fault
+        # Skip steps that included a garbage collection, which would distort the measurement.
+        if _collections() == collections:
             self.longest_s = max(self.longest_s, took_s)
         result = await what
         self.begin_step()

@@ -53,7 +53,8 @@ class ResourceManagers:
     :param managers: providers of :class:`~txvbcast.interfaces.IResourceManager`.
     """
 
-    #: Hashes a payload, to detect a request ID that is reused for another one.  It must be the same on every node.
+    #: Hashes a payload, to detect a request ID that is reused for a different payload. It must be the same on every
+    #: node.
     digest: Callable[[bytes], int] = staticmethod(crc32)
 
     def __init__(self, managers: Iterable[IResourceManager]) -> None:
@@ -87,7 +88,7 @@ class ResourceManagers:
             raise ValueError(f"the labels cover {labelled} transactions, but there are {count} payloads")
 
     def overload(self, labels: Iterable[Label]) -> str:
-        """Return why one of the addressed managers accepts no more transactions now, or an empty string."""
+        """Return why a resource manager named in ``labels`` is rejecting new transactions, or an empty string."""
         for label in labels:
             if label.rm in self._bounded and (objection := self._bounded[label.rm].objection):
                 return str(objection)
@@ -100,7 +101,7 @@ class ResourceManagers:
     # --- snapshots -----------------------------------------------------------------
 
     def empty(self) -> Loaded:
-        """Return an empty snapshot to decode into."""
+        """Return an empty in-memory snapshot, into which snapshot files can be decoded."""
         return self._snapshots.empty()
 
     @property
@@ -143,7 +144,7 @@ class ResourceManagers:
     # --- voting --------------------------------------------------------------------
 
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
-        """Ask for votes, and call ``done`` with the refusals once every manager has voted."""
+        """Ask the resource managers to vote on a flight, and call ``done`` with the rejections once all have voted."""
         labels = labels_of(flight)
         duplicates = self._dedup.duplicates(labels)
         self._votes.prepare(flight, runs_of(flight, 0, labels, duplicates), duplicates, done)
@@ -159,7 +160,10 @@ class ResourceManagers:
         self._applier.on_level(level, seq)
 
     def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        """Apply a log entry.  If its flight is fenced (``dead``), abort it and return no results."""
+        """Apply a log entry to the resource managers.
+
+        If ``dead`` is true, the entry's flight is stale or a duplicate: it is aborted instead, and has no results.
+        """
         flight = entry.flight
         if flight is None:
             if entry.members and entry.members.min_revision is not UNSET:
@@ -208,7 +212,10 @@ def _managers_of(labels: Iterable[Label]) -> Iterator[str]:
 def runs_of(
     flight: Flight, seq: int, labels: Sequence[Label], duplicates: frozenset[int], epoch: int = 0
 ) -> Iterator[tuple[int, Run]]:
-    """Group consecutive transactions of one manager into runs, without duplicates.  Yield each with its offset."""
+    """Split a flight into batches of consecutive transactions for one resource manager, leaving out duplicates.
+
+    Yield each batch (a :class:`Run`) with its offset in the flight.
+    """
     offsets = range(len(flight.items)) if flight.indices is None else flight.indices
     name = flight_name(flight.id)
     if len(labels) == 1 and not duplicates:  # a single client's flight, the usual case at low load

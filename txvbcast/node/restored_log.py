@@ -27,7 +27,7 @@ from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEnt
 
 
 class RestoredLog:
-    """A converter that produces the entries of the new log. They are the same for every node of the new cluster.
+    """A converter from a backup's log entries to those of a new cluster. Every node gets the same result.
 
     :param members: the IDs of the new cluster's nodes.
     """
@@ -42,14 +42,14 @@ class RestoredLog:
         self._old = Journal(context, initial(header.members))
 
     def begin_with(self, prefix: CompactedPrefix) -> CompactedPrefix:
-        """Start after the backup's snapshot, and return the compacted prefix for the new log."""
+        """Continue from the backup's snapshot, and return that snapshot's metadata converted for the new cluster."""
         self._old.begin_with(prefix, 0.0)
         highest = max((seen.incarnation for seen in prefix.seen), default=0)
         self._incarnation = ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
         return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET)
 
     def follow(self, entry: Entry) -> Entry:
-        """Convert the next entry of the old log."""
+        """Convert the next log entry of the backup to an entry for the new cluster."""
         level_before = self._old.applied_table.level
         self._old.restore((entry,))
         self._old.commit(entry.seq)

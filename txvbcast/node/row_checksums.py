@@ -22,10 +22,10 @@ from txvbcast.wire.messages import SnapshotChecksum
 #: One step hashes about this many bytes. Each row counts ``ROW_BYTES`` in addition to its size.
 STEP_BYTES: Final = 128 << 10
 ROW_BYTES: Final = 400
-#: A tracked table keeps at most this many batches of changes that are not hashed yet.
+#: A :class:`TrackedTable` queues at most this many batches of changed rows that are not hashed yet.
 BATCHES_MAX: Final = 8
 
-#: A key and its row, or None where the reader should pause.
+#: A key and its row, or None to tell the consumer to yield to the reactor before it continues.
 Item = tuple[str, Row | None] | None
 #: Work that yields between steps and returns a table's checksum.
 _Steps = Generator[None, None, int]
@@ -97,14 +97,14 @@ class _Batch:
     total: int | None = None
 
     def items(self) -> Iterator[Item]:
-        """Yield the rows, also if :meth:`detach` is called meanwhile."""
+        """Yield the batch's changed rows. The iteration stays valid if :meth:`detach` is called during it."""
         for item in self.lazy or ():  # noqa: UP028 - yield from would close the table's iterator
             yield item
         while self.buffered:
             yield self.buffered.popleft()
 
     def detach(self) -> None:
-        """Read the rest of the table's iterator now."""
+        """Buffer all remaining rows of the table's iterator, so that ``changed_rows`` can safely be called again."""
         self.buffered.extend(self.lazy or ())
 
 
@@ -144,7 +144,7 @@ class TrackedTable:
         self._table.restore_rows(rows, seq)
 
     def checksum(self) -> _Steps:
-        """Return the steps that compute the checksum as of this call."""
+        """Return a generator that computes, in short steps, the table's checksum as of this call."""
         return self._finish(self._take())
 
     def _take(self) -> _Batch:
@@ -177,7 +177,10 @@ class TrackedTable:
         self._batches.popleft()
 
     def _finish(self, batch: _Batch) -> _Steps:
-        """Hash the batches up to this one, in order. A snapshot and a check may both be doing so."""
+        """Hash the queued batches up to ``batch``, and return the table's checksum after it.
+
+        A snapshot and a corruption check may run this concurrently.
+        """
         while batch.total is None:
             next(self._batches[0][1], None)
             yield
@@ -189,12 +192,14 @@ class TrackedTable:
 
 
 def with_checksum(table: Any) -> Any:
-    """Return the manager or table in a form that :func:`checksum_steps` accepts."""
+    """Return a manager or table that can be checksummed, wrapping it in :class:`TrackedTable` if it cannot list
+    rows.
+    """
     return table if IScannableRows.providedBy(table) else TrackedTable(table)
 
 
 def checksum_steps(tables: Mapping[str, Any], seq: int) -> Iterator[SnapshotChecksum | None]:
-    """Capture the tables as they are now, after entry ``seq``.
+    """Start computing a checksum of the resource managers' rows as they are now, after log entry ``seq``.
 
     :return: an iterator that does one short step per item. Its last item is the checksum; all others are None.
     """

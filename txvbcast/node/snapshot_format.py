@@ -25,7 +25,8 @@ DEDUP_PART: Final = ""
 #: A frame holds about this many bytes of rows, and at most this many rows.
 FRAME_BYTES: Final = 64 << 10
 FRAME_ROWS: Final = 200
-#: A longer frame is corrupt: a row holds a single value, and a manager's snapshot is split into chunks.
+#: The maximum frame size. A longer frame must be corrupt, because a row holds a single value and a resource manager's
+#: opaque snapshot is split into chunks.
 FRAME_BYTES_MAX: Final = 1 << 30
 
 _encoder = msgspec.msgpack.Encoder()
@@ -36,7 +37,7 @@ _MAP = struct.Struct("!BH")
 
 
 class DeltaHeader(msgspec.Struct, frozen=True, tag="head"):
-    """The first frame of a delta.
+    """The first frame of a delta, which is an incremental snapshot with the rows changed since the previous one.
 
     :ivar since: the delta holds the changes after this seq; 0 for a full snapshot.
     :ivar whole: the parts that this delta holds in full, replacing their rows in earlier deltas.
@@ -53,7 +54,7 @@ class DeltaHeader(msgspec.Struct, frozen=True, tag="head"):
 
 
 class Rows(msgspec.Struct, frozen=True, tag="rows"):
-    """A frame with rows of one snapshot part.
+    """A snapshot frame that holds changed and deleted rows of one resource manager or table.
 
     :ivar part: the name of the resource manager or table.
     :ivar rows: an encoded map from keys to rows. The row type depends on the part.
@@ -74,7 +75,7 @@ class PackedRows(msgspec.Struct, frozen=True, tag="rows"):
 
 
 class End(msgspec.Struct, frozen=True, tag="end"):
-    """The last frame of a delta.
+    """The last frame of a snapshot delta, which allows a reader to detect missing frames.
 
     :ivar frames: the number of preceding frames, including the header.
     :ivar checksum: a checksum over their checksums.
@@ -103,7 +104,7 @@ def pack_frame(content: object) -> tuple[bytes, int]:
 
 @attrs.define(eq=False)
 class Packer:
-    """An encoder for the frames of one delta."""
+    """An encoder for the frames of one snapshot delta, which also computes the count and checksum for its end frame."""
 
     frames: int = 0
     checksum: int = 0
@@ -126,7 +127,7 @@ def pack_rows(
     most: int = FRAME_ROWS,
     count: Callable[[list[bytes]], None] = lambda pairs: None,
 ) -> Iterator[Rows]:
-    """Pack the rows of a part into frames, each of which is quick to encode whatever the row sizes.
+    """Encode the rows of one resource manager or table as snapshot frames, each small enough to encode quickly.
 
     :param items: keys with their rows. None ends the current frame, which may be empty.
     :param most: the maximum number of rows per frame.
@@ -221,7 +222,7 @@ class Unpacker(Generic[F]):
 
 @attrs.define
 class FrameRange:
-    """The byte range of consecutive frames of one part, relative to the start of their delta."""
+    """The byte range of one resource manager's or table's frames, relative to the start of their snapshot delta."""
 
     part: str
     begin: int
@@ -229,7 +230,7 @@ class FrameRange:
 
 
 def add_frame_range(frame_ranges: list[FrameRange], part: str, begin: int, end: int) -> None:
-    """Record the byte range of the next rows frame, extending the last range if it belongs to the same part."""
+    """Record the byte range of a snapshot frame, extending the last range if it is for the same manager or table."""
     if frame_ranges and frame_ranges[-1].part == part:
         frame_ranges[-1].end = end
     else:
@@ -252,14 +253,16 @@ class Delta:
     frame_ranges: Sequence[FrameRange]
 
     def without(self, parts: Collection[str]) -> list[range]:
-        """Return the byte ranges of the header and of the rows of all parts except ``parts``."""
+        """Return the byte ranges to read from this delta in order to skip the managers and tables named in
+        ``parts``.
+        """
         header = range(self.frame_ranges[0].begin if self.frame_ranges else self.size)
         return [header, *(range(each.begin, each.end) for each in self.frame_ranges if each.part not in parts)]
 
 
 @attrs.define(eq=False)
 class Loaded:
-    """A snapshot in memory, as far as it has been read.
+    """A decoded snapshot in memory, which is filled in frame by frame while its files are read.
 
     :ivar decoders: the row decoder of each part. Other parts use ``PLAIN_ROWS``.
     :ivar parts: the rows, by part.
@@ -277,7 +280,7 @@ class Loaded:
 
     @property
     def prefix(self) -> CompactedPrefix:
-        """The prefix of the log that the snapshot covers."""
+        """The metadata of the log entries that the snapshot covers."""
         return self.deltas[-1].header.prefix
 
     def add(self, frame: Frame, file: str, end: int) -> None:
@@ -315,7 +318,7 @@ class Loaded:
 
 
 def check_order(header: DeltaHeader, before: int) -> None:
-    """Check that a delta can follow the one that ends at seq ``before``.
+    """Check that a snapshot delta continues from the previous delta, which ends at seq ``before``.
 
     A delta may overlap its predecessors, because the deltas of a received file stay in that file after a merge.
 
@@ -326,7 +329,7 @@ def check_order(header: DeltaHeader, before: int) -> None:
 
 
 def chunks(snapshot: bytes) -> Mapping[str, Row]:
-    """Split a resource manager's snapshot into rows."""
+    """Split the bytes from a resource manager's ``snapshot()`` into numbered rows that each fit in one frame."""
     offsets: Any = range(0, len(snapshot), FRAME_BYTES)
     return {str(number): (snapshot[at : at + FRAME_BYTES],) for number, at in enumerate(offsets)}
 

@@ -1,6 +1,6 @@
-"""Merge snapshot deltas in the background.
+"""Merge snapshot deltas (incremental snapshots) in the background.
 
-Deltas are merged as they accumulate.  That keeps their number small, and keeps the data that is rewritten proportional
+Deltas are merged as they accumulate. That keeps their number small, and keeps the data that is rewritten proportional
 to the data that changed.
 """
 
@@ -30,7 +30,8 @@ READ_BYTES: Final = 256 << 10
 #: A delta is merged with its successors once they are this many times its size.  A higher value rewrites less data,
 #: but leaves more to read at startup.
 MERGE_TIMES: Final = 2
-#: Earlier deltas are rewritten once this fraction of them belongs to parts that the latest delta holds in full.
+#: Earlier deltas are rewritten once this fraction of their bytes is obsolete, because the latest delta has a full copy
+#: of the same managers or tables.
 OUTDATED_FRACTION: Final = 0.75
 
 
@@ -123,7 +124,10 @@ class DeltaMerger:
 
 
 def _to_merge(deltas: Sequence[Delta]) -> Sequence[Delta]:
-    """Return the deltas to merge now.  A large latest delta is left out if the next is likely to supersede it."""
+    """Return the snapshot deltas that should be merged now, if any.
+
+    A large latest delta is left out if the next snapshot is likely to supersede it.
+    """
     latest = deltas[-1]
     is_short_lived = latest.size > WRITE_BYTES and _outdated((latest, latest))
     choices = _outdated(deltas), _outgrown(deltas[:-1] if is_short_lived else deltas)
@@ -131,15 +135,15 @@ def _to_merge(deltas: Sequence[Delta]) -> Sequence[Delta]:
 
 
 def _frees_last_file(some: Sequence[Delta], deltas: Sequence[Delta]) -> bool:
-    """Return whether ``some`` has every delta of its last file.
+    """Return whether the deltas to merge, ``some``, include every delta stored in the same file as the last of them.
 
-    Startup reads a received file in full, so a merged delta must not end in the middle of one.
+    Startup reads a file received from another member in full, so a merge must not end in the middle of such a file.
     """
     return all(delta in some for delta in deltas if delta.file == some[-1].file)
 
 
 def _outdated(deltas: Sequence[Delta]) -> Sequence[Delta]:
-    """Return the deltas before the latest one, as far back as it supersedes most of their data."""
+    """Return the earlier snapshot deltas that are worth rewriting because the latest supersedes most of their data."""
     first, surplus = len(deltas) - 1, 0.0
     for index in reversed(range(len(deltas) - 1)):
         delta = deltas[index]
@@ -153,7 +157,10 @@ def _outdated(deltas: Sequence[Delta]) -> Sequence[Delta]:
 
 
 def _outgrown(deltas: Sequence[Delta]) -> Sequence[Delta]:
-    """Return the newest deltas to merge so that each remaining delta's successors are below MERGE_TIMES its size."""
+    """Return the newest snapshot deltas that should be merged because they have outgrown an older one.
+
+    A delta is merged with all later deltas once those total ``MERGE_TIMES`` its size.
+    """
     first, later_bytes = len(deltas) - 1, 0
     for index in reversed(range(len(deltas))):
         if MERGE_TIMES * deltas[index].size <= later_bytes:

@@ -48,10 +48,13 @@ class SnapshotFileStore(Protocol):
         """
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        """Read up to ``count`` bytes; none if the file is missing or the disk cannot read them."""
+        """Read up to ``count`` bytes and pass them to ``done``.
+
+        The result is empty if the file is missing or unreadable.
+        """
 
     def keep(self, names: Collection[str]) -> None:
-        """Delete all files except these."""
+        """Delete all snapshot files except those in ``names``."""
 
 
 @attrs.frozen
@@ -66,7 +69,7 @@ class StoredSnapshot:
 
     @property
     def corruption(self) -> CorruptStore | None:
-        """The error that a read of one of its files has found, or None."""
+        """The corruption error from an earlier read of one of the snapshot's files, or None."""
         return next((each.corruption for each in self.checksums.values() if each.corruption is not None), None)
 
     @property
@@ -76,7 +79,7 @@ class StoredSnapshot:
 
     @property
     def prefix(self) -> CompactedPrefix:
-        """The prefix of the log that the snapshot covers."""
+        """The metadata of the log entries that the snapshot covers."""
         return self.deltas[-1].header.prefix
 
     @property
@@ -94,10 +97,10 @@ class StoredSnapshot:
 
 
 class SnapshotStorage:
-    """The owner of a node's snapshot files.
+    """Writes, verifies and deletes a node's snapshot files.
 
     :param persist: writes to the log's database, and calls back when the write is durable.
-    :param start: a random number that is unique to this start of the node, for file names; None draws one.
+    :param start: a random number that identifies this process, used in file names; generated if None.
     :param in_transfer: returns the names of the files that are being sent or received, which must not be deleted.
     :param on_corrupt: called when a snapshot in which reads found corruption is unpinned.
     :ivar latest: the snapshot that the node would load if it restarted now.
@@ -158,7 +161,10 @@ class SnapshotStorage:
         return checksums.verified(offset, count, await self._pacer.wait(read))
 
     def pin(self) -> StoredSnapshot:
-        """Return the latest snapshot, and keep its files until :meth:`unpin`.  It has no deltas if none exists."""
+        """Return the latest snapshot, and protect its files from deletion until :meth:`unpin`.
+
+        The result is empty if the node has no snapshot.
+        """
         self._pinned.append(self.latest)
         return self.latest
 
@@ -171,7 +177,7 @@ class SnapshotStorage:
     # --- writing -------------------------------------------------------------------------
 
     def unique_suffix(self) -> str:
-        """Return a part of a file name that no other file has, in this or any other start of the node."""
+        """Return a file name suffix that is unique, even across restarts of the node."""
         self._files_named += 1
         return f"{self._wall_s():.0f}-{self._start:x}.{self._files_named}"
 
@@ -182,7 +188,10 @@ class SnapshotStorage:
     async def write(
         self, header: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int
     ) -> Delta:
-        """Write a delta of the snapshot at ``of_seq`` to a new file, in steps."""
+        """Write a snapshot delta to a new file, yielding to the reactor between steps.
+
+        :param of_seq: the last seq of the snapshot that the delta belongs to, for the file name.
+        """
         name = f"{header.since}-{header.prefix.seq}-{of_seq}-{self.unique_suffix()}"
         self._unfinished.add(name)
         self.begin_file(name)
@@ -223,12 +232,18 @@ class SnapshotStorage:
     # --- changing the latest snapshot ------------------------------------------------------
 
     def adopt(self, deltas: Sequence[Delta]) -> None:
-        """Make loaded deltas the latest snapshot, without writing to the database, and abandon unfinished files."""
+        """Use ``deltas``, which were loaded from disk or received, as the latest snapshot.
+
+        The database is not updated, and partly written snapshot files are abandoned.
+        """
         self._unfinished.clear()
         self.latest = self._stored(deltas)
 
     async def keep(self, replaced: Sequence[Delta], delta: Delta) -> None:
-        """Durably add the delta ``delta`` to the latest snapshot, in place of the deltas ``replaced``."""
+        """Durably add ``delta`` to the latest snapshot.
+
+        ``replaced`` lists the deltas that were merged into it, if any.
+        """
         async with self._keeping:
             deltas = self.latest.deltas if replaced or delta.header.since else ()  # a full snapshot replaces all
             if not replaced or replaced[0] in deltas:  # otherwise a full snapshot has overtaken this merge

@@ -35,12 +35,13 @@ log = Logger()
 CHUNK_BYTES: Final = 128 << 10
 #: A snapshot that is being sent is kept for this long after the last request for it.
 SERVED_S: Final = 60.0
-#: A request for a corrupt snapshot is rejected after this delay: a member without another source asks again at once.
+#: The delay before a request for a corrupt snapshot is rejected. Without it, a member that has no other source would
+#: retry in a tight loop.
 REJECT_DELAY_S: Final = 0.1
 
 
 class SnapshotSender:
-    """The sending side of transfers: reads the chunks that members request.
+    """Reads the snapshot chunks that lagging members request from this node.
 
     :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
     :param step: passes an input to the replica.
@@ -64,12 +65,12 @@ class SnapshotSender:
         self._rejections: dict[int, Timer] = {}
 
     def stop(self) -> None:
-        """Cancel the delayed rejections."""
+        """Cancel the timers that would reject requests for a corrupt snapshot."""
         while self._rejections:
             self._rejections.popitem()[1].cancel()
 
     def files_in_use(self) -> set[str]:
-        """Expire idle transfers, and return the names of the files that the others need."""
+        """Expire idle snapshot transfers, and return the names of the files that the active transfers still need."""
         now_s = self._clock.seconds()
         self._served = {name: asked for name, asked in self._served.items() if asked[1] + SERVED_S > now_s}
         return {name for snapshot, _ in self._served.values() for name in snapshot.files}
@@ -139,7 +140,7 @@ class Incoming:
 
 
 class SnapshotReceiver:
-    """The receiving side of transfers: stores and decodes the chunks that another member sends.
+    """Stores and decodes the snapshot chunks that another member sends to this node.
 
     :param empty: returns an empty snapshot to decode into.
     :param check: raises StoreError if this node cannot use a completely received snapshot.
@@ -235,7 +236,7 @@ class SnapshotReceiver:
         """End a complete transfer, and return its snapshot for installation."""
         incoming, self.incoming = self.incoming, None
         assert incoming is not None and incoming.loaded is not None
-        self._loading = None  # it is further up the call stack, so stop() must not cancel it
+        self._loading = None  # this method is called from within that task, so stop() must not cancel it
         return incoming.loaded
 
     async def retain(self) -> None:

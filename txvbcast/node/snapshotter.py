@@ -50,7 +50,7 @@ SNAPSHOTS_FRACTION: Final = 0.01
 
 @attrs.define(eq=False)
 class DeltaChecksum:
-    """An order-independent checksum of the changed rows in one delta, which nodes compare."""
+    """An order-independent checksum of the rows changed since the last snapshot, compared to detect divergence."""
 
     checksum: int = 0
     count: int = 0
@@ -71,14 +71,14 @@ class DeltaChecksum:
 
 
 class Snapshotter:
-    """The snapshotter of one node.
+    """Takes, loads, installs and transfers the snapshots of one node.
 
     :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
     :param persist: writes to the log's database, and calls back when the write is durable.
     :param step: passes an input to the replica.
     :param emit_event: emits an event about this node.
     :param failed: called with an error after which the node cannot continue.
-    :param start: a random number that is unique to this start of the node, for file names; None draws one.
+    :param start: a random number that identifies this process, used in file names; generated if None.
     :ivar sender: sends snapshots to other members.
     :ivar receiver: receives snapshots from other members.
     """
@@ -126,7 +126,11 @@ class Snapshotter:
         self._writing = None
 
     def to_json(self) -> dict[str, object]:
-        """Return ``state_on_disk`` of the status: the latest snapshot, transfer progress and the longest step."""
+        """Return the ``state_on_disk`` field of the node's status.
+
+        It describes the latest snapshot, the progress of an incoming one, and the longest time for which snapshot work
+        has blocked the reactor.
+        """
         incoming = self.receiver.incoming
         return {
             "seq": self._storage.latest.prefix.seq if self._storage.latest.deltas else 0,
@@ -138,7 +142,10 @@ class Snapshotter:
         }
 
     def pin_snapshot(self) -> StoredSnapshot:
-        """Pin the latest snapshot for a backup, and return it.  It has no deltas if none exists."""
+        """Return the latest snapshot, and protect its files from deletion while a backup reads them.
+
+        The result is empty if the node has no snapshot.
+        """
         return self._storage.pin()
 
     def unpin_snapshot(self, snapshot: StoredSnapshot) -> None:
@@ -186,7 +193,10 @@ class Snapshotter:
         self._last_seq = loaded.prefix.seq
 
     def retain_received(self) -> None:
-        """Make the snapshot that was received last the one on disk.  A witness does this, as it cannot take its own."""
+        """Keep the snapshot just received as this node's snapshot on disk, without installing it.
+
+        A witness does this, because it applies no transactions and so cannot take snapshots itself.
+        """
         self._writing = self._pacer.start(self._retain_received())
 
     async def _retain_received(self) -> None:
@@ -225,7 +235,7 @@ class Snapshotter:
             )
 
     async def _write_delta(self, header: DeltaHeader, parts: Sequence[SnapshotPart]) -> None:
-        self._merger.start()  # deltas left by an earlier incarnation
+        self._merger.start()  # merge any deltas left from before the last restart
         checksum = DeltaChecksum()
         delta = await self._storage.write(header, _packed(parts, checksum), header.prefix.seq)
         await self._storage.keep((), delta)

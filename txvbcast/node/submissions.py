@@ -1,7 +1,7 @@
-"""Client transactions and read barriers, from submission to reply.
+"""Track client transactions and linearizable read barriers from submission to reply.
 
-Each request gets a ticket, by which the core's effects refer to it.  The results of a submission go to its
-:class:`OutcomeSink`.
+Each request gets a ticket, a unique number by which the protocol core's effects refer to it. The results of a
+submission go to its :class:`OutcomeSink`.
 """
 
 from __future__ import annotations
@@ -45,14 +45,19 @@ class OutcomeSink(Protocol):
     """
 
     def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """Report that the transactions from offset ``place`` were committed in entry ``seq``, from ``index`` on."""
+        """Report that consecutive transactions of the submission were committed, with one result each.
+
+        :param place: the offset of the first of them in the submission.
+        :param seq: the log entry that contains them.
+        :param index: the offset of the first of them in that entry.
+        """
 
     def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
         """Report that the transactions at offsets ``places`` failed, or that their outcome is unknown."""
 
 
 class _Submission(msgspec.Struct):
-    """A submission with at least one unreported transaction.
+    """A client's submission in which at least one transaction's outcome has not been reported yet.
 
     :ivar begun_s: the time of submission.
     :ivar unanswered: the number of unreported transactions.
@@ -127,7 +132,7 @@ class _PeerSink:
 
 
 def _as_unknown(error: errors.SubmissionError) -> errors.OutcomeUnknown:
-    """Convert ``error`` for a transaction that another node may already have submitted."""
+    """Convert ``error`` to OutcomeUnknown, for a transaction that another node may already have submitted."""
     if isinstance(error, errors.OutcomeUnknown):
         return error
     reason = f"this attempt failed, but another node may already have submitted the transaction: {error.reason}"
@@ -135,7 +140,10 @@ def _as_unknown(error: errors.SubmissionError) -> errors.OutcomeUnknown:
 
 
 def _report_committed(sink: OutcomeSink, part: SubmissionSlice, seq: int, index: int, applied: ApplyResult) -> None:
-    """Report ``part``, which starts at ``index`` of the entry.  Duplicates are reported separately."""
+    """Report to ``sink`` that the transactions of ``part`` were committed, starting at ``index`` of entry ``seq``.
+
+    A duplicate request is reported with its original outcome.
+    """
     end = index + part.count
     start = index
     for duplicate in sorted(applied.repeats.keys() & range(index, end)) if applied.repeats else ():
@@ -166,7 +174,7 @@ class Submissions:
 
     :param step: passes an input to the replica.
     :param send: sends a message to a peer.
-    :param tickets: the source of tickets, shared with the node's other requests.
+    :param tickets: an iterator of unique IDs that match the core's responses to requests, shared across the node.
     """
 
     def __init__(
@@ -283,7 +291,9 @@ class Submissions:
     # --- replies -------------------------------------------------------------------------
 
     def keep_results(self, flight: FlightId, applied: ApplyResult) -> None:
-        """Keep the results of one of this node's flights until the core replies to its clients or drops them."""
+        """Keep the results of an applied flight that this node proposed, until they are sent to clients or
+        discarded.
+        """
         self._results[flight] = applied
 
     def _reply_committed(self, effect: effects.ReplyCommitted) -> None:
@@ -298,7 +308,10 @@ class Submissions:
                 _report_committed(sink, part, effect.seq, index, applied)
 
     def _reply_forwarded(self, effect: effects.ReplyForwarded) -> None:
-        """Reply once this node has applied the entry too, or after one heartbeat interval at most."""
+        """Report the results of forwarded transactions once this node has also applied their log entry.
+
+        The wait is limited to one heartbeat interval.
+        """
         if effect.seq <= self._host.replica.journal.applied:
             self._report_forwarded(effect)
         else:
@@ -320,7 +333,10 @@ class Submissions:
             sink.failed(range(len(forward.items)), errors.Aborted(str(error), (self._host.config.node_id,)))
 
     def _send_reply(self, peer: int, start: int, message: Message) -> None:
-        """Reply unless the peer has restarted: a process with an older disk may reuse the same flight IDs."""
+        """Send the outcome of forwarded transactions to ``peer``, unless it has restarted since it forwarded them.
+
+        A process that restarted from a rolled-back disk may reuse the same flight IDs.
+        """
         if self._host.replica.disks.start_of(peer) == start:
             self._send(peer, message)
 
@@ -332,7 +348,10 @@ class Submissions:
         self._results.pop(effect.flight, None)
 
     def _claim_sink(self, part: SubmissionSlice) -> OutcomeSink | None:
-        """Mark ``part`` as reported and return its sink, or None if the submission was forgotten."""
+        """Mark a range of submitted transactions as reported, and return the sink that receives their outcome.
+
+        Return None if the caller has stopped waiting for the submission.
+        """
         submission = self._pending.get(part.ticket)
         if submission is None:
             return None

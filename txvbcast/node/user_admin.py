@@ -48,10 +48,10 @@ class UserAdminHost(Protocol):
 
 
 class UserAdmin:
-    """The administration of users and roles: hashes secrets and submits the commands.
+    """Changes users and roles by hashing passwords and tokens and submitting the commands to the log.
 
     :param is_witness: whether this node is a witness, which can list users but accepts no transactions.
-    :ivar users: the users as this node knows them.
+    :ivar users: this node's copy of the replicated users and roles.
     """
 
     def __init__(self, node: UserAdminHost, users: Users, is_witness: bool = False) -> None:

@@ -1,4 +1,7 @@
-"""A witness's substitute for resource managers. It votes yes on everything, and holds no data except the users."""
+"""The stand-in for resource managers on a witness, a voter that stores the log but no client data.
+
+It votes yes on every transaction, and applies only changes to users and roles.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 class Witness(ResourceManagers):
     """The resource managers of a witness, a node that stores the log without applying client data.
 
-    :param known: the managers whose data even a witness needs. Clients cannot submit to them through this node.
+    :param known: the resource managers that also run on a witness, such as the one for users. Clients cannot submit to
+        them through this node.
     """
 
     def __init__(self, known: Iterable[IIncrementalResourceManager] = ()) -> None:
@@ -27,13 +31,15 @@ class Witness(ResourceManagers):
         return ()
 
     def empty(self) -> Loaded:
-        """Return an empty snapshot that decodes only the parts of this witness's managers."""
+        """Return an empty in-memory snapshot that decodes only the data of the resource managers that run on a
+        witness.
+        """
         loaded = super().empty()
         loaded.wanted = self._managers.keys()
         return loaded
 
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
-        """Return no parts: a witness takes no snapshots, and only stores those of other members."""
+        """Return no snapshot data, because a witness takes no snapshots and only stores those of other members."""
         return ()
 
     def why_unusable(self, loaded: Loaded) -> str:
