@@ -20,7 +20,8 @@ from txvbcast.config import Address
 from txvbcast.net.dialler import endpoint
 from txvbcast.net.resolver import resolve
 
-#: The maximum number of connections that may close without data, and the pause after each.
+#: The maximum number of connection attempts per address when connections close without data, and the pause between
+#: attempts.
 ATTEMPTS_MAX: Final = 20
 PAUSE_S: Final = 0.001
 

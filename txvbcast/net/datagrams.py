@@ -1,7 +1,8 @@
-"""UDP between the members, for heartbeats and for absence announcements that cannot wait for a link.
+"""UDP between the members, for heartbeats and for absence announcements that cannot wait for a TCP connection.
 
-Datagrams use the same address and port as the links. If a link uses TLS, datagrams are sealed with keys derived from
-it. A datagram that cannot be sent or decoded is dropped, which the protocol tolerates.
+Datagrams use the same address and port as the TCP links. If a link uses TLS, datagrams are sealed (encrypted and
+authenticated) with keys derived from it. A datagram that cannot be sent or decoded is dropped, which the protocol
+tolerates.
 """
 
 from __future__ import annotations
@@ -139,7 +140,9 @@ class Datagrams:
             self._resolve_all()
 
     def linked(self, peer: int, host: str) -> None:
-        """Prefer ``host`` among the addresses of ``peer``, because a link to it has come up there."""
+        """Prefer the IP address ``host`` for datagrams to ``peer``, because a TCP link to that address has
+        succeeded.
+        """
         self._linked_hosts[peer] = host.removeprefix(_MAPPED)
         self._resolve(peer)
 

@@ -1,16 +1,16 @@
 """Detect two processes with the same node ID, such as a clone and its original, and make one of them stop.
 
-**At a node that both connect to.** A node that is linked with one process rejects the other, and sends the first a
-liveness check, because its machine may have died without closing the link. The newcomer soon retries. By then either
-the old link is gone and the newcomer is accepted, or the first process has responded, and the rejection says how long
-that process has been linked.
+**At a third node that both connect to.** That node rejects the second process, and sends the first a liveness check,
+because its machine may have died without closing the link. The second process soon retries. By then either the old link
+is gone and the second process is accepted, or the first process has responded, and the rejection says how long it has
+been linked.
 
-**The newcomer** stops if it has no links, or if the other process has been linked for longer than the newcomer has been
-running. Two processes that are each linked with part of the cluster therefore never both stop.
+**The rejected process** stops if it has no links, or if its duplicate has been linked for longer than the rejected
+process has been running. Two processes that are each linked with part of the cluster therefore never both stop.
 
-**The registered disk.** If only one of the two uses the member's registered disk, that one stays, whichever came first.
-The other receives a link time of :data:`ALWAYS_MS`, and so always stops. A node whose log is older than the other
-process's cannot know which disk is registered.
+**The registered disk.** If only one of the two uses the disk that the log registers for the member, that process stays,
+whichever came first. Its duplicate is sent a link time of :data:`ALWAYS_MS`, and so always stops. This rule is not
+applied by a node whose log is older than the duplicate's, because it cannot know which disk is registered.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ RESPONSE_VALID_S: Final = 3.0
 #: The remedy that is appended to errors about a duplicate node.
 ADVICE: Final = "a copy of a node needs its own id, name and data_dir"
 
-#: A link time that is longer than any process has been running, so that the receiver must stop.
+#: A value for ``HelloRefused.rival_ms`` that is longer than any process has been running, so that the rejected process
+#: always stops.
 ALWAYS_MS: Final = U64_MAX
 
 
 @attrs.frozen
 class _Process:
-    """The process that was last linked as some node: its latest identity, and when it was first linked."""
+    """The process that most recently connected with a given node ID: its identity, and when it first connected."""
 
     identity: Identity
     since_s: float
@@ -65,9 +66,11 @@ class DuplicateNodeDetector:
         self._linked[peer] = attrs.evolve(known, identity=identity)
 
     def contest(self, older: Link, newer: Link, theirs: Hello) -> HelloRefused | None:
-        """Return the rejection for the link ``newer`` while ``older`` is up, or None to accept ``newer``.
+        """Choose between two connections with the same node ID. Return the rejection for ``newer``, or None to accept
+        it.
 
-        ``newer`` is accepted if it may come from the same process, or if it outranks ``older``, which is then rejected.
+        ``newer`` is accepted if it may come from the same process as ``older``. It is also accepted if only its process
+        uses the member's registered disk, in which case ``older`` is rejected.
         """
         peer, known, identity = older.peer, self._linked[older.peer], identity_of(theirs)
         if identity.start in (known.identity.start, 0) or known.identity.start == 0:

@@ -57,7 +57,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 #: How long a peer may take to respond to a liveness check. Its machine may have died without closing the connection.
 ANSWER_TIMEOUT_S: Final = 1.0
 
-#: The reason for a peer that disconnects after this node has demanded TLS, usually a version without TLS support.
+#: The error for a peer that disconnects after this node has demanded TLS, usually because its version lacks TLS.
 _LEFT_WITHOUT_TLS: Final = (
     "the peer disconnected because this node is TLS-only; it needs a version that supports TLS, and 'security:' in "
     "its configuration"
@@ -86,7 +86,7 @@ class Receiver(Protocol):
         """Return this node's current identity, for the Hello of a new link."""
 
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
-        """Return whether the process with ``identity`` uses the registered disk of ``peer``."""
+        """Return whether the process with ``identity`` uses the disk that the log registers for member ``peer``."""
 
     def objection(self, peer: int, identity: Identity) -> str | None:
         """Return the reason for rejecting a peer with ``identity``, or None to accept it."""
@@ -125,7 +125,7 @@ class LinkOwner(Protocol):
         """Return this node's Hello for a new link."""
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
-        """Return the rejection for a peer that sent ``theirs`` on ``link``, or None to accept it."""
+        """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
 
     def duplicate_reported(self, reason: str, linked_s: float) -> None:
         """Handle a report that another process with this node's ID has been linked for ``linked_s`` seconds."""
@@ -140,7 +140,10 @@ class LinkOwner(Protocol):
         """Handle a link that either side has rejected. Its connection is being closed."""
 
     def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
-        """Handle a link that either side has rejected because the logs have diverged; ``theirs`` is not checked yet."""
+        """Handle a link that either side has rejected because the logs have diverged.
+
+        The peer's Hello, ``theirs``, has not been validated yet.
+        """
 
     def gone(self, link: Link, reason: str) -> None:
         """Handle a closed connection. This is the last call for ``link``."""
@@ -198,7 +201,9 @@ class Link(Securable):
 
     @property
     def was_connect_probe(self) -> bool:
-        """Whether the other end connected and left without sending anything, as a connect probe does."""
+        """Whether the peer connected and disconnected without sending data, as it does to check if this node is
+        alive.
+        """
         has_sent_data = self.peer or self._decoder.buffered_bytes or (self._has_begun_tls and self.shown is None)
         return self.dialled is None and self.was_lost and not has_sent_data and not self.left_without_tls
 
@@ -417,9 +422,9 @@ class Link(Securable):
             self._in_transport_bytes = len(batch) if self._full else 0
 
     def _next_batch(self) -> bytes:
-        """Dequeue the frames for one write.
+        """Dequeue frames for one write of up to about ``WRITE_BYTES_MAX`` bytes.
 
-        Its size is limited, because a full transport reports no partial progress.
+        The size is limited because a transport whose buffer is full reports no progress until the buffer is empty.
         """
         batch = [self._frames.popleft()]
         batch_bytes = len(batch[0])

@@ -35,7 +35,7 @@ from txvbcast.wire.messages import Hello, HelloRefused, MemberLine, Message
 VERSION_MIN: Final = 1
 VERSION_MAX: Final = 1
 
-#: The maximum number of accepted connections that have not sent Hello. One more closes the oldest.
+#: The maximum number of accepted connections that have not sent Hello. Beyond this, the oldest is closed.
 STRANGERS_MAX: Final = 64
 
 #: After a rejected link, how long the next link to that peer must last before it is logged as up.
@@ -170,7 +170,9 @@ class LinkManager:
                 self._removal_timers[link] = self.reactor.callLater(REMOVAL_GRACE_S, self._close_removed, link)
 
     def _forget_if_gone(self, peer: int) -> None:
-        """Forget a peer's datagram keys, unless it is a member or has a link through which it may become one again."""
+        """Discard the datagram keys of a former member, unless it is still connected and so may become a member
+        again.
+        """
         if peer not in self._addresses and peer not in self._up:
             self.encryption.forget(peer)
             self._stopped.discard(peer)
@@ -332,7 +334,7 @@ class LinkManager:
         return reason or self.receiver.objection(theirs.node_id, identity_of(theirs))
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
-        """Return the rejection for a peer that sent ``theirs`` on ``link``, or None to accept it."""
+        """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
         objection = self.encryption.objection(theirs, link.shown)
         if objection is not None:
             return HelloRefused(objection)
@@ -370,8 +372,9 @@ class LinkManager:
             self.on_new_members((*self._members, *further))
 
     def _outranks(self, peer: int, one: Identity, other: Identity) -> bool:
-        """Return whether only ``one`` uses the registered disk of ``peer``, and this node's log is new enough to
-        tell.
+        """Return whether process ``one`` takes precedence over ``other``, when both claim to be node ``peer``.
+
+        It does if only ``one`` uses the member's registered disk, and this node's log is recent enough to know that.
         """
         ours = self.receiver.identity()
         is_behind = (ours.log_epoch, ours.stored) < (other.log_epoch, other.stored)
@@ -387,7 +390,10 @@ class LinkManager:
         return int(1000 * max(now_s - (link.up_since_s or now_s) for link in self._up.values()))
 
     def duplicate_reported(self, reason: str, linked_s: float) -> None:
-        """Stop this process if it has no links, or if its duplicate has been linked for longer than it has run."""
+        """Handle a report that another process has this node's ID, and stop this process if it is the newer one.
+
+        This process stops if it has no links, or if the duplicate has been linked for longer than this process has run.
+        """
         running_s = self.reactor.seconds() - self._started_s
         if self._is_superseded or (self._up and linked_s <= running_s):
             return
@@ -488,7 +494,10 @@ class LinkManager:
         self._check_all_gone()
 
     def _attribute_rejection(self, host: str, reason: str) -> None:
-        """Attribute an anonymous peer's rejection to a member, if exactly one is expected to dial from ``host``."""
+        """Record a rejected connection from an unidentified peer against the member that it probably came from.
+
+        Nothing is recorded unless exactly one unconnected member is expected to dial from ``host``.
+        """
         due = [peer for peer, address in self.unlinked_above().items() if address.host == host]
         if len(due) == 1:
             self._rejections.refused(due[0], reason)

@@ -1,4 +1,4 @@
-"""The network of a node: links and datagrams at one address."""
+"""A node's transport to its peers: TCP links and UDP datagrams, which share one address."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from txvbcast.security.credentials import Credentials
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import MemberLine, Message
 
-#: The errors for an address or an address family that this machine lacks. One address of a host name may fail so.
+#: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
+#: same host name can be bound.
 _UNAVAILABLE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 
 
@@ -106,7 +107,8 @@ class Network:
         chosen = {is_ipv6(host): host for host in reversed(hosts)}
         failures = [failure for host in chosen.values() if (failure := self._bind(host)) is not None]
         fatal = [failure for failure in failures if failure[1].socketError.errno not in _UNAVAILABLE]
-        if len(failures) == len(chosen):  # report a missing address first: unlike a family, it may appear later
+        # Report a missing address first, because unlike a missing address family it may appear later.
+        if len(failures) == len(chosen):
             fatal += sorted(failures, key=lambda failure: failure[1].socketError.errno != errno.EADDRNOTAVAIL)
         if fatal:
             kind, error = fatal[0]

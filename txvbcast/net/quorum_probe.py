@@ -28,7 +28,10 @@ RETRY_S: Final = 0.1
 
 
 class QuorumProbe:
-    """One attempt to reach a master that has a quorum without this node. It is the receiver of its own network."""
+    """One attempt to find a master that has a quorum without this node, before this node discards corrupt data.
+
+    The probe runs its own :class:`Network`, and receives that network's events.
+    """
 
     def __init__(self, config: Config, reactor: Any, credentials: Credentials | None) -> None:
         self._reactor = reactor

@@ -8,7 +8,8 @@ from txvbcast.config import HeartbeatConfig
 from txvbcast.config.units import format_duration
 from txvbcast.wire.messages import Hello
 
-#: How long a rejection is reported. A rejected peer retries every second or two, so after this long it is gone.
+#: How long a rejection stays in the status. A rejected peer retries every second or two, so one that has not been
+#: rejected for this long has stopped trying.
 REJECTION_EXPIRY_S: Final = 10.0
 
 

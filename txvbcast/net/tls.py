@@ -1,4 +1,4 @@
-"""Negotiate TLS on links between peers, and seal their datagrams.
+"""Negotiate TLS on links between peers, and seal (encrypt and authenticate) their UDP datagrams.
 
 The accepting node sends first, in plaintext. If it supports TLS, its Hello offers it. A TLS-only node instead sends a
 HelloRefused that also offers TLS, so that a version without TLS support can log why it was rejected. A dialler that has
@@ -89,7 +89,7 @@ class Encryption:
         return encode_frame(HelloRefused(why, node_id=self.node_id))
 
     def objection(self, theirs: Hello, shown: Principal | None) -> str | None:
-        """Return why the connection's security does not fit the peer's Hello, or None if it does.
+        """Return why to reject a peer whose certificate, or lack of TLS, is unacceptable; None to accept the peer.
 
         :param shown: the identity in the peer's certificate; None for a plaintext connection.
         """
@@ -102,7 +102,10 @@ class Encryption:
     # --- datagrams ---------------------------------------------------------------------
 
     def linked(self, peer: int, connection: Securable) -> None:
-        """Record a new link to ``peer``. From now on, its datagrams are sealed if and only if that link uses TLS."""
+        """Record a new link to ``peer``.
+
+        From now on, datagrams to it are encrypted if and only if that link uses TLS.
+        """
         self._had_tls[peer] = connection.shown is not None
         if connection.shown is not None:
             self._seals.renew(peer, keying_material(connection.transport), connection.is_dialled)
@@ -117,14 +120,18 @@ class Encryption:
         self._seals.forget(peer)
 
     def seal(self, peer: int, datagram: bytes) -> bytes | None:
-        """Return ``datagram`` sealed or in plaintext, as ``peer`` expects it; None if that is unknown before a link."""
+        """Encrypt and authenticate ``datagram`` if the link to ``peer`` uses TLS, or else return it unchanged.
+
+        Return None if this node supports TLS but has had no link to the peer yet, and so cannot know which form to use.
+        """
         if self.tls is None or self._had_tls.get(peer) is False:
             return datagram
         return self._seals.seal(peer, datagram) if peer in self._had_tls else None
 
     def open(self, datagram: bytes) -> tuple[int, bytes]:
-        """Unseal a datagram. Return the ID of the node that sealed it, or 0 if it is plaintext, and its contents.
+        """Decrypt and verify a datagram.
 
+        :returns: the ID of the node that encrypted it (0 if it is plaintext), and its contents.
         :raises RemoteProtocolError: the datagram is not authentic, is a replay, or is plaintext at a TLS-only node.
         """
         if datagram.startswith(sealing.MAGIC):
