@@ -43,7 +43,7 @@ from txvbcast.wire.messages import Mode
 
 log = Logger()
 
-#: The subject of the error for a call from the wrong thread.
+#: The name of this object in the error message for a call from the wrong thread.
 _THIS = "a node"
 
 
@@ -119,7 +119,7 @@ class Service(service.Service):
 
     @property
     def driver(self) -> Driver:
-        """The driver of the node.
+        """The :class:`Driver` that runs this node's protocol, for operations that the service does not expose.
 
         :raises RuntimeError: if the service is not started, or was started in another process.
         """
@@ -223,7 +223,7 @@ class Service(service.Service):
         :param kind: the kind of change, such as ``migrate_out``, ``snapshot`` or ``reboot``.
         :param expected: the expected duration in seconds, or None to use the estimator.
         :param facts: input for the estimator; see :data:`txvbcast.interfaces.FACTS`.
-        :param holdable: whether the change can be deferred until an absence slot is free.
+        :param holdable: whether the change can be deferred until the cluster can tolerate another absence.
         :param source: the name of the announcer, as shown in the status and the absence history.
         :param wait: the longest deferral in seconds. After that, the change is announced regardless.
         :return: a Deferred that fires with the change when it may proceed. The change's ``confirmed`` and ``unsafe``
@@ -263,7 +263,7 @@ class Service(service.Service):
         :meth:`begin_change`.
 
         :return: an asynchronous context manager that yields the change.
-        :raises Unsafe: if the cluster cannot afford the absence within ``wait`` seconds. The block is not entered.
+        :raises Unsafe: if the cluster cannot tolerate the absence within ``wait`` seconds. The block is not entered.
         """
         change = await self.begin_change(kind, expected, facts, wait=wait)
         if change.unsafe:

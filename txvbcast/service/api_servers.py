@@ -38,7 +38,7 @@ from txvbcast.wire.client_messages import NodeLine
 
 log = Logger()
 
-#: Connections that may wait to be accepted.  A client beyond that waits a second or more for its kernel to retry.
+#: The TCP listen backlog. When it is full, a new client waits a second or more for its kernel to retry.
 LISTEN_BACKLOG = 1024
 
 
@@ -152,7 +152,7 @@ class ApiServers:
         await listen_when_available(self._reactor, f"listen.{key}", address, listen, lambda: not self._is_draining)
 
     def _listen_on_local_socket(self) -> None:
-        """Open the Unix socket for commands on this machine.  If that fails, they use TCP."""
+        """Open the Unix socket for ``vbcast`` commands run on this machine. If that fails, the commands use TCP."""
         if self._is_draining:
             return
         factory = self.listeners.for_local_socket(self._http.site)

@@ -1,4 +1,4 @@
-"""The parts of a node that are made from its configuration, before anything is opened."""
+"""The components of a node that are built from its configuration, before any socket or data directory is opened."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Automatic repair of a corrupt data directory: set its files aside, so that the node can rejoin with a new disk."""
+"""Automatic repair of a corrupt data directory: move its files aside, so that the node can rejoin without data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ log = Logger()
 
 
 class Repair:
-    """One attempt to repair the data directory.  It stands in for the running node meanwhile.
+    """One attempt to repair a corrupt data directory. The service uses it in place of the running node meanwhile.
 
     :ivar driver: a halted driver without data, so that callers see a stopped node.
     :ivar network: the network of ``driver``, which is never started.

@@ -32,7 +32,7 @@ RESTORE_BYTES = 1 << 20
 
 @attrs.frozen(kw_only=True)
 class NodeCallbacks:
-    """The calls that a node makes to its owner.
+    """The callbacks through which a running node notifies and queries the service that owns it.
 
     :ivar halted: called with the error that stopped the driver.
     :ivar store_failed: called with the error that made the store unusable.
@@ -48,11 +48,11 @@ class NodeCallbacks:
 
 @attrs.frozen(kw_only=True)
 class RunningNode:
-    """A node with an open store, without its client-facing ports.  :func:`open_node` creates it.
+    """A node with an open store, without its client-facing ports. :func:`open_node` creates it.
 
     :ivar stored: the state that the store had when it was opened.
-    :ivar leases: the lessor of the first key-value store.  None only if the configuration has no key-value store.
-    :ivar viewer_tokens: lets a dashboard user view the other members.
+    :ivar leases: the lessor of the first key-value store. None only if the configuration has no key-value store.
+    :ivar viewer_tokens: the tokens that let a user of this node's dashboard view the other members' dashboards.
     """
 
     components: Components
@@ -92,7 +92,7 @@ class RunningNode:
         )
 
     def _use_up_permit(self) -> None:
-        """Delete the bootstrap permit as soon as this node has a log or a master."""
+        """Delete the file that permits bootstrapping a new cluster, as soon as this node has a log or a master."""
         permit = self.components.config.bootstrap_permit
 
         def on_event(event: Mapping[str, object]) -> None:
@@ -176,5 +176,5 @@ def make_driver(
 
 
 def trace_flights(driver: Driver, config: Config) -> None:
-    """Turn the logging of each step of a flight on or off, as ``config`` says."""
+    """Enable or disable debug logging of each flight (transaction batch), according to ``config``."""
     driver.on_step = flight_trace.log_effects if config.log.has_flights else None

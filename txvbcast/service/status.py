@@ -1,4 +1,4 @@
-"""The part of a node's status that the driver does not know."""
+"""The fields of a node's status that come from outside the protocol driver, such as plugins, disk and ports."""
 
 from __future__ import annotations
 
