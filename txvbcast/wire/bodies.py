@@ -28,7 +28,7 @@ def _decoders_of(family: Family[M]) -> dict[int, msgspec.msgpack.Decoder[M]]:
 
 @attrs.frozen(eq=False)
 class Family(Generic[M]):
-    """The set of messages that one kind of connection carries. No two families share a type number.
+    """The set of message types for one kind of connection, peer or client. No two sets share a type number.
 
     :ivar port: a description of the port that receives these messages, with its configuration key.
     :ivar classes: the message class for each type number.

@@ -109,7 +109,7 @@ class Refused(msgspec.Struct, frozen=True):
 
 
 class Leaving(msgspec.Struct, frozen=True):
-    """Notifies the client that the node is about to be absent or to stop, so that it switches to another node.
+    """Notifies the client that the node is about to be paused or stopped, so that it switches to another node.
 
     :ivar reason: a human-readable explanation.
     :ivar expected_ms: the expected duration of the absence; 0 if unknown.
@@ -465,7 +465,7 @@ class LeaseLeft(msgspec.Struct, frozen=True):
 
 
 class AskWork(msgspec.Struct, frozen=True):
-    """Polls for an external resource manager's work. The node responds with :class:`Work` as soon as there is any.
+    """Polls for work for an external resource manager. The node responds with :class:`Work` as soon as there is any.
 
     :ivar query: the number that the client gives this query.
     :ivar rm: the name of the resource manager.
@@ -498,14 +498,14 @@ class TxName(msgspec.Struct, frozen=True):
 
 
 class Work(msgspec.Struct, frozen=True):
-    """Work for an external resource manager, to do in this order: release, restore a snapshot, apply, vote.
+    """Instructions for an external resource manager, to be carried out in order: abort, restore, apply, vote.
 
     :ivar query: the number of the query that this message responds to.
     :ivar life: the registration ID. If it has changed, the node has no record of transactions that the manager prepared
         earlier.
-    :ivar applied: the seq up to which ``performed`` is complete.
-    :ivar newest: the number of the last instruction, to vote or to release, in this message.
-    :ivar given_up: the prepared transactions to release.
+    :ivar applied: the seq up to which ``performed`` includes all of the manager's committed transactions.
+    :ivar newest: the number of the last instruction, to vote or to abort, in this message.
+    :ivar given_up: the prepared transactions to abort.
     :ivar state_seq: the seq of the snapshot that ``pieces`` belong to; 0 if no snapshot is needed.
     :ivar pieces: the next chunks of that snapshot.
     :ivar more: whether more chunks follow.
@@ -612,7 +612,7 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A subscriber's cursor in the event stream: a position in the log, and one in a single node's event IDs.
+    """A cursor for resuming an event subscription, with a position in the log and in one node's event IDs.
 
     :ivar life: an ID of the node incarnation that numbered the events.
     :ivar event: the ID of the last event received from that incarnation.
@@ -706,5 +706,5 @@ CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     163: AskChanges, 164: Changes, 165: ReadSpans, 166: Spans, 167: AskLease, 168: LeaseLeft,
     169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast,
 }  # fmt: skip
-#: The highest type number that is supported by nodes that do not report one in their Welcome.
+#: The highest message type number to assume for an older node that does not report one in its Welcome.
 FIRST_NEWEST: Final = 162

@@ -1,4 +1,7 @@
-"""The transactions that external resource managers receive, and those with which they upload snapshots to the log."""
+"""Transaction formats for external resource managers, which run in a client process instead of in the node.
+
+This covers the transactions that they receive, and those with which they upload their snapshots to the log.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,12 @@ class ExternalTx(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """An external manager's offer to upload a snapshot. A non-empty result accepts the offer.
+    """An external resource manager's offer to upload a snapshot, submitted as a transaction.
+
+    A non-empty transaction result means that the offer is accepted.
 
     :ivar giver: a unique ID of this upload.
-    :ivar keep_bytes: the offer is accepted only if the nodes retain more than this many bytes.
+    :ivar keep_bytes: the offer is accepted only if the nodes retain more than this many bytes for the manager.
     """
 
     giver: str

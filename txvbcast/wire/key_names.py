@@ -10,14 +10,14 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-#: The prefix of a name that holds its key byte by byte.
+#: The prefix of a stored key name that encodes its key with one character per byte.
 MARK: Final = "\0"
-#: The smallest name that is equal to its key.
+#: The smallest key string that is stored unchanged. Smaller strings begin with ``MARK`` or are empty, and are escaped.
 FIRST_TEXT: Final = "\1"
 
 
 def name_of(key: bytes) -> str:
-    """Return the name under which the store keeps ``key``."""
+    """Return the string under which the key-value store keeps the binary key ``key``."""
     try:
         text = key.decode()
     except UnicodeDecodeError:
@@ -26,17 +26,17 @@ def name_of(key: bytes) -> str:
 
 
 def name_of_text(text: str) -> str:
-    """Return the name under which the store keeps the UTF-8 key ``text``."""
+    """Return the string under which the key-value store keeps the text key ``text``, escaping it if necessary."""
     return text if text >= FIRST_TEXT else MARK + text.encode().decode("latin-1")
 
 
 def key_of(name: str) -> bytes:
-    """Return the key for ``name``; the inverse of :func:`name_of`."""
+    """Convert a stored key name back to the binary key; the inverse of :func:`name_of`."""
     return name[1:].encode("latin-1") if name.startswith(MARK) else name.encode()
 
 
 def text_of(name: str) -> str | None:
-    """Return the key for ``name`` as a string, or None if the key is not valid UTF-8."""
+    """Convert a stored key name back to the key as text, or return None if the key is not valid UTF-8."""
     if not name.startswith(MARK):
         return name
     try:

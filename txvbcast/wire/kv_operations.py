@@ -131,7 +131,10 @@ class TxnCommand(_Operation, frozen=True, tag="txn"):
         return not any(isinstance(step, (PutOp, DeleteRangeOp)) for step in self.steps)
 
     def chosen(self, succeeded: bool) -> tuple[Step, ...]:
-        """Return the operations of one branch. The first operation must be a Txn that contains all the others."""
+        """Return the operations of the success or failure branch.
+
+        The first step must be a Txn that contains all the rest.
+        """
         choice, *steps = self.steps
         assert isinstance(choice, Txn)
         return tuple(steps[: choice.then] if succeeded else steps[choice.then :])
@@ -176,9 +179,9 @@ class RevokeLease(_Operation, frozen=True, tag="revoke"):
 
 
 class ExpireLeases(_Operation, frozen=True, tag="expire"):
-    """Revokes leases that have expired by the clock of the master of ``epoch``.
+    """Revokes leases that have expired according to the clock of the master of ``epoch``.
 
-    This takes effect only if the same master ordered the entry, because a new master renews every lease.
+    The command takes effect only if that same master appended it to the log, because a new master renews every lease.
     """
 
     epoch: Count

@@ -18,10 +18,11 @@ from txvbcast.wire.messages import U64_MAX, Flight, Label
 
 #: The placeholder resource manager for transactions whose label is missing or invalid. No real manager has this name.
 NOBODY = ""
-#: A transaction for this name changes nothing. It makes every node checksum its data after the entry.
+#: The pseudo resource manager that starts a corruption check. A transaction addressed to it changes nothing, but makes
+#: every node checksum its data after that log entry.
 CHECK_MARKER = "(corruption check)"
 
-#: At most 18 digits, so that every match fits into a label.
+#: The number in a request ID. It has at most 18 digits, so that it fits in a 63-bit integer.
 _NUMBER = re.compile("[1-9][0-9]{0,17}")
 
 
@@ -50,7 +51,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def label_of_one(rm: str, request_id: str | None) -> Label:
-    """Return the label of a single transaction."""
+    """Return the :class:`Label` that carries one transaction's resource manager and request ID."""
     if request_id is None:
         return Label(1, rm)
     request = Request.parse(request_id)
@@ -58,7 +59,7 @@ def label_of_one(rm: str, request_id: str | None) -> Label:
 
 
 def cut(labels: Sequence[Label], ranges: Iterable[range]) -> Iterator[tuple[Label, ...]]:
-    """Yield the labels for each of ``ranges``, which are ranges of offsets into the labelled transactions."""
+    """Split ``labels`` by transaction: for each range of offsets in ``ranges``, yield the labels that cover it."""
     ends = list(accumulate(label.count for label in labels))
     for offsets in ranges:
         offset, at = offsets.start, bisect_right(ends, offsets.start)
@@ -78,7 +79,7 @@ def _part(label: Label, begin: int, count: int) -> Label:
 
 
 def labels_of(flight: Flight) -> Sequence[Label]:
-    """Return the labels of the transactions that remain in ``flight``, in order."""
+    """Return the labels (resource managers and request IDs) of a flight's transactions, excluding rejected ones."""
     labels, count = flight.labels, len(flight.items)
     if flight.indices is None and sum([label.count for label in labels]) == count and all(map(_is_valid, labels)):
         return labels  # the common case

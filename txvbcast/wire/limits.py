@@ -14,7 +14,7 @@ FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The maximum size of a datagram, including its header. It fits a 1500-byte MTU over IPv6, even in a tunnel.
 DATAGRAM_BYTES_MAX: Final = 1400
 
-#: The maximum length of a decoder's message in an error, because it may quote the peer's data.
+#: The maximum number of characters of a decoder error to include in a message, because it may quote the peer's data.
 DETAIL_CHARS_MAX: Final = 200
 
 #: The maximum length of a request ID, in characters.

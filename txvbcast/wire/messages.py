@@ -112,7 +112,7 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=U64_MAX)]
 
 
 class FlightId(msgspec.Struct, frozen=True, order=True):
-    """The globally unique ID of a flight.
+    """The globally unique ID of a flight, which is a batch of transactions proposed as one log entry.
 
     :ivar origin: the node that proposed the flight, which is its coordinator.
     :ivar incarnation: the origin's incarnation at that time.
@@ -148,8 +148,8 @@ class Flight(msgspec.Struct, frozen=True):
 
     :ivar id: the flight's ID.
     :ivar mode: the commit mode.
-    :ivar born: the seq of the last :class:`StandingEntry` about the origin that the origin had applied; used to fence
-        stale flights.
+    :ivar born: the seq of the last :class:`StandingEntry` about the origin that the origin had applied. A later such
+        entry fences the flight, so that it has no effect.
     :ivar oldest: the lowest flight number that was still outstanding at the origin.
     :ivar items: one opaque payload per transaction.
     :ivar indices: if some transactions were rejected, the original indices of the remaining ones.
@@ -172,7 +172,7 @@ class Flight(msgspec.Struct, frozen=True):
 
 
 class StandingEntry(msgspec.Struct, frozen=True):
-    """A log entry that changes a member's standing, its voter flag, or both.
+    """A log entry that changes a member's standing (normal, inactive, catching up or failed) or its voter flag.
 
     :ivar node_id: the member's node ID.
     :ivar standing: the member's new standing.
@@ -241,17 +241,17 @@ class MembersEntry(msgspec.Struct, frozen=True):
 
     :ivar rows: the rows that this entry adds or changes. All members are listed in a bootstrap entry, and in the first
         entry that records the members' network addresses.
-    :ivar founding: whether this entry bootstraps the cluster. Every disk that it lists holds all earlier entries.
-        While it is the last entry, a candidate needs the votes of all members instead of a majority.
+    :ivar founding: whether this entry bootstraps the cluster. Every disk that it lists holds all earlier entries. While
+        it is the last entry, a candidate needs the votes of all members instead of a majority.
     :ivar reason: a human-readable explanation.
     :ivar removed: the members that are permanently removed; absent if there are none.
     :ivar record: a note that the cluster keeps permanently, such as the reason for a forced quorum.
     :ivar level: the feature level of every member from this entry on, including members without a row. Only a log that
         was restored from a backup has it, because such a log does not list its members yet.
-    :ivar min_revision: if present, every key-value store adds 10^9 to its revision, raises the result to this value
-        if it is lower, and treats its earlier history as compacted.
+    :ivar min_revision: if present, every key-value store adds 10^9 to its revision, raises the result to this value if
+        it is lower, and treats its earlier history as compacted.
     :ivar starts_chain: whether the log's hash chain starts with this entry, unless it has already started.
-    :ivar given_up: the IDs of disks that an operator has given up; they can never take part again.
+    :ivar given_up: the IDs of disks that an operator has declared permanently lost; they can never take part again.
     """
 
     rows: tuple[MemberRow, ...]
@@ -318,7 +318,7 @@ class LogSummary(msgspec.Struct, frozen=True):
     :ivar committed: the last seq that the sender knows to be committed.
     :ivar points: the start of the sender's hash chain, its last committed entry and its last entry, where these exist.
     :ivar members: the IDs of the members in the sender's log.
-    :ivar given_up: the IDs of the disks that the sender's log has given up.
+    :ivar given_up: the IDs of the disks that the sender's log marks as permanently lost.
     :ivar has_quorum: whether the sender is, or follows, a master with a quorum.
     :ivar restored: whether the log was restored from a backup and is not bootstrapped yet; ``points`` is then empty.
     """
@@ -362,8 +362,8 @@ class Hello(msgspec.Struct, frozen=True):
     :ivar start: a random number chosen at each start, which distinguishes two processes with the same disk ID; 0 if not
         reported.
     :ivar level: the highest feature level that the sender supports.
-    :ivar was: the space-separated earlier IDs of this disk. The sender continues their log, but cannot vouch for their
-        promises.
+    :ivar was: the space-separated earlier IDs of this disk. The sender still has the log from those IDs, but may have
+        lost the election votes cast under them.
     :ivar promised: the highest epoch that the sender has promised.
     :ivar log_epoch: the epoch of the master whose log the sender holds.
     :ivar stored: the last seq that the sender has on disk.
@@ -467,7 +467,7 @@ class Vote(msgspec.Struct, frozen=True):
 
 
 class Decide(msgspec.Struct, frozen=True):
-    """The coordinator's request that the master order a flight.
+    """The proposing node's request that the master append a flight to the log, after the members have voted on it.
 
     :ivar flight: the flight's ID.
     :ivar accepted: the indices of the transactions to order; nil means all of them.
@@ -546,7 +546,7 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class Withdraw(msgspec.Struct, frozen=True):
-    """Reports that a flight will no longer be ordered, so that members release its prepared transactions.
+    """Reports that a proposed flight was abandoned, so that members abort the transactions that they prepared.
 
     :ivar flight: the flight's ID.
     :ivar seq: the flight may already have been ordered at or before this seq. A member that has not applied this seq
@@ -558,7 +558,7 @@ class Withdraw(msgspec.Struct, frozen=True):
 
 
 class AskFlight(msgspec.Struct, frozen=True):
-    """A participant's request for the outcome of a flight that it prepared long ago.
+    """Asks a flight's proposer for its outcome, when the sender voted on it long ago and it is still not in the log.
 
     :ivar flight: the flight's ID.
     """
@@ -567,7 +567,7 @@ class AskFlight(msgspec.Struct, frozen=True):
 
 
 class Suspect(msgspec.Struct, frozen=True):
-    """Reports to the master that a normal member did not vote in time.
+    """Reports to the master that a normal member did not vote on a 2PC or 3PC transaction in time.
 
     :ivar member: the node ID of the member that did not vote.
     :ivar flight: the ID of the flight that was waiting for the vote.
@@ -598,7 +598,7 @@ class Forward(msgspec.Struct, frozen=True):
 
 
 class ForwardRefused(msgspec.Struct, frozen=True):
-    """Rejects a :class:`Forward` that the sender cannot submit either. None of its transactions was submitted.
+    """Rejects a :class:`Forward` because the sender is also unavailable. None of its transactions was submitted.
 
     :ivar id: the ID of the Forward.
     """
@@ -683,7 +683,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class DiskRow(msgspec.Struct, frozen=True):
-    """The registered disk of one member.
+    """The disk (data directory) that the log registers for a member, and that alone may vote for it.
 
     :ivar node_id: the member's node ID.
     :ivar disk_id: the ID of its registered disk.
@@ -694,7 +694,7 @@ class DiskRow(msgspec.Struct, frozen=True):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """A vote: a durable promise to the candidate of ``epoch``, with a description of the sender's log.
+    """An election vote: a durable promise to the candidate of ``epoch``, with a description of the sender's log.
 
     :ivar epoch: the promised epoch.
     :ivar log_epoch: the epoch of the master whose log the sender holds.
@@ -717,7 +717,7 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class Refuse(msgspec.Struct, frozen=True):
-    """Rejects a :class:`Claim`.
+    """Rejects a candidate's vote request (:class:`Claim`).
 
     :ivar epoch: the claimed epoch.
     :ivar promised: the highest epoch that the sender has promised.
@@ -748,7 +748,7 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class WantStart(msgspec.Struct, frozen=True):
-    """Requests the :class:`Start` of a master from which the sender has received other messages.
+    """Asks a master to describe its log with :class:`Start`, because the sender has missed that message.
 
     :ivar epoch: that master's epoch.
     """
@@ -777,7 +777,7 @@ class Entries(msgspec.Struct, frozen=True):
 
     :ivar epoch: the ``epoch`` of the Fetch.
     :ivar log_epoch: the ``log_epoch`` of the Fetch.
-    :ivar entries: the requested entries, or only the first of them.
+    :ivar entries: the requested entries, or only a prefix of them.
     """
 
     epoch: Positive
@@ -843,7 +843,8 @@ class Handoff(msgspec.Struct, frozen=True):
 
     :ivar epoch: the epoch that the successor may start.
     :ivar grant: the outgoing master's vote for that epoch.
-    :ivar sticky: whether an operator requested the handover, in which case there is no automatic handback.
+    :ivar sticky: whether an operator requested the handover. If so, mastership does not automatically return to the
+        voter with the lowest ID.
     """
 
     epoch: Positive
@@ -900,7 +901,7 @@ class ChangeRefused(msgspec.Struct, frozen=True):
 
 
 class Doubt(msgspec.Struct, frozen=True):
-    """Reports that the receiver's disk is untrusted: it has lost known data, so it was rolled back or is a copy.
+    """Reports that the receiver's disk has lost data that it reported earlier, so it was rolled back or is a copy.
 
     :ivar disk_id: the ID of the untrusted disk.
     :ivar reason: a human-readable explanation.
@@ -983,7 +984,7 @@ class Resumed(msgspec.Struct, frozen=True):
 
 
 class AbsenceOver(msgspec.Struct, frozen=True):
-    """Ends an absence that was announced by proxy.
+    """Ends an absence that another node announced on the absent member's behalf.
 
     :ivar member: the node ID of the absent member.
     :ivar incarnation: the ``incarnation`` of the announcement.
@@ -1027,7 +1028,10 @@ class SnapshotChecksum(msgspec.Struct, frozen=True):
 
     @property
     def place(self) -> tuple[int, int, int]:
-        """The log range and the row format. Two checksums are comparable only if these are equal."""
+        """The log range and row format that the checksum covers.
+
+        Two checksums are comparable only if these are equal.
+        """
         return self.seq, self.since, self.rows
 
 
