@@ -78,7 +78,7 @@ class StateDiffers(VbcastError):
 
 
 class NodeFenced(VbcastError):
-    """The node stopped itself because its machine's identity changed, as after cloning.
+    """The node stopped itself because it must no longer act as this member, for example after its VM was cloned.
 
     The message gives the remedy.
     """
@@ -98,7 +98,7 @@ class StoreError(VbcastError):
 class CorruptStore(StoreError):
     """A file of the data directory is corrupt, truncated, missing, or older than the other files.
 
-    The directory may have lost acknowledged entries or promises, so the node must not vote with it.
+    The directory may have lost acknowledged log entries or election votes, so the node must not vote with it.
     """
 
 

@@ -1,6 +1,8 @@
 """Interfaces for code that runs inside a node: resource managers, observers and virtualization adapters.
 
-They correspond to the patent's client software, registration module and notification module.
+A resource manager is a replicated application, an observer receives cluster events, and an adapter reports hypervisor
+operations that may pause the node. They correspond to the patent's client software, registration module and
+notification module.
 """
 
 from __future__ import annotations
@@ -119,7 +121,9 @@ class IResourceManager(Interface):
 
 @attrs.frozen
 class Run:
-    """The transactions for one resource manager in one flight, as passed to :class:`IBatchResourceManager`.
+    """A run: consecutive transactions for one resource manager in one flight (a batch ordered as one log entry).
+
+    It is the argument of the :class:`IBatchResourceManager` methods.
 
     Iterating yields a :class:`Tx` for each, including its request ID. Reading ``payloads`` directly avoids the cost of
     creating those objects.
@@ -168,8 +172,8 @@ class IBatchResourceManager(IResourceManager):
         """
 
 
-#: A row of a resource manager: a tuple, or a :class:`msgspec.Struct` that is ``array_like``, of plain immutable values
-#: (bytes, str, int, float, bool, None, tuples of these).
+#: One record of a resource manager's state, as stored in snapshots: a tuple, or a :class:`msgspec.Struct` that is
+#: ``array_like``, of plain immutable values (bytes, str, int, float, bool, None, tuples of these).
 Row = Any
 
 
@@ -192,7 +196,7 @@ class IIncrementalResourceManager(IResourceManager):
     )
 
     def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None] | None]:
-        """Return the rows that changed since the previous call or, on the first call, since the beginning.
+        """Return the rows that changed since the previous call, or all rows on the first call.
 
         A deleted row is reported as None. The node takes ownership of a returned dictionary. An iterator must yield
         each row once, as it was at the time of this call, because the node applies further transactions while reading
@@ -226,8 +230,9 @@ class ITable(Interface):
 class IScannableRows(Interface):
     """An incremental resource manager or a table that can list all the rows it has in memory.
 
-    Corruption checks hash these rows. Without this interface they hash each row as ``changed_rows`` last reported it,
-    which misses a later change in memory. They also replace a corrupt snapshot, so ``restore_rows`` must accept them.
+    Corruption checks hash the listed rows. Without this interface, a check hashes each row as ``changed_rows`` last
+    reported it, which misses a later change in memory. The listed rows are also used to rewrite a corrupt snapshot, so
+    ``restore_rows`` must accept them.
     """
 
     def all_rows() -> Iterator[tuple[str, Row] | None]:
@@ -242,20 +247,20 @@ class ILevelManager(IResourceManager):
     """A resource manager that enables new behaviour once all members support a feature level."""
 
     def on_level(level: int, seq: int) -> None:
-        """Take note that every member's version supports feature level ``level`` from entry ``seq`` on.
+        """Record that every member supports feature level ``level``, starting at log entry ``seq``.
 
         Called on every node when that entry is applied, and again whenever it is replayed.
         """
 
 
 class IRevisionedResourceManager(IResourceManager):
-    """A resource manager that hands out rising numbers, such as revisions, which must never be used twice."""
+    """A resource manager that issues increasing numbers, such as revisions, which must never be reused."""
 
     def jump_revision(min_revision: int, seq: int) -> None:
-        """Continue far above every number used so far, and at ``min_revision`` or higher.
+        """Advance the revision counter far beyond every number issued so far, and to at least ``min_revision``.
 
-        Called on every node when entry ``seq`` is applied, the first after a restore or another recovery that may
-        have lost writes. It must be deterministic, like ``commit``.
+        Called on every node when entry ``seq`` is applied, the first after a restore or another recovery that may have
+        lost writes. It must be deterministic, like ``commit``.
         """
 
 
@@ -293,8 +298,9 @@ class IObserver(Interface):
         """
 
 
-#: The facts from which the duration of a VM change is estimated. An adapter may report others, which are only recorded
-#: for operators. The units are bytes, bytes per second and seconds, as the names indicate.
+#: The details ("facts") that an adapter can report about a VM change, from which its duration is estimated. Facts with
+#: other names are only recorded for operators. The units are bytes, bytes per second and seconds, as the names
+#: indicate.
 FACTS: Mapping[str, str] = {
     "expected_s": "the remaining duration of the change, as estimated by the platform",
     "remaining_bytes": "the amount of data left to copy",
@@ -312,8 +318,8 @@ class Clearance:
     """The signal to an adapter that it may now let the platform proceed with a VM change.
 
     :ivar confirmed: whether the other members have confirmed the absence and are continuing without this node.
-    :ivar unsafe: the reason why the cluster cannot tolerate the absence. Empty if it can, or if it did not respond in
-        time.
+    :ivar unsafe: the reason why the cluster cannot tolerate the absence. Empty if the absence is safe, or if the
+        cluster did not respond in time.
     """
 
     confirmed: bool
@@ -346,11 +352,12 @@ class IChangeSink(Interface):
         :param kind: one of :data:`txvbcast.config.CHANGE_KINDS`. A kind that is not configured is ignored.
         :param facts: input for estimating the duration; see :data:`FACTS`.
         :param holdable: whether the change is deferrable, meaning that the platform waits until the adapter releases
-            it. The node then waits for an absence slot and completes its outstanding flights before it announces the
-            absence.
+            it. Before it announces the absence, the node then waits until ``inactivity.at_once`` allows another absent
+            member, and completes its outstanding transactions.
         :param hold_s: the longest time for which the change can be deferred, minus the time that the adapter needs to
             release it.
-        :param member: the node ID of the affected member, if that is not this node. This makes a proxy announcement.
+        :param member: the node ID of the affected member, if that is not this node. This node then announces the
+            absence on that member's behalf.
         :returns: a Deferred that fires when the platform may proceed: when the absence is confirmed, ``hold_s`` has
             passed, or the change has ended. It fires immediately if the change is not announced, and never fails.
         """
@@ -390,15 +397,15 @@ class IChangeSink(Interface):
         """
 
     def doubted(evidence: str) -> None:
-        """Report that this machine is a clone that is running with the memory of its original.
+        """Report that this machine is a clone of a running VM, and has a copy of that VM's memory.
 
-        The node's disk becomes untrusted: the node keeps its log, but continues under a new disk identity.
+        The node keeps its log, but takes a new disk ID, so that its votes do not count until the cluster re-admits it.
 
         :param evidence: how the cloning was detected.
         """
 
     def stop_node(reason: str) -> None:
-        """Stop this node unconditionally, because of ``reason``."""
+        """Stop this node unconditionally. ``reason`` is logged as the cause."""
 
 
 @attrs.frozen
