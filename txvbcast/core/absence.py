@@ -288,9 +288,7 @@ class AbsenceProtocol:
             self.own.machine.marked_absent()
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        """Update this node's state to match the standing (such as failed) that the master's heartbeat reports for
-        it.
-        """
+        """Update this node's state to match its standing (such as failed) in the master's heartbeat."""
         if self.own.state in ("leaving", "inactive") or not self.disks.is_self_registered:
             return
         key = (heartbeat.incarnation, heartbeat.change_id)

@@ -94,9 +94,7 @@ class CheckResults:
             _stop_if_outvoted(self.own, self._agreed())
 
     def report(self, seq: int) -> CheckReport:
-        """Return the results so far of the corruption check at log entry ``seq``, or of a later check that replaced
-        it.
-        """
+        """Return the results so far of the corruption check at entry ``seq``, or of a later one that replaced it."""
         members, normal = self._members(), self.journal.committed_table.normal
         sums = {node: each for node, each in self.published.items() if each.seq >= seq and node in members}
         pending = any(node in normal and node not in sums for node in members)

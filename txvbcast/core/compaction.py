@@ -70,9 +70,7 @@ class Compaction:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_entries_corrupt(self, token: int) -> None:
-        """Handle corrupt log entries that the snapshot covers: drop them, and send the snapshot to the fetching
-        member.
-        """
+        """Drop corrupt log entries that the snapshot covers, and send the snapshot to the fetching member."""
         if self.journal.snapshot_seq > self.journal.begin:
             self.journal.drop(self.journal.snapshot_seq)
         self.server.on_read(token, ())

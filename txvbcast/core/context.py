@@ -131,9 +131,7 @@ class ReplicaContext:
             del self.past_s[next(iter(self.past_s))]  # evict the least recently used pair
 
     def answer_within_s(self, timeout_s: float) -> float:
-        """Return ``timeout_s`` shortened by a margin, so that a reply can still reach the requester before it times
-        out.
-        """
+        """Return ``timeout_s`` less a margin, so that a reply can reach the requester before it times out."""
         return max(timeout_s - self.config.heartbeat.interval_s, timeout_s / 2)
 
     def is_own(self, flight: FlightId) -> bool:

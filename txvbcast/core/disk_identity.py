@@ -80,9 +80,7 @@ class DiskRegistry:
     # --- which disks count -----------------------------------------------------------------
 
     def is_registered(self, node_id: int) -> bool:
-        """Return whether ``node_id`` last connected with the disk that the log registers for it, and that is
-        trusted.
-        """
+        """Return whether ``node_id`` last connected with a trusted disk that the log registers for it."""
         if node_id == self.context.me:
             return self.counts(node_id, self.context.disk_id)
         identity = self.identities.get(node_id)
@@ -103,9 +101,7 @@ class DiskRegistry:
 
     @property
     def is_self_registered(self) -> bool:
-        """Whether this node has applied the log entry that registers its disk, and uses the incarnation assigned
-        there.
-        """
+        """Whether this node has applied the log entry that registers its disk, and uses that entry's incarnation."""
         member = self.journal.applied_table[self.context.me]
         return is_same_disk(member.disk_id, self.context.disk_id) and self.context.incarnation >= member.incarnation
 
@@ -135,9 +131,7 @@ class DiskRegistry:
         return (identity.log_epoch, identity.stored) > (self.journal.log_epoch, self.journal.tail)
 
     def elects(self, grants: Mapping[int, Grant], best: Grant) -> bool:
-        """Return whether the votes in ``grants`` are a quorum of the voters listed in ``best``, the newest log's
-        vote.
-        """
+        """Return whether the votes in ``grants`` form a quorum of the voters in the most up-to-date log, ``best``."""
         return ElectionQuorum.of_grant(best).has_quorum(self._grantors(grants))
 
     def bootstrap_members(self, grants: Mapping[int, Grant], best: Grant) -> dict[int, Identity]:
@@ -406,8 +400,7 @@ class DiskRegistry:
         return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
 
     def _disk_to_register(self, member: Member) -> str:
-        """Return the disk ID to record for a member when the feature level is raised, or ``NO_DISK`` if it is not
-        trusted.
+        """Return a member's disk ID to record when the feature level is raised, or ``NO_DISK`` if untrusted.
 
         A log at feature level 1 records no disk IDs, so the ID is taken from the member's Hello.
         """
@@ -415,9 +408,7 @@ class DiskRegistry:
         return disk_id if self.counts(member.node_id, disk_id) else NO_DISK
 
     def bootstrap_entry(self, bootstrap_members: Mapping[int, Identity]) -> MembersEntry:
-        """Return the log entry that bootstraps the cluster, by registering the disks of ``bootstrap_members`` as
-        voters.
-        """
+        """Return the log entry that bootstraps the cluster by registering each given member's disk as a voter."""
         rows = tuple(
             self._bootstrap_row(member, bootstrap_members.get(member.node_id)) for member in self.journal.table.members
         )

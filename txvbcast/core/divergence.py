@@ -90,9 +90,7 @@ class Divergence:
         return "the logs of nodes {} and {} have diverged: {}".format(*sorted((self.context.me, peer)), evidence)
 
     def is_given_up(self, identity: Identity) -> bool:
-        """Return whether this node's log marks the peer's disk as permanently lost, under its current or a former
-        ID.
-        """
+        """Return whether this node's log marks the peer's disk as lost, under its current or a former ID."""
         return not {identity.disk_id, *identity.was.split()}.isdisjoint(self._given_up)
 
     def _am_given_up(self, theirs: LogSummary) -> bool:
@@ -126,9 +124,7 @@ class Divergence:
     # --- acting on them ---
 
     def record(self, peer: int, start: int, reason: str, was_master: bool = False) -> None:
-        """Record that the log of the peer's process ``start`` has diverged, and emit one ``log_diverged`` event for
-        it.
-        """
+        """Record that the log of a peer's process has diverged, and emit one ``log_diverged`` event for it."""
         known = self.conflicts.get(peer)
         if known is None or known.start != start:
             self.conflicts[peer] = Conflict(start, reason, was_master)

@@ -99,9 +99,7 @@ class Election:
         self.pauses_s.pop(self.following.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
-        """Expire the election timeout at once if ``node_id`` is the master, because it has restarted or stepped
-        down.
-        """
+        """Expire the election timeout if ``node_id`` is the master, because it has restarted or stepped down."""
         if node_id == self.following.master:
             self.context.reach(CoverageProbe.MASTER_KNOWN_GONE)
             self.master_heard_s = -inf
@@ -110,8 +108,7 @@ class Election:
                 self._answer_probe(peer, nonce)
 
     def on_refused(self, peer: int) -> None:
-        """Handle a refused connection to ``peer``. If it is the master, start a pre-vote without waiting for the
-        timeout.
+        """Handle a refused connection to ``peer``. If it is the master, start a pre-vote before the timeout.
 
         Only the highest-priority candidate starts at once, so that candidates do not compete. If the refusal came from
         a firewall, the other members still hear from the master and the pre-vote has no effect.
@@ -220,9 +217,7 @@ class Election:
 
     @property
     def _takes_over(self) -> bool:
-        """Whether this node is a candidate because the outgoing master chose it, which other members may not know
-        yet.
-        """
+        """Whether this node is a candidate chosen by the outgoing master, which other members may not know yet."""
         candidacy = self.mastership.core.candidacy
         return candidacy is not None and candidacy.why is ClaimWhy.HANDOVER
 
@@ -316,9 +311,7 @@ class Election:
             self.mastership.machine.claim(candidacy.why, candidacy.of_epoch, None)
 
     def on_handoff(self, peer: int, handoff: Handoff) -> None:
-        """Start an election at once, because the outgoing master chose this node as its successor (Raft's
-        TimeoutNow).
-        """
+        """Start an election at once, because the outgoing master chose this node (Raft's TimeoutNow)."""
         self.saw(handoff.epoch)
         if epochs.master_of(handoff.epoch) != self.context.me or epochs.master_of(handoff.grant.log_epoch) != peer:
             return

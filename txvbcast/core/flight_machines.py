@@ -55,9 +55,7 @@ class CoordinatorInputs(Protocol):
         """Report success for a 3PC flight, because every normal member has stored it."""
 
     def fenced(self) -> None:
-        """Abandon the flight, because a logged change of its proposer's standing means that it can never take
-        effect.
-        """
+        """Abandon the flight, which can never take effect because its proposer's standing has since changed."""
 
     def passed_over(self, reason: str) -> None:
         """Report an unknown outcome, because this node skipped the flight's log entry by installing a snapshot."""

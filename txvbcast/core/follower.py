@@ -77,9 +77,7 @@ class Follower:
 
     @property
     def adopted(self) -> bool:
-        """Whether this node's log has been matched to the current master's, and the node has not voted in a later
-        epoch.
-        """
+        """Whether this node's log has been matched to the current master's, and no later epoch is promised."""
         return self.epoch != 0 and self.epoch == self.journal.log_epoch == self.journal.promised
 
     @property
@@ -167,9 +165,7 @@ class Follower:
             self._advance()
 
     def _transfer_wanted(self) -> Transfer | None:
-        """Return the log fetch in progress, or cancel it and return None if this node has since voted in a later
-        epoch.
-        """
+        """Return the log fetch in progress, or cancel it and return None if a later epoch has been promised."""
         if self.transfer is not None and self.transfer.epoch < self.journal.promised:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_PROMISE)
             self.transfer = None
@@ -205,9 +201,7 @@ class Follower:
         return bool(self.avoided)
 
     def _change_source(self, transfer: Transfer) -> None:
-        """Restart a snapshot download that was corrupt: at once from another member, or after a delay if there is
-        none.
-        """
+        """Restart a corrupt snapshot download: at once from another member, or after a delay if there is none."""
         has_other = self._avoid(transfer.source)
         transfer.source, transfer.name, transfer.offset = self._source(0), "", 0
         if has_other:
@@ -320,9 +314,7 @@ class Follower:
             self.context.signal(Advanced())
 
     def _take_window(self) -> list[Entry]:
-        """Dequeue the next consecutive entries whose ORDERs and payloads have both arrived, up to the size of one
-        write.
-        """
+        """Dequeue the next consecutive entries whose ORDERs and payloads have arrived, as many as fit one write."""
         entries: list[Entry] = []
         space = WINDOW_BYTES
         seq = self.journal.tail + 1

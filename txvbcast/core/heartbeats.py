@@ -170,9 +170,7 @@ class Heartbeats:
     # --- quorum checks -------------- ------------------------------------------------------
 
     def on_quorum_check(self, peer: int, message: QuorumCheck) -> None:
-        """Confirm the master's leadership by replying to its quorum check, unless this node has voted in a later
-        epoch.
-        """
+        """Reply to the master's check of its leadership, confirming it unless a later epoch is promised."""
         if self.watch.is_master(peer, message.epoch):
             disk_id = self.context.disk_id if self.journal.table.level > 1 else UNSET
             self.context.send(peer, QuorumCheckReply(message.epoch, message.nonce, disk_id))

@@ -69,9 +69,7 @@ class SeenFlights:
     above: set[int] = attrs.field(factory=set)
 
     def holds(self, flight: FlightId) -> bool:
-        """Return whether the flight must not enter the log again, because it was applied or its proposer abandoned
-        it.
-        """
+        """Return whether the flight must not enter the log again, because it was already applied or abandoned."""
         if flight.incarnation != self.incarnation:
             return flight.incarnation < self.incarnation
         return flight.number < self.floor or flight.number in self.above
@@ -175,9 +173,7 @@ class Journal:
 
     @property
     def is_bootstrapped(self) -> bool:
-        """Whether the cluster's bootstrap has finished: the log is not empty and does not end with a bootstrap
-        entry.
-        """
+        """Whether the cluster is bootstrapped: the log is not empty and does not end with a bootstrap entry."""
         return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
 
     @property

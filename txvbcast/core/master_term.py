@@ -72,9 +72,7 @@ class MasterTerm:
         return Start(self.epoch, base, runs, self.journal.tail, self.founding or UNSET)
 
     def open(self) -> None:
-        """Mark the new master as established, now that a majority has stored its initial log, and notify all
-        members.
-        """
+        """Mark the new master as established once a majority has stored its initial log, and notify all members."""
         self.opened = True
         self.at_everywhere.appendleft((self.start_last, ALL_MEMBERS))
         self.notify_now(ALL_MEMBERS)
@@ -145,9 +143,7 @@ class MasterTerm:
         self.count()
 
     def count(self) -> None:
-        """Recompute the commit watermark and the fully replicated watermark, and schedule notifications if they
-        rose.
-        """
+        """Recompute the commit and fully replicated watermarks, and schedule notifications if they rose."""
         reached = majority_watermark(self.journal.table.voters, self.stored)
         # Nothing is committed until a majority has stored the whole initial log (start_last). Until then, a later epoch
         # could still overwrite a shorter prefix, even one that a majority holds.

@@ -51,9 +51,7 @@ class MastershipInputs(Protocol):
         """Hand over mastership to node ``to``."""
 
     def handed(self) -> None:
-        """Become a follower at the end of a handover, once the vote for the successor is durable and HANDOFF is
-        sent.
-        """
+        """Become a follower after a handover, once the vote for the successor is durable and HANDOFF is sent."""
 
     def stand_down(self, reason: str) -> None:
         """Become a follower, abandoning any pre-vote, candidacy or term as master."""

@@ -77,9 +77,7 @@ class MemberEvents:
             self._on_removed(entry.seq, node_id, entry.members.reason)
 
     def _on_removed(self, seq: int, node_id: int, reason: str) -> None:
-        """Stop waiting for a removed member's votes, and abort its proposals that were not in the log before
-        ``seq``.
-        """
+        """Stop waiting for a removed member's votes, and abort its proposals that are not in the log by ``seq``."""
         self.proposals.on_standing(node_id, seq)
         self.submissions.on_peer_absent(node_id, announced=False)
         self.submissions.forget(node_id)

@@ -154,9 +154,7 @@ class MembershipTable:
         return self._by_id.get(node_id) or Member(node_id, Standing.FAILED, voter=False, disk_id=NO_DISK)
 
     def origin(self, node_id: int) -> Member | None:
-        """Return the membership row against which proposals from ``node_id`` are validated, or None for a
-        non-member.
-        """
+        """Return the membership row used to validate proposals from ``node_id``, or None for a non-member."""
         known = self._by_id.get(node_id)
         if known is not None or self.names_members:
             return known

@@ -110,9 +110,7 @@ class Participant:
                 self._ask(held)
 
     def on_prepared(self, fid: FlightId, refused: tuple[Refusal, ...]) -> None:
-        """Send the resource managers' vote to the flight's proposer, unless the flight was already applied or
-        aborted.
-        """
+        """Send the resource managers' vote to the flight's proposer, unless the flight is applied or aborted."""
         held = self.held.get(fid)
         if held is not None and held.machine is not None and held.core.phase == "preparing":
             held.machine.prepared(refused)

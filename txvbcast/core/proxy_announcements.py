@@ -85,9 +85,7 @@ class ProxyAnnouncements:
         self.context.send_all(message)
 
     def _next_key(self, node_id: int) -> tuple[int, int]:
-        """Return the (incarnation, absence number) pair that the member would use for its next absence, as far as
-        known.
-        """
+        """Return the (incarnation, absence number) pair that the member is expected to use for its next absence."""
         core, member = self.peers[node_id].core, self.journal.table[node_id]
         incarnation, change_id = max(core.absence, core.over, member.absence)
         link = self.context.links.get(node_id)

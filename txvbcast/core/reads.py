@@ -98,9 +98,7 @@ class QuorumChecks:
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
-        """Resend the current leadership check in case it was lost, and recount its replies in case voters were
-        removed.
-        """
+        """Resend the leadership check in case it was lost, and recount its replies in case voters were removed."""
         if self.round is not None:
             self.context.reach(CoverageProbe.QUORUM_ASKED_AGAIN)
             self.context.send_others(QuorumCheck(term.epoch, self.round.nonce))

@@ -87,9 +87,7 @@ class Reconfiguration:
                 self._answer(ticket, "")
 
     def on_tick(self, master: int) -> None:
-        """Fail expired membership requests, and resend pending ones, which may have been lost or ignored by the
-        master.
-        """
+        """Fail expired membership requests, and resend pending ones, which the master may have missed or ignored."""
         for ticket, (change, until_s) in tuple(self.requests.items()):
             if until_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME)

@@ -328,9 +328,7 @@ class Replica:
         self.sums.on_retained(event.state_sum)
 
     def _follow_table(self) -> None:
-        """Initialize each member's status from a snapshot's membership table, since the compacted entries are
-        skipped.
-        """
+        """Initialize each member's status from a snapshot's membership table, in place of the compacted entries."""
         self.members.follow_log()
         for member in self.journal.applied_table.members:
             self.members.on_member(member)
@@ -494,9 +492,7 @@ class Replica:
             self.heartbeats.prove(term)
 
     def _reset_links(self, reason: str) -> None:
-        """Close all links, and treat them as down at once, because any message sent on them from now on would be
-        lost.
-        """
+        """Close all links and treat them as down at once, because any further message on them would be lost."""
         self.context.out.append(ResetLinks(reason))
         for peer in tuple(self.context.links):
             self._on_peer_down(inputs.PeerDown(peer, reason))

@@ -140,9 +140,7 @@ class Datagrams:
             self._resolve_all()
 
     def linked(self, peer: int, host: str) -> None:
-        """Prefer the IP address ``host`` for datagrams to ``peer``, because a TCP link to that address has
-        succeeded.
-        """
+        """Prefer the IP address ``host`` for datagrams to ``peer``, because a TCP link to it has succeeded."""
         self._linked_hosts[peer] = host.removeprefix(_MAPPED)
         self._resolve(peer)
 

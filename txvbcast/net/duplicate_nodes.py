@@ -66,8 +66,7 @@ class DuplicateNodeDetector:
         self._linked[peer] = attrs.evolve(known, identity=identity)
 
     def contest(self, older: Link, newer: Link, theirs: Hello) -> HelloRefused | None:
-        """Choose between two connections with the same node ID. Return the rejection for ``newer``, or None to accept
-        it.
+        """Choose between two connections with one node ID. Return the rejection for ``newer``, or None to accept it.
 
         ``newer`` is accepted if it may come from the same process as ``older``. It is also accepted if only its process
         uses the member's registered disk, in which case ``older`` is rejected.

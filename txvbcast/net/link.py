@@ -201,9 +201,7 @@ class Link(Securable):
 
     @property
     def was_connect_probe(self) -> bool:
-        """Whether the peer connected and disconnected without sending data, as it does to check if this node is
-        alive.
-        """
+        """Whether the peer connected and left without sending data, as it does to check that this node is alive."""
         has_sent_data = self.peer or self._decoder.buffered_bytes or (self._has_begun_tls and self.shown is None)
         return self.dialled is None and self.was_lost and not has_sent_data and not self.left_without_tls
 

@@ -170,9 +170,7 @@ class LinkManager:
                 self._removal_timers[link] = self.reactor.callLater(REMOVAL_GRACE_S, self._close_removed, link)
 
     def _forget_if_gone(self, peer: int) -> None:
-        """Discard the datagram keys of a former member, unless it is still connected and so may become a member
-        again.
-        """
+        """Discard a former member's datagram keys, unless it is still connected and so may become a member again."""
         if peer not in self._addresses and peer not in self._up:
             self.encryption.forget(peer)
             self._stopped.discard(peer)

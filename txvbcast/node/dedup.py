@@ -158,9 +158,7 @@ class ClientRequests:
         return self.ranges[at] if at >= 0 and number < self.ranges[at].end else None
 
     def knows(self, number: int) -> bool:
-        """Return whether request ``number`` of this session was seen before, whether or not its result is still
-        kept.
-        """
+        """Return whether request ``number`` of this session was seen before, even if its result was dropped."""
         return 0 < number <= self.floor or self.find(number) is not None
 
     def is_all_new(self, request_range: RequestRange) -> bool:

@@ -166,8 +166,7 @@ class Driver:
         self._delegate()
 
     def _delegate(self) -> None:
-        """Expose the request methods of :class:`Submissions`, :class:`Admin` and :class:`CorruptionCheck` on the
-        driver.
+        """Expose the submission, administration and corruption check methods as attributes of the driver.
 
         They are bound directly rather than wrapped, to save a function call per transaction.
         """

@@ -105,9 +105,7 @@ class ManagerSnapshots:
 
     @property
     def unscannable(self) -> str:
-        """The name of a resource manager that prevents a full snapshot because it cannot list its rows, or an empty
-        string.
-        """
+        """The name of a resource manager that prevents a full snapshot by not listing its rows, or an empty string."""
         tables = (self.incremental | self._tables).items()
         return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
 

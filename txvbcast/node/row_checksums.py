@@ -192,9 +192,7 @@ class TrackedTable:
 
 
 def with_checksum(table: Any) -> Any:
-    """Return a manager or table that can be checksummed, wrapping it in :class:`TrackedTable` if it cannot list
-    rows.
-    """
+    """Make a manager or table checksummable, by wrapping it in :class:`TrackedTable` if it cannot list its rows."""
     return table if IScannableRows.providedBy(table) else TrackedTable(table)
 
 

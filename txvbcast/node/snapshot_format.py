@@ -253,9 +253,7 @@ class Delta:
     frame_ranges: Sequence[FrameRange]
 
     def without(self, parts: Collection[str]) -> list[range]:
-        """Return the byte ranges to read from this delta in order to skip the managers and tables named in
-        ``parts``.
-        """
+        """Return the byte ranges of this delta that remain after skipping the managers and tables in ``parts``."""
         header = range(self.frame_ranges[0].begin if self.frame_ranges else self.size)
         return [header, *(range(each.begin, each.end) for each in self.frame_ranges if each.part not in parts)]
 

@@ -291,9 +291,7 @@ class Submissions:
     # --- replies -------------------------------------------------------------------------
 
     def keep_results(self, flight: FlightId, applied: ApplyResult) -> None:
-        """Keep the results of an applied flight that this node proposed, until they are sent to clients or
-        discarded.
-        """
+        """Keep the results of a flight that this node proposed, until they are sent to clients or discarded."""
         self._results[flight] = applied
 
     def _reply_committed(self, effect: effects.ReplyCommitted) -> None:

@@ -31,9 +31,7 @@ class Witness(ResourceManagers):
         return ()
 
     def empty(self) -> Loaded:
-        """Return an empty in-memory snapshot that decodes only the data of the resource managers that run on a
-        witness.
-        """
+        """Return an empty in-memory snapshot that decodes only the data of a witness's own resource managers."""
         loaded = super().empty()
         loaded.wanted = self._managers.keys()
         return loaded

@@ -24,8 +24,9 @@ _Version = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag="put", forbid_unknown_fields=True, gc=False):
-    """Sets ``key``. If ``if_version`` is given, the key must have that version, where 0 means that it must not
-    exist.
+    """Sets ``key``.
+
+    If ``if_version`` is given, the key must have that version, where 0 means that it must not exist.
     """
 
     key: _Key
