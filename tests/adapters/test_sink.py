@@ -62,8 +62,8 @@ class RecordingNode:
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
         self.calls.append(("was_paused", pause_s, evidence, loaded))
 
-    def doubt(self, evidence: str) -> None:
-        self.calls.append(("doubt", evidence))
+    def mark_disk_untrusted(self, evidence: str) -> None:
+        self.calls.append(("mark_disk_untrusted", evidence))
 
     def stop_for(self, reason: str) -> None:
         self.calls.append(("stop_for", reason))
@@ -265,7 +265,7 @@ class SinkTests(unittest.SynchronousTestCase):
             [
                 ("was_paused", 2.5, "it slept", False),
                 ("was_paused", 0.0, "it was loaded", True),
-                ("doubt", "it is a clone"),
+                ("mark_disk_untrusted", "it is a clone"),
                 ("stop_for", "it is broken"),
             ],
         )

@@ -58,7 +58,7 @@ class NewDiskTests(unittest.TestCase):
         self.assertEqual((changed, after["was"]), ({"disk_id", "was", "signs", "format"}, OLD_DISK))
         store, state = self.open()
         await store.close()
-        self.assertEqual((state.disk_id, state.was, state.doubt), (after["disk_id"], OLD_DISK, ""))
+        self.assertEqual((state.disk_id, state.was, state.untrusted_reason), (after["disk_id"], OLD_DISK, ""))
         self.assertEqual(tuple(dump(self.data_dir)), entries(1, 3))
 
     def test_each_run_draws_another_id_and_keeps_all_former_ones(self) -> None:

@@ -243,7 +243,7 @@ class SnapshotTests(CatchupCase):
             (taking,) = only(ReceiveSnapshotChunk, self.receive(1, self.chunk(state, offset)))
             self.assertEqual(self.receive(1, self.chunk(state, offset)), [], "a duplicate chunk must be ignored")
             loaded = state if offset else None
-            out = self.replica.step(0.0, SnapshotChunkStored(taking.piece.name, offset + 1, loaded))
+            out = self.replica.step(0.0, SnapshotChunkStored(taking.chunk.name, offset + 1, loaded))
             if not offset:
                 self.assertEqual(self.sent(out, FetchSnapshot), wanted)
         return out

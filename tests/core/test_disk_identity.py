@@ -255,7 +255,7 @@ class WitnessCopyTests(DisksCase):
         for seq in (4, 5, 9, 10):
             copies.name, copies.offset = "", 0
             self.assertTrue(copies.on_chunk(2, SnapshotChunk(E1_1, E1_1, "state", seq, E1_1, 3, 0, b"all")))
-            taken += [each.piece.seq for each in only(ReceiveSnapshotChunk, effects(self.context))]
+            taken += [each.chunk.seq for each in only(ReceiveSnapshotChunk, effects(self.context))]
         self.assertEqual(taken, [5, 9])
 
 
@@ -337,13 +337,13 @@ class FeatureLevelTests(DisksCase):
 
     def test_link_to_an_old_version_is_rejected_only_after_the_level_rises(self) -> None:
         old = hello(3, level=1)
-        self.assertIsNone(self.disks.objection(3, old))
+        self.assertIsNone(self.disks.rejection_reason(3, old))
         self.link(2)
         self.link(3)
         self.append(self.disks.raised_level())
-        self.assertIsNone(self.disks.objection(3, hello(3)))
+        self.assertIsNone(self.disks.rejection_reason(3, hello(3)))
         self.assertEqual(
-            self.disks.objection(3, old),
+            self.disks.rejection_reason(3, old),
             f"this cluster is at feature level {LEVEL}, but node 3 supports only feature level 1: "
             "start node 3 with the same version as the other members",
         )

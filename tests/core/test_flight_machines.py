@@ -417,7 +417,7 @@ class CoordinatorPropertyTests(CoordinatorCase):
         ]
         tx_slices = [tx_slice for answer in answers for tx_slice in answer.tx_slices]
         answered = [
-            (tx_slice.ticket, tx_slice.place + more) for tx_slice in tx_slices for more in range(tx_slice.count)
+            (tx_slice.ticket, tx_slice.offset + more) for tx_slice in tx_slices for more in range(tx_slice.count)
         ]
         self.assertEqual(len(answered), len(set(answered)))
         if self.core.done and not self.core.returned:

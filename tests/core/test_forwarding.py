@@ -49,7 +49,7 @@ class SliceTests(unittest.SynchronousTestCase):
         self, counts: list[int], ranges: list[list[int]]
     ) -> None:
         whole = [SubmissionSlice(ticket, 3, count) for ticket, count in enumerate(counts)]
-        owners = [(tx_slice.ticket, tx_slice.place + k) for tx_slice in whole for k in range(tx_slice.count)]
+        owners = [(tx_slice.ticket, tx_slice.offset + k) for tx_slice in whole for k in range(tx_slice.count)]
         left, unanswered = set(range(len(owners))), slices.placed(whole)
         for begin, end in ranges:
             taken = self.places(slices.take(unanswered, begin, end))
@@ -61,7 +61,7 @@ class SliceTests(unittest.SynchronousTestCase):
     def places(self, row: slices.Unanswered) -> dict[int, tuple[int, int]]:
         """Map each offset in the flight to its ticket and its offset in the submission."""
         return {
-            first + k: (tx_slice.ticket, tx_slice.place + k) for first, tx_slice in row for k in range(tx_slice.count)
+            first + k: (tx_slice.ticket, tx_slice.offset + k) for first, tx_slice in row for k in range(tx_slice.count)
         }
 
 

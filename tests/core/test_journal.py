@@ -48,7 +48,7 @@ class AppendTests(unittest.TestCase):
     def apply(self, upto: int) -> list[tuple[int, bool]]:
         """Commit and apply up to ``upto``, and return each entry's seq and fenced flag."""
         self.journal.commit(upto)
-        return [(each.seq, dead) for each, dead in self.journal.take_applicable()]
+        return [(each.seq, skipped) for each, skipped in self.journal.take_applicable()]
 
     def test_append_is_one_write_that_carries_the_commit_watermark(self) -> None:
         self.journal.append((entry(1), entry(2)))

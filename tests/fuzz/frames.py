@@ -216,7 +216,7 @@ class RecordingReceiver:
     def identity(self) -> Identity:
         return _IDENTITY
 
-    def objection(self, peer: int, identity: Identity) -> str | None:
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         return None
 
     def conflict(self, peer: int, identity: Identity) -> str | None:

@@ -90,7 +90,7 @@ def _text_unescaped() -> None:
 
 def _plaintext_peer_accepted() -> None:
     """Accept a peer that has presented no certificate."""
-    _replace(encryption.Encryption, "objection", lambda encryption, theirs, presented: None)
+    _replace(encryption.Encryption, "rejection_reason", lambda encryption, theirs, presented: None)
 
 
 def _replay_accepted() -> None:

@@ -181,7 +181,7 @@ class World:
     def apply(self, flight: Flight) -> bytes:
         """Apply a flight as the next log entry, and return its first result."""
         self.seq += 1
-        done = [node.resource_managers.apply(entry(self.seq, flight), dead=False) for node in self.nodes]
+        done = [node.resource_managers.apply(entry(self.seq, flight), skipped=False) for node in self.nodes]
         assert done[0] == done[1]
         if flight.labels[0].rm == "journal":
             self.positions += [[self.seq, index] for index in range(len(flight.items))]

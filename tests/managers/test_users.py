@@ -267,9 +267,9 @@ class WitnessTests(unittest.SynchronousTestCase):
         for seq, accepted in ((2, (0, 1, 2)), (3, None)):
             decided = Entry(seq, 1, flight=accepted_part(flight(seq, items=items, labels=labels), accepted))
             for each in (members, witnesses):
-                each.apply(decided, dead=False)
+                each.apply(decided, skipped=False)
             self.assertEqual(witness.users, member.users)
-        witnesses.apply(entry(4, flight(4, items=commands[:1], labels=(Label(1, USERS_MANAGER),))), dead=True)
+        witnesses.apply(entry(4, flight(4, items=commands[:1], labels=(Label(1, USERS_MANAGER),))), skipped=True)
         self.assertEqual((set(witness.users), witnesses.names), ({"admin", "eve", "bob"}, ()))
         late = Users()
         resource_managers = Witness([UsersManager(late)])

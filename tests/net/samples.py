@@ -115,7 +115,7 @@ class RecordingReceiver:
     :ivar superseded_by: the reason from each call of :meth:`superseded`.
     :ivar identities: the latest identity of each peer.
     :ivar own: this node's identity.
-    :ivar objections: the reasons for rejecting peers, by their feature level.
+    :ivar rejection_reasons: the reasons for rejecting peers, by their feature level.
     :ivar removal_notices: the removal notices, by node ID.
     :ivar registered: the IDs of the registered disks.
     """
@@ -127,7 +127,7 @@ class RecordingReceiver:
         self.superseded_by: list[str] = []
         self.identities: dict[int, Identity] = {}
         self.own = own
-        self.objections: dict[int, str] = {}
+        self.rejection_reasons: dict[int, str] = {}
         self.removal_notices: dict[int, str] = {}
         self.registered: set[str] = set()
         self.conflicts: dict[int, str] = {}
@@ -164,8 +164,8 @@ class RecordingReceiver:
     def identity(self) -> Identity:
         return self.own
 
-    def objection(self, peer: int, identity: Identity) -> str | None:
-        return self.objections.get(identity.level)
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
+        return self.rejection_reasons.get(identity.level)
 
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         return identity.disk_id in self.registered

@@ -179,11 +179,11 @@ class RealNetworkTests(NetCase):
         first, _ = await self.network(config(1, listed))
         second, _ = await self.network(config(2, others))
         differ = "the member lists differ: member 1 is named 'other1' at node 2 but 'n1' at node 1"
-        await self.until(lambda: first.objections() == {2: f"the peer rejected the link: {differ}"})
-        self.assertEqual(second.objections(), {1: differ})
+        await self.until(lambda: first.link_problems() == {2: f"the peer rejected the link: {differ}"})
+        self.assertEqual(second.link_problems(), {1: differ})
         await second.stop()
         self.patch(rejections, "REJECTION_EXPIRY_S", 0.0)
-        self.assertEqual(first.objections(), {})
+        self.assertEqual(first.link_problems(), {})
 
     async def test_heartbeat_mismatch_is_reported_while_link_is_up(self) -> None:
         listed = members(3)
@@ -195,12 +195,12 @@ class RealNetworkTests(NetCase):
             "heartbeat.interval and heartbeat.timeout are 50ms and 400ms at node 1 but 500ms and 5s at node 2; "
             "use the same values on every node"
         )
-        self.assertEqual(networks[0].objections(), {2: reason})
-        self.assertEqual(list(networks[1].objections()), [1, 3])
+        self.assertEqual(networks[0].link_problems(), {2: reason})
+        self.assertEqual(list(networks[1].link_problems()), [1, 3])
         self.assertTrue(self.log_has(reason))
         await networks[1].stop()
         await self.until(lambda: not networks[0].links()[2])
-        self.assertEqual(networks[0].objections(), {})
+        self.assertEqual(networks[0].link_problems(), {})
 
     async def test_another_cluster_is_rejected_on_both_sides(self) -> None:
         listed = members(2)
@@ -232,7 +232,7 @@ class RealNetworkTests(NetCase):
         await self.until(lambda: bool(notes.diverged and others_notes.diverged))
         self.assertEqual(notes.diverged[0], (other, f"disk{other}", "the logs differ"))
         self.assertEqual(others_notes.diverged[0], (finder, f"disk{finder}", "the logs differ"))
-        self.assertEqual((notes.link_events, network.objections()), ([], {other: "the logs differ"}))
+        self.assertEqual((notes.link_events, network.link_problems()), ([], {other: "the logs differ"}))
 
     async def test_old_version_that_dials_is_rejected(self) -> None:
         await self.objected(2)
@@ -248,7 +248,7 @@ class RealNetworkTests(NetCase):
         if new == 2:
             await self.until(lambda: bool(self.logged))  # it dials a node that is not running yet
             self.logged.clear()
-        nodes[new][1].objections[1] = why = f"the version of node {old} is too old"
+        nodes[new][1].rejection_reasons[1] = why = f"the version of node {old} is too old"
         nodes[old] = await self.network(config(old, listed))
         nodes[old][1].own = Identity(1, f"disk{old}", level=1)
         dialler = nodes[2][0]._links._diallers[1]
@@ -659,7 +659,7 @@ class FakeTransportTests(MemoryCase):
         second = LinkManager(config(2, PAIR), self.clock, lambda *_: None)
         second.start(self.notes)
         self.assertEqual(
-            second.objection(hello(1, PAIR), None),
+            second.rejection_reason(hello(1, PAIR), None),
             "node 1 dialled node 2, but only the member with the higher id may dial",
         )
 
@@ -829,7 +829,7 @@ class DiallingTests(unittest.TestCase):
         connection = self.connect()
         connection.dataReceived(encode_frame(hello(3, PAIR)))
         self.assertEqual(self.notes.link_events, [])
-        reason = self.links.objection(hello(3, PAIR), 1)
+        reason = self.links.rejection_reason(hello(3, PAIR), 1)
         self.assertEqual(connection.transport.writes, [encode_frame(HelloRefused(str(reason), node_id=2))])
         self.assertIn("node 2 dialled the peer address of node 1 but reached node 3", str(reason))
 

@@ -191,10 +191,10 @@ class ModeTests(ModesCase):
 
     async def test_tls_only_listener_rejects_dialler_without_certificate(self) -> None:
         (first, second), notes = await self.pair(TLS, PLAIN)
-        await self.until(lambda: bool(first.objections() and second.objections()))
-        self.assertEqual(second.objections(), {1: f"the peer rejected the link: {DEMAND.format(1)}"})
+        await self.until(lambda: bool(first.link_problems() and second.link_problems()))
+        self.assertEqual(second.link_problems(), {1: f"the peer rejected the link: {DEMAND.format(1)}"})
         why = "node 2 has no certificate: add 'security:' to its configuration"
-        self.assertEqual(first.objections(), {2: f"the peer rejected the link: {why}"})
+        self.assertEqual(first.link_problems(), {2: f"the peer rejected the link: {why}"})
         self.assertEqual([note.link_events for note in notes], [[], []])
 
     async def test_conflict_reported_without_a_certificate_is_ignored(self) -> None:
@@ -208,9 +208,9 @@ class ModeTests(ModesCase):
 
     async def test_tls_only_dialler_rejects_listener_without_certificate(self) -> None:
         (first, second), notes = await self.pair(PLAIN, TLS)
-        await self.until(lambda: bool(first.objections() and second.objections()))
-        self.assertEqual(second.objections(), {1: DEMAND.format(2)})
-        self.assertEqual(first.objections(), {2: f"the peer rejected the link: {DEMAND.format(2)}"})
+        await self.until(lambda: bool(first.link_problems() and second.link_problems()))
+        self.assertEqual(second.link_problems(), {1: DEMAND.format(2)})
+        self.assertEqual(first.link_problems(), {2: f"the peer rejected the link: {DEMAND.format(2)}"})
         self.assertEqual([note.link_events for note in notes], [[], []])
 
     async def test_datagrams_follow_mode_of_latest_link(self) -> None:
@@ -236,7 +236,7 @@ class CertificateTests(ModesCase):
         other = 3 - wrong
 
         def both_reported() -> bool:
-            return [nodes[n][0].objections().get(3 - n) for n in (other, wrong)] == [refusing, refused]
+            return [nodes[n][0].link_problems().get(3 - n) for n in (other, wrong)] == [refusing, refused]
 
         await self.until(both_reported)
         dialler = nodes[2][0]._links._diallers[1]

@@ -78,7 +78,7 @@ class CorruptSnapshotTests(SnapshotCase):
         node.resource_managers.on_level(LEVEL, 1)
         for seq in range(2, 41):
             node.apply(seq, put_payload(f"key{seq % 30}", b"%d" % seq * 5000))
-        node.states.take_snapshot(prefix(40))
+        node.snapshotter.take_snapshot(prefix(40))
         node.settle()
         node.apply(41, delete_payload("key7"))
         node.apply(42, b"5", "sum")
@@ -93,7 +93,7 @@ class CorruptSnapshotTests(SnapshotCase):
         chunks: list[SnapshotRead] = []
         while not chunks or chunks[-1].offset + len(chunks[-1].data) < chunks[-1].size:
             name, offset = (chunks[-1].name, chunks[-1].offset + len(chunks[-1].data)) if chunks else ("", 0)
-            self.node.states.sender.read(ReadSnapshot(7, name, offset))
+            self.node.snapshotter.sender.read(ReadSnapshot(7, name, offset))
             self.node.settle()
             if not isinstance(self.node.inputs[-1], SnapshotRead):
                 break
@@ -104,14 +104,14 @@ class CorruptSnapshotTests(SnapshotCase):
         """Take the snapshot that the core would ask for: it alone restores everything, and deltas can follow it."""
         node = self.node
         self.assertIn(SnapshotCorrupt(), node.inputs)
-        node.states.take_snapshot(prefix(seq))
+        node.snapshotter.take_snapshot(prefix(seq))
         node.settle()
         self.assertEqual(node.inputs[-1], SnapshotRetained(seq))
         self.assertTrue(node.names.startswith(f"0-{seq}-") and " " not in node.names, node.names)
         self.assertEqual({chunk.seq for chunk in self.send()}, {seq})
         self.assert_restorable()
         node.apply(seq + 1, delete_payload("key8"))
-        node.states.take_snapshot(prefix(seq + 1))
+        node.snapshotter.take_snapshot(prefix(seq + 1))
         node.settle()
         self.assert_restorable()
         self.assertEqual(([kind for kind, _ in node.events], node.failures), (["disk_corrupt"], []))
@@ -155,7 +155,7 @@ class CorruptSnapshotTests(SnapshotCase):
         with mock.patch.object(
             snapshot_merge, "_to_merge", side_effect=lambda deltas: deltas if len(deltas) > 1 else ()
         ):
-            self.node.states.take_snapshot(prefix(42))
+            self.node.snapshotter.take_snapshot(prefix(42))
             self.node.settle()
         self.assert_replaced(42)
         self.assertEqual(set(self.node.files), set(self.node.names.split()))
@@ -166,19 +166,19 @@ class CorruptSnapshotTests(SnapshotCase):
         with mock.patch.object(
             snapshot_merge, "_to_merge", side_effect=lambda deltas: deltas if len(deltas) > 1 else ()
         ):
-            node.states.take_snapshot(prefix(42))
+            node.snapshotter.take_snapshot(prefix(42))
             while not node.inputs:
                 self.clock.advance(0.001)
-            snapshot = node.states.pin_snapshot()
+            snapshot = node.snapshotter.pin_snapshot()
             self.assertRaises(CorruptStore, snapshot.checksums[self.file].verified, 0, 1, b"")
-            node.states.unpin_snapshot(snapshot)
+            node.snapshotter.unpin_snapshot(snapshot)
             node.apply(43, put_payload("later", b"value"))
         self.assert_replaced(43)
 
     def test_corruption_found_while_a_delta_is_written_is_replaced_afterwards(self) -> None:
         self.node.files[self.file] = b""
-        self.node.states.sender.read(ReadSnapshot(7, "", 0))
-        self.node.states.take_snapshot(prefix(42))
+        self.node.snapshotter.sender.read(ReadSnapshot(7, "", 0))
+        self.node.snapshotter.take_snapshot(prefix(42))
         self.node.settle()
         inputs = [type(each) for each in self.node.inputs if not isinstance(each, SnapshotUnreadable)]
         self.assertEqual(inputs, [SnapshotCorrupt, SnapshotRetained, SnapshotCorrupt])
@@ -187,12 +187,12 @@ class CorruptSnapshotTests(SnapshotCase):
     def test_backup_that_finds_corruption_has_the_snapshot_replaced(self) -> None:
         directory = Path(self.mktemp())
         directory.mkdir()
-        snapshot = self.node.states.pin_snapshot()
+        snapshot = self.node.snapshotter.pin_snapshot()
         (directory / self.file).write_bytes(self.intact)
         self.assertTrue(b"".join(read_verified(directory, snapshot, 50_000)) == self.intact)
         (directory / self.file).unlink()
         self.assertRaises(CorruptStore, list, read_verified(directory, snapshot, 50_000))
-        self.node.states.unpin_snapshot(snapshot)
+        self.node.snapshotter.unpin_snapshot(snapshot)
         self.assert_replaced(42)
 
     def test_full_snapshot_keeps_users_unchangeable_below_their_level(self) -> None:
@@ -206,7 +206,7 @@ class CorruptSnapshotTests(SnapshotCase):
         self.fill()
         self.corrupt()
         self.send()
-        self.node.states.take_snapshot(prefix(42))
+        self.node.snapshotter.take_snapshot(prefix(42))
         self.node.settle()
         self.assertEqual(
             ([type(each) for each in self.node.inputs], self.node.failures),
@@ -216,7 +216,7 @@ class CorruptSnapshotTests(SnapshotCase):
         self.assertIn("resource manager sum cannot list its rows", reason)
 
     def receive(self, receiver: Node, name: str, data: bytes) -> SnapshotChunkStored:
-        receiver.states.receiver.take(SnapshotChunk(1, 1, name, 40, 1, len(self.intact), 0, data))
+        receiver.snapshotter.receiver.take(SnapshotChunk(1, 1, name, 40, 1, len(self.intact), 0, data))
         receiver.settle()
         return receiver.inputs.pop()
 
@@ -224,14 +224,14 @@ class CorruptSnapshotTests(SnapshotCase):
         receiver = Node(self.clock, {})
         for data in (flipped(self.intact, 5000), b""):
             self.assertEqual(self.receive(receiver, "bad", data), SnapshotChunkStored("bad", 0, is_corrupt=True))
-            self.assertIsNone(receiver.states.to_json()["receiving_bytes"])
-        self.assertTrue(receiver.files == {self.receive(receiver, "good", self.intact).state.files: self.intact})
+            self.assertIsNone(receiver.snapshotter.to_json()["receiving_bytes"])
+        self.assertTrue(receiver.files == {self.receive(receiver, "good", self.intact).snapshot.files: self.intact})
 
     def test_same_snapshot_received_again_within_a_second_gets_another_file(self) -> None:
         receiver, names = Node(self.clock, {}), set()
         restarted = Node(self.clock, receiver.files)
         for node in (receiver, receiver, restarted):
-            node.states._storage._wall_s = lambda: 1000.0
-            names.add(self.receive(node, "same", self.intact).state.files)
-            node.states.install()
+            node.snapshotter._storage._wall_s = lambda: 1000.0
+            names.add(self.receive(node, "same", self.intact).snapshot.files)
+            node.snapshotter.install()
         self.assertEqual(len(names), 3)

@@ -272,10 +272,12 @@ class SubmissionTests(ScriptedCase):
         assert isinstance(submitted, inputs.Submitted)
         return submitted.ticket, deferred
 
-    def apply_own(self, number: int, seq: int, *payloads: bytes, incarnation: int = 3, dead: bool = False) -> FlightId:
+    def apply_own(
+        self, number: int, seq: int, *payloads: bytes, incarnation: int = 3, skipped: bool = False
+    ) -> FlightId:
         """Apply a flight of this node, and return its ID."""
         own = flight_with(number, *map(item, payloads), incarnation=incarnation)
-        self.execute(effects.Apply(entry(seq, own), dead))
+        self.execute(effects.Apply(entry(seq, own), skipped))
         return own.id
 
     def test_each_submission_is_one_item_with_its_own_ticket(self) -> None:
@@ -344,7 +346,7 @@ class SubmissionTests(ScriptedCase):
         """They are dropped when they are delivered, or when the core says that they never will be."""
         mine = self.apply_own(1, 12, b"a")
         forgotten = self.apply_own(2, 13, b"a")
-        self.apply_own(3, 14, b"a", dead=True)
+        self.apply_own(3, 14, b"a", skipped=True)
         self.apply_own(4, 15, b"a", incarnation=2)
         self.execute(effects.Apply(entry(16, flight_with(1, item(b"a"), origin=2, incarnation=3))))
         self.execute(effects.Apply(entry(17, standing(2, Standing.FAILED))))

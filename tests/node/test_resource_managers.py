@@ -51,10 +51,10 @@ class ResourceManagersCase(unittest.TestCase):
         self.resource_managers.prepare(some_flight, self.votes.append)
 
     def apply(
-        self, what: Flight, seq: int = 1, accepted: tuple[int, ...] | None = None, dead: bool = False
+        self, what: Flight, seq: int = 1, accepted: tuple[int, ...] | None = None, skipped: bool = False
     ) -> list[Any]:
         """Apply a flight as a log entry, and return the response to each transaction."""
-        applied = self.resource_managers.apply(Entry(seq, 1, flight=accepted_part(what, accepted)), dead)
+        applied = self.resource_managers.apply(Entry(seq, 1, flight=accepted_part(what, accepted)), skipped)
         committed = [Committed(seq, index, result) for index, result in enumerate(applied.results)]
         return [applied.repeats.get(index, each) for index, each in enumerate(committed)]
 
@@ -190,7 +190,7 @@ class SettlementTests(ResourceManagersCase):
     def test_fenced_flight_is_aborted(self) -> None:
         self.prepare(self.flight)
         self.take_calls()
-        self.assertEqual(self.apply(self.flight, dead=True), [])
+        self.assertEqual(self.apply(self.flight, skipped=True), [])
         self.assertEqual(self.take_calls(), [("abort", b"a"), ("abort", b"c")])
 
     def test_flight_without_a_vote_is_committed_and_never_aborted(self) -> None:
@@ -526,7 +526,7 @@ class DuplicateTests(ResourceManagersCase):
         self.assertEqual(self.take_calls(), [("commit", b"a"), ("abort", b"a")])
 
     def test_request_in_a_fenced_flight_is_not_remembered(self) -> None:
-        self.apply(make_flight(item(b"a", "r1")), 4, dead=True)
+        self.apply(make_flight(item(b"a", "r1")), 4, skipped=True)
         self.assertIsNone(self.resource_managers.outcome("r1"))
         self.assertEqual(self.apply(make_flight(item(b"a", "r1"), number=2), 5), [Committed(5, 0, b"did a")])
 

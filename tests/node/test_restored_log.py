@@ -52,7 +52,7 @@ def applied(log: Journal, entries: Sequence[Entry]) -> dict[int, tuple[bytes, ..
     """Apply ``entries`` and return the payloads that take effect, by seq."""
     log.restore(entries)
     log.commit(log.tail)
-    return {each.seq: each.flight.items for each, dead in log.take_applicable() if each.flight and not dead}
+    return {each.seq: each.flight.items for each, skipped in log.take_applicable() if each.flight and not skipped}
 
 
 class RestoredLogTests(unittest.TestCase):

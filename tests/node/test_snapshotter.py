@@ -78,7 +78,7 @@ class Node:
         self.events: list[tuple[str, str]] = []
         self.failures: list[BaseException] = []
         self.resource_managers = ResourceManagers([self.kv, self.sum])
-        self.states = Snapshotter(
+        self.snapshotter = Snapshotter(
             1, self.resource_managers, MemoryFiles(files, clock, lambda: 0.0), self.persist, clock, clock.seconds,
             self.inputs.append, lambda kind, reason, facts: self.events.append((kind, reason)), self.failures.append,
         )  # fmt: skip
@@ -110,8 +110,8 @@ class Node:
     def restarted(self, rm: Sum | None = None) -> Node:
         """Return the node's next incarnation, restored from the snapshot on disk."""
         node = Node(self.clock, self.files, self.names, rm)
-        loaded = node.states.load((name, iter([self.files[name]])) for name in self.names.split())
-        node.inputs.append(node.states.begin_with(loaded))
+        loaded = node.snapshotter.load((name, iter([self.files[name]])) for name in self.names.split())
+        node.inputs.append(node.snapshotter.begin_with(loaded))
         return node
 
 
@@ -137,7 +137,7 @@ class TakingTests(SnapshotCase):
                 node.apply(seq, put if rng.random() < 0.7 else delete_payload(key))
             seq += 1
             node.apply(seq, b"%d" % seq, "sum")
-            node.states.take_snapshot(prefix(seq))
+            node.snapshotter.take_snapshot(prefix(seq))
             kept = seq, tuple(node.kv.items()), node.sum.value
             for _ in range(rng.choice([0, 0, 3])):  # these writes belong to the next snapshot
                 seq += 1
@@ -171,7 +171,7 @@ class TakingTests(SnapshotCase):
                 payload = put_payload(key, b"%d" % seq) if rng.random() < 0.7 else delete_payload(key)
                 node.apply(seq, payload)
                 plain.apply(seq, payload)
-            node.states.take_snapshot(prefix(seq))
+            node.snapshotter.take_snapshot(prefix(seq))
             node.settle()
             restarted = node.restarted()
             self.assertEqual(restarted.kv.store.history.parts, plain.kv.store.history.parts)
@@ -185,7 +185,7 @@ class TakingTests(SnapshotCase):
             node.resource_managers.on_level(level, 1)
             for seq in range(2, 12):
                 node.apply(seq, put_payload("k", b"a value"))
-            node.states.take_snapshot(prefix(11))
+            node.snapshotter.take_snapshot(prefix(11))
             node.settle()
             self.assertEqual(node.files[node.names].count(b"a value"), expected)
 
@@ -198,7 +198,7 @@ class TakingTests(SnapshotCase):
         for seq in range(2, 51):
             node.apply(seq, put_payload(f"key{seq % 5}", b"%d" % seq * 20_000))
             if not seq % 10:
-                node.states.take_snapshot(prefix(seq))
+                node.snapshotter.take_snapshot(prefix(seq))
                 node.settle()
         earlier, latest = node.names.split()
         self.assertTrue(latest.startswith("40-50-"), latest)
@@ -215,7 +215,7 @@ class TakingTests(SnapshotCase):
         def write_snapshot(node: Node, last: int) -> None:
             for seq in range(last - 9, last + 1):
                 node.apply(seq, put_payload(f"key{seq % 5}", b"%d" % seq * 200_000))
-            node.states.take_snapshot(prefix(last))
+            node.snapshotter.take_snapshot(prefix(last))
             while f"{last - 10}-{last}-" not in node.names:
                 self.assertEqual(node.failures, [])
                 self.clock.advance(0.001)
@@ -223,7 +223,7 @@ class TakingTests(SnapshotCase):
         self.node.kv.on_level(LEVEL, 1)
         write_snapshot(self.node, 10)
         write_snapshot(self.node, 20)
-        self.node.states.stop()
+        self.node.snapshotter.stop()
         first, _ = self.node.names.split()
         write_snapshot(self.node.restarted(), 30)
         self.assertNotIn(first, list(self.node.files))
@@ -242,12 +242,12 @@ class TakingTests(SnapshotCase):
     def test_snapshot_due_during_another_is_skipped_and_its_changes_go_into_the_next(self) -> None:
         self.node.apply(1, put_payload("a", b"1"))
         self.node.apply(2, b"1", "sum")
-        self.node.states.take_snapshot(prefix(2))
+        self.node.snapshotter.take_snapshot(prefix(2))
         self.node.apply(3, put_payload("b", b"2"))
-        self.node.states.take_snapshot(prefix(3))
+        self.node.snapshotter.take_snapshot(prefix(3))
         self.node.settle()
         self.assertEqual(self.kept(), [2])
-        self.node.states.take_snapshot(prefix(4))
+        self.node.snapshotter.take_snapshot(prefix(4))
         self.node.settle()
         self.assertEqual(self.kept(), [2, 4])
         self.assertEqual([key for key, _, _ in self.node.restarted().kv.items()], ["a", "b"])
@@ -255,7 +255,7 @@ class TakingTests(SnapshotCase):
     def test_frames_are_small_and_written_with_pauses(self) -> None:
         for seq in range(1, 4001):
             self.node.apply(seq, put_payload(f"key{seq}", b"x" * 50))
-        self.node.states.take_snapshot(prefix(4000))
+        self.node.snapshotter.take_snapshot(prefix(4000))
         self.node.settle()
         unpacker = Unpacker(PACKED_FRAMES)
         rows = [len(frame.rows) for frame in unpacker.feed(self.node.files[self.node.names]) if hasattr(frame, "rows")]
@@ -279,7 +279,7 @@ class TakingTests(SnapshotCase):
         for cut in range(1, 4):
             for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):  # one key is kept, which forces a merge
                 self.node.apply(seq, put_payload(f"key{seq % 2000 or seq}", b"x" * 50))
-            self.node.states.take_snapshot(prefix(2000 * cut))
+            self.node.snapshotter.take_snapshot(prefix(2000 * cut))
             self.node.settle()
         self.assertGreater(sum(lookups), 20)
         self.assertLessEqual(max(lookups), 2)  # once for the rows, and once for the deleted keys
@@ -292,8 +292,8 @@ class TakingTests(SnapshotCase):
             node = Node(self.clock, {}, rm=Sum(snapshots))
             node.apply(1, put_payload("a", b"1"))
             with capturedLogs() as events:
-                node.states.take_snapshot(prefix(1))
-                node.states.take_snapshot(prefix(2))
+                node.snapshotter.take_snapshot(prefix(1))
+                node.snapshotter.take_snapshot(prefix(2))
                 node.settle()
             self.assertEqual((node.inputs, node.files, node.failures, len(events)), ([], {}, [], 1))
             self.assertEqual(events[0]["rm"], "sum")
@@ -305,13 +305,13 @@ class TakingTests(SnapshotCase):
 
         node = Node(self.clock, {}, rm=Sum(slow))
         with capturedLogs() as events:
-            node.states.take_snapshot(prefix(1))
+            node.snapshotter.take_snapshot(prefix(1))
             node.settle()
-            node.states.take_snapshot(prefix(2))
+            node.snapshotter.take_snapshot(prefix(2))
             node.settle()
         self.assertEqual((node.inputs, len(events)), ([SnapshotRetained(1)], 1))
         self.clock.advance(20)
-        node.states.take_snapshot(prefix(3))
+        node.snapshotter.take_snapshot(prefix(3))
         node.settle()
         self.assertEqual(node.inputs, [SnapshotRetained(1), SnapshotRetained(3)])
 
@@ -322,7 +322,7 @@ class LoadingTests(SnapshotCase):
         for seq in range(1, 100):
             self.node.apply(seq, put_payload(f"key{seq}", b"value"))
             if not seq % 33:
-                self.node.states.take_snapshot(prefix(seq))
+                self.node.snapshotter.take_snapshot(prefix(seq))
                 self.node.settle()
 
     def test_flipped_bit_truncation_and_missing_files_are_detected(self) -> None:
@@ -340,24 +340,24 @@ class LoadingTests(SnapshotCase):
         """Assert that loading these files fails and changes nothing."""
         node = Node(self.clock, files)
         chunks = ((name, iter([data])) for name, data in files.items())
-        self.assertRaises(StoreError, node.states.load, chunks)
+        self.assertRaises(StoreError, node.snapshotter.load, chunks)
         self.assertEqual(tuple(node.kv.items()), ())
 
     def test_snapshot_taken_without_a_current_manager_is_rejected(self) -> None:
         self.node.apply(100, b"1", "other")
-        self.node.states.take_snapshot(prefix(100))
+        self.node.snapshotter.take_snapshot(prefix(100))
         self.node.settle()
         node = Node(self.clock, self.node.files, self.node.names)
         node.sum.name = "other"
         node.resource_managers = ResourceManagers([node.kv, node.sum])
-        node.states._resource_managers = node.resource_managers
+        node.snapshotter._resource_managers = node.resource_managers
         files = ((name, iter([self.node.files[name]])) for name in self.node.names.split())
-        error = self.assertRaises(StoreError, node.states.load, files)
+        error = self.assertRaises(StoreError, node.snapshotter.load, files)
         self.assertIn("without resource manager other", str(error))
 
     def test_manager_that_cannot_restore_is_named_in_the_error(self) -> None:
         self.node.apply(100, b"1", "sum")
-        self.node.states.take_snapshot(prefix(100))
+        self.node.snapshotter.take_snapshot(prefix(100))
         self.node.settle()
         rm = Sum()
         rm.restore = lambda state, seq: 1 / 0  # type: ignore[method-assign]
@@ -377,14 +377,14 @@ class TransferTests(SnapshotCase):
         for seq in range(1, 300):
             self.node.apply(seq, put_payload(f"key{seq}", b"value" * 10))
             if not seq % 99:
-                self.node.states.take_snapshot(prefix(seq))
+                self.node.snapshotter.take_snapshot(prefix(seq))
                 self.node.settle()
         self.other = Node(self.clock, {})
         self.node.inputs.clear()
 
     def chunk(self, name: str, offset: int) -> SnapshotChunk:
         """Read a chunk from the sending node."""
-        self.node.states.sender.read(ReadSnapshot(1, name, offset))
+        self.node.snapshotter.sender.read(ReadSnapshot(1, name, offset))
         self.node.settle()
         read = self.node.inputs.pop()
         assert isinstance(read, SnapshotRead)
@@ -393,43 +393,43 @@ class TransferTests(SnapshotCase):
     def take(self, name: str = "", offset: int = 0, chunks_max: int = 1000) -> SnapshotChunkStored:
         """Transfer chunks to the other node until the snapshot is complete, or ``chunks_max`` were sent."""
         for _ in range(chunks_max):
-            self.other.states.receiver.take(self.chunk(name, offset))
+            self.other.snapshotter.receiver.take(self.chunk(name, offset))
             self.other.settle()
             stored = self.other.inputs.pop()
             assert isinstance(stored, SnapshotChunkStored)
             name, offset = stored.name, stored.offset
-            if stored.state is not None or not offset:
+            if stored.snapshot is not None or not offset:
                 break
         return stored
 
     def test_received_snapshot_takes_effect_on_install_and_deltas_can_follow(self) -> None:
         stored = self.take()
-        assert stored.state is not None
-        self.assertEqual((stored.state.prefix.seq, tuple(self.other.kv.items())), (297, ()))
+        assert stored.snapshot is not None
+        self.assertEqual((stored.snapshot.prefix.seq, tuple(self.other.kv.items())), (297, ()))
         self.assertEqual([kind for kind, _ in self.other.events], ["node_catching_up"] * len(self.other.events))
         self.assertIn("100 %", self.other.events[-1][1])
-        self.other.states.install()
-        self.other.names = stored.state.files
+        self.other.snapshotter.install()
+        self.other.names = stored.snapshot.files
         self.other.apply(298, put_payload("key298", b"value" * 10))
         self.other.apply(299, put_payload("key299", b"value" * 10))
         self.assertEqual(tuple(self.other.kv.items()), tuple(self.node.kv.items()))
-        self.other.states.take_snapshot(prefix(299))
+        self.other.snapshotter.take_snapshot(prefix(299))
         self.other.settle()
         self.assertEqual(tuple(self.other.restarted().kv.items()), tuple(self.node.kv.items()))
 
     def test_restart_works_after_a_received_delta_is_merged_with_later_ones(self) -> None:
         self.node.apply(300, put_payload("large", b"v" * 500_000))
-        self.node.states.take_snapshot(prefix(300))
+        self.node.snapshotter.take_snapshot(prefix(300))
         self.node.settle()
         self.node.apply(301, put_payload("key297", b"v" * 9000))
-        self.node.states.take_snapshot(prefix(301))
+        self.node.snapshotter.take_snapshot(prefix(301))
         self.node.settle()
         self.take()
         other = self.other
-        other.states.install()
+        other.snapshotter.install()
         for seq in range(302, 312):
             other.apply(seq, delete_payload(f"key{600 - seq}") if seq % 2 else put_payload("new", b"%d" % seq * 9000))
-            other.states.take_snapshot(prefix(seq))
+            other.snapshotter.take_snapshot(prefix(seq))
             other.settle()
             before, other = other, other.restarted()
             self.assertEqual(tuple(other.kv.items()), tuple(before.kv.items()))
@@ -443,16 +443,16 @@ class TransferTests(SnapshotCase):
             keys = rng.choice(["a", "b", "ab", "abc"])
             for index, key in enumerate(keys):
                 node.apply(seq - 3 + index, put_payload(key, b"v" * rng.choice([1, 2000, 10_000])))
-            node.states.take_snapshot(prefix(seq))
+            node.snapshotter.take_snapshot(prefix(seq))
             node.settle_or_crash()
 
         with mock.patch.object(snapshot_merge, "_to_merge", return_value=()):
             for seq in range(10, 10 * rng.randint(2, 6), 10):
                 write_snapshot(self.node, seq)
         stored = self.take()
-        assert stored.state is not None
-        self.other.states.install()
-        self.other.names = stored.state.files
+        assert stored.snapshot is not None
+        self.other.snapshotter.install()
+        self.other.names = stored.snapshot.files
         for seq in (100, 110, 120):
             write_snapshot(self.other, seq)
         self.assertEqual(self.other.failures, [])
@@ -470,24 +470,24 @@ class TransferTests(SnapshotCase):
                 for key, size in puts:
                     seq += 1
                     self.node.apply(seq, put_payload(key, b"v" * size))
-                self.node.states.take_snapshot(prefix(seq))
+                self.node.snapshotter.take_snapshot(prefix(seq))
                 self.node.settle()
         self.take()
-        self.other.states.install()
+        self.other.snapshotter.install()
         self.other.apply(seq + 1, put_payload("b", b"v" * 10_000))
-        self.other.states.take_snapshot(prefix(seq + 1))
+        self.other.snapshotter.take_snapshot(prefix(seq + 1))
         self.other.settle_or_crash()
         self.assertTrue(self.other.restarted().kv.store.values == self.other.kv.store.values)
 
     def test_transfer_resumes_at_its_offset_over_a_new_link(self) -> None:
         stored = self.take(chunks_max=3)
-        self.other.states.receiver.take(self.chunk("", 0))
+        self.other.snapshotter.receiver.take(self.chunk("", 0))
         self.assertEqual(self.other.inputs.pop(), stored)
 
     def test_chunk_received_twice_is_acknowledged_once(self) -> None:
         chunk = self.chunk("", 0)
-        self.other.states.receiver.take(chunk)
-        self.other.states.receiver.take(chunk)
+        self.other.snapshotter.receiver.take(chunk)
+        self.other.snapshotter.receiver.take(chunk)
         self.other.settle()
         self.assertEqual(
             [each.offset for each in self.other.inputs if isinstance(each, SnapshotChunkStored)],
@@ -503,11 +503,11 @@ class TransferTests(SnapshotCase):
         for seq in range(300, 500):
             self.node.apply(seq, put_payload(f"key{seq}", b"other" * 10))
             if not seq % 40:
-                self.node.states.take_snapshot(prefix(seq))
+                self.node.snapshotter.take_snapshot(prefix(seq))
                 self.node.settle()
         self.assertEqual(self.chunk(stored.name, stored.offset).offset, stored.offset)
         self.clock.advance(snapshot_transfer.SERVED_S + 1)
-        self.node.states.take_snapshot(prefix(500))
+        self.node.snapshotter.take_snapshot(prefix(500))
         self.node.settle()
         chunk = self.chunk(stored.name, stored.offset)
         self.assertEqual((chunk.seq, chunk.offset), (500, 0))
@@ -515,6 +515,6 @@ class TransferTests(SnapshotCase):
     def test_chunk_corrupted_on_its_way_is_rejected(self) -> None:
         first = self.chunk("", 0)
         with capturedLogs() as events:
-            self.other.states.receiver.take(replace(first, data=bytes(len(first.data))))
+            self.other.snapshotter.receiver.take(replace(first, data=bytes(len(first.data))))
             self.other.settle()
         self.assertEqual((self.other.inputs, len(events)), ([SnapshotChunkStored(first.name, 0, is_corrupt=True)], 1))

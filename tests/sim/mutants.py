@@ -920,13 +920,13 @@ def items_applied_in_reverse_order() -> Iterator[None]:
     """A node that has voted on a flight applies its transactions in reverse order."""
     original_apply = ResourceManagers.apply
 
-    def turned(self: ResourceManagers, entry: Entry, dead: bool) -> ApplyResult:
+    def turned(self: ResourceManagers, entry: Entry, skipped: bool) -> ApplyResult:
         flight = entry.flight
         if flight is None or flight.id not in self._votes.ballots:
-            return original_apply(self, entry, dead)
+            return original_apply(self, entry, skipped)
         offsets = flight.indices if flight.indices is not None else tuple(range(len(flight.items)))
         flight = msgspec.structs.replace(flight, items=flight.items[::-1], indices=offsets[::-1])
-        done = original_apply(self, msgspec.structs.replace(entry, flight=flight), dead)
+        done = original_apply(self, msgspec.structs.replace(entry, flight=flight), skipped)
         last = len(done.results) - 1
         return ApplyResult(done.results[::-1], {last - offset: answer for offset, answer in done.repeats.items()})
 

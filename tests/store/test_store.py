@@ -998,7 +998,7 @@ class SqliteIdentityTests(SqliteCase):
         self.assertTrue(state.disk_id.startswith(NEW_DISK))
         self.assertEqual((state.was, state.last_seq), (was, 3))
         for word in words:
-            self.assertIn(word, state.doubt)
+            self.assertIn(word, state.untrusted_reason)
         self.assertEqual(tuple(dump(self.data_dir)), entries(1, 3))
         await self.check_trusted(state.disk_id, was)
         return state.disk_id
@@ -1006,7 +1006,7 @@ class SqliteIdentityTests(SqliteCase):
     async def check_trusted(self, disk_id: str, was: str = "") -> None:
         """Assert that the next start trusts the disk, and keeps ``disk_id``."""
         state = await self.reopened()
-        self.assertEqual((state.disk_id, state.was, state.doubt), (disk_id, was, ""))
+        self.assertEqual((state.disk_id, state.was, state.untrusted_reason), (disk_id, was, ""))
 
     def copy(self, name: str) -> None:
         """Copy the data directory, and switch to the copy."""
@@ -1092,7 +1092,7 @@ class SqliteIdentityTests(SqliteCase):
         make_format_1(self.path, entries(1, 3))
         store, state = self.open()
         self.assertFalse(state.disk_id.startswith(NEW_DISK), "the node would lose its vote")
-        self.assertEqual((state.was, state.doubt), (OLD_DISK, ""))
+        self.assertEqual((state.was, state.untrusted_reason), (OLD_DISK, ""))
         self.assertEqual((state.incarnation, state.promised_epoch, state.committed), (4, pair(1, 1), 3))
         store.persist(Persist(token=1, entries=entries(4, 5), promised_epoch=pair(2, 1)), lambda token: None)
         await store.close()

@@ -65,7 +65,7 @@ class SinkHost(Protocol):
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
         """Report an unannounced pause. ``loaded`` is true if the VM was restored from a VM snapshot."""
 
-    def doubt(self, evidence: str) -> None:
+    def mark_disk_untrusted(self, evidence: str) -> None:
         """Mark the node's disk as untrusted, for example because the VM was cloned.
 
         The cluster must then re-admit the node.
@@ -279,7 +279,7 @@ class ChangeSink:
         """See :meth:`txvbcast.interfaces.IChangeSink.doubted`."""
         if not self._closed:
             self.counters["doubted"] += 1
-            self._node.doubt(evidence)
+            self._node.mark_disk_untrusted(evidence)
 
     def stop_node(self, reason: str) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.stop_node`."""

@@ -107,8 +107,8 @@ class Transfer:
 
         :returns: True if the snapshot is complete. The caller must then call :meth:`advance`.
         """
-        if event.state is not None:
-            self.accept_snapshot(event.state)
+        if event.snapshot is not None:
+            self.accept_snapshot(event.snapshot)
             return True
         self.offset = event.offset
         context.send(self.source, self.fetch(context.now_s))

@@ -222,7 +222,7 @@ class DiskRegistry:
             witness=context.config.witness,
         )
 
-    def objection(self, peer: int, identity: Identity) -> str | None:
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Return the reason to reject a link from a peer with this identity, or None to accept it."""
         table, context = self.journal.table, self.context
         if identity.level < table.level:

@@ -122,7 +122,7 @@ class ReadSnapshot(msgspec.Struct, frozen=True):
 class ReceiveSnapshotChunk(msgspec.Struct, frozen=True):
     """Store a received snapshot chunk. The driver responds with ``SnapshotChunkStored`` once it is on disk."""
 
-    piece: SnapshotChunk
+    chunk: SnapshotChunk
 
 
 class RetainSnapshot(msgspec.Struct, frozen=True):
@@ -152,13 +152,13 @@ class Release(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Apply a committed entry. A fenced or duplicate flight (``dead``) occupies its seq but has no effect.
+    """Apply a committed entry. A fenced or duplicate flight (``skipped``) occupies its seq but has no effect.
 
     For this node's own flights, the driver retains the results until ``ReplyCommitted`` or ``ForgetResults``.
     """
 
     entry: Entry
-    dead: bool = False
+    skipped: bool = False
 
 
 class LevelReached(msgspec.Struct, frozen=True):
@@ -176,7 +176,7 @@ class LeaseMessageReceived(msgspec.Struct, frozen=True):
 
 
 class SubmissionSlice(msgspec.Struct, frozen=True):
-    """A range of ``count`` consecutive transactions within one client submission, starting at offset ``place``.
+    """A range of ``count`` consecutive transactions within one client submission, starting at ``offset``.
 
     :ivar ticket: the driver's id for the submission.
     :ivar in_doubt: the transactions were forwarded and the response was lost, so a later failure does not prove that
@@ -184,13 +184,13 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
     """
 
     ticket: int
-    place: int
+    offset: int
     count: int
     in_doubt: bool = False
 
     def part(self, begin: int, end: int) -> SubmissionSlice:
         """Return the sub-slice from ``begin`` up to ``end``, both relative to the start of this slice."""
-        return SubmissionSlice(self.ticket, self.place + begin, end - begin, self.in_doubt)
+        return SubmissionSlice(self.ticket, self.offset + begin, end - begin, self.in_doubt)
 
 
 class ReplyCommitted(msgspec.Struct, frozen=True):

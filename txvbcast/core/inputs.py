@@ -156,13 +156,13 @@ class SnapshotRead(msgspec.Struct, frozen=True):
 class SnapshotChunkStored(msgspec.Struct, frozen=True):
     """The response to a ``ReceiveSnapshotChunk`` effect: snapshot ``name`` is on disk up to ``offset``.
 
-    :ivar state: the snapshot, once it is complete and loaded.
+    :ivar snapshot: the snapshot, once it is complete and loaded.
     :ivar is_corrupt: the snapshot failed its checks, and all of it was discarded.
     """
 
     name: str
     offset: int
-    state: SnapshotInfo | None = None
+    snapshot: SnapshotInfo | None = None
     is_corrupt: bool = False
 
 
@@ -352,7 +352,7 @@ class StoredState(msgspec.Struct, frozen=True):
     :ivar absences: the retained absence records, oldest first.
     :ivar was: the ids that this disk has had since the log last registered it, separated by spaces.
     :ivar start: a random number that identifies this process.
-    :ivar doubt: the reason why the disk was given a new id at this startup, or an empty string.
+    :ivar untrusted_reason: the reason why the disk was given a new id at this startup, or an empty string.
     :ivar begin: entries up to this seq have been compacted.
     :ivar state: the names of the snapshot's files, in order, separated by spaces.
     :ivar may_bootstrap: whether this node may start a new cluster if its log is empty; otherwise it only joins one.
@@ -367,7 +367,7 @@ class StoredState(msgspec.Struct, frozen=True):
     absences: tuple[PastAbsence, ...] = ()
     was: str = ""
     start: int = 0
-    doubt: str = ""
+    untrusted_reason: str = ""
     begin: int = 0
     state: str = ""
     may_bootstrap: bool = True

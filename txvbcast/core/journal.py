@@ -470,9 +470,9 @@ class Journal:
         while self.applied < self.committed:
             seq = self.applied + 1
             entry = self._entries.pop(seq)
-            dead = False
+            skipped = False
             if entry.flight is not None:
-                dead = self.is_fenced(entry.flight, self.applied_table) or self.finished(entry.flight.id)
+                skipped = self.is_fenced(entry.flight, self.applied_table) or self.finished(entry.flight.id)
                 if self._flights.get(entry.flight.id) == seq:
                     del self._flights[entry.flight.id]
                 if entry.flight.id.origin not in self._seen:
@@ -483,7 +483,7 @@ class Journal:
                 if entry.members:
                     self._update_members()
             self.applied = seq
-            yield entry, dead
+            yield entry, skipped
 
     def _put(self, entry: Entry) -> None:
         if entry.seq != self.tail + 1:

@@ -221,7 +221,7 @@ class Replica:
             messages.MoveRefused: self.operator_requests.on_move_refused,
             messages.ChangeMember: self.membership.on_change,
             messages.ChangeRefused: lambda peer, message: self.membership.on_refused(message),
-            messages.Doubt: self._on_peers_doubt,
+            messages.Doubt: self._on_untrusted_report,
             messages.Inactive: self.members.on_inactive,
             messages.Confirmed: self.absence.on_answer,
             messages.Unsafe: self.absence.on_answer,
@@ -347,8 +347,8 @@ class Replica:
         self.mastership.core.highest_seen = self.journal.promised
         self.watch.masterless_since_s = now_s
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
-        if self.context.stored.doubt:
-            self.disks.notify_untrusted(self.context.stored.doubt)
+        if self.context.stored.untrusted_reason:
+            self.disks.notify_untrusted(self.context.stored.untrusted_reason)
         self.compaction.on_started()
 
     # --- the store, the network, the clock -------------------------------------------
@@ -497,7 +497,7 @@ class Replica:
         for peer in tuple(self.context.links):
             self._on_peer_down(inputs.PeerDown(peer, reason))
 
-    def _on_peers_doubt(self, peer: int, message: messages.Doubt) -> None:
+    def _on_untrusted_report(self, peer: int, message: messages.Doubt) -> None:
         if message.disk_id == self.context.disk_id:  # otherwise the disk already has a new id
             self._on_disk_untrusted(f"node {peer} reports: {message.reason}")
 
@@ -726,11 +726,11 @@ class Replica:
         """Apply the committed entries, and advance the flights, reads and votes that were waiting for them."""
         standings_changed = False
         level = self.journal.applied_table.level
-        for entry, dead in self.journal.take_applicable():
-            self.context.out.append(Apply(entry, dead))
+        for entry, skipped in self.journal.take_applicable():
+            self.context.out.append(Apply(entry, skipped))
             if entry.flight is not None:
                 self.proposals.on_applied(entry.flight.id)
-                if not dead:
+                if not skipped:
                     self.submissions.on_applied(entry.flight.id, entry.seq)
                 self.compaction.on_applied()
             else:

@@ -87,7 +87,7 @@ class WitnessSnapshots:
             return False
         if event.is_corrupt:
             self.name, self.offset = "", 0  # on_tick will try the next member, as it does after a timeout
-        elif event.state is None:
+        elif event.snapshot is None:
             self._ask()
         else:
             self.context.reach(CoverageProbe.SNAPSHOT_COPIED)

@@ -88,7 +88,7 @@ class Receiver(Protocol):
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         """Return whether the process with ``identity`` uses the disk that the log registers for member ``peer``."""
 
-    def objection(self, peer: int, identity: Identity) -> str | None:
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Return the reason for rejecting a peer with ``identity``, or None to accept it."""
 
     def conflict(self, peer: int, identity: Identity) -> str | None:

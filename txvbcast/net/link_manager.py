@@ -292,7 +292,7 @@ class LinkManager:
         """Return the IDs of the members that shut down cleanly and have not returned. This is only known with TLS."""
         return sorted(self._stopped)
 
-    def objections(self) -> dict[int, str]:
+    def link_problems(self) -> dict[int, str]:
         """Return, by member ID, why a running member's link was rejected or how its settings differ."""
         return self._rejections.all()
 
@@ -315,7 +315,7 @@ class LinkManager:
         ours = own_hello(self._config, self.receiver.identity(), self._members)
         return msgspec.structs.replace(ours, page_key=self.page_key)
 
-    def objection(self, theirs: Hello, dialled: int | None) -> str | None:
+    def rejection_reason(self, theirs: Hello, dialled: int | None) -> str | None:
         """Return the reason for rejecting a peer that sent ``theirs``, or None to accept it.
 
         :param dialled: the ID of the node that was dialled; None for an accepted connection.
@@ -329,13 +329,13 @@ class LinkManager:
         reason = check_hello(ours, theirs)
         if reason is None and dialled is None and theirs.node_id < ours.node_id:
             return f"node {theirs.node_id} dialled node {ours.node_id}, but only the member with the higher id may dial"
-        return reason or self.receiver.objection(theirs.node_id, identity_of(theirs))
+        return reason or self.receiver.rejection_reason(theirs.node_id, identity_of(theirs))
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
         """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
-        objection = self.encryption.objection(theirs, link.shown)
-        if objection is not None:
-            return HelloRefused(objection)
+        problem = self.encryption.rejection_reason(theirs, link.shown)
+        if problem is not None:
+            return HelloRefused(problem)
         if self._is_peer(link, theirs) and (conflict := self.receiver.conflict(theirs.node_id, identity_of(theirs))):
             return HelloRefused(conflict, diverged=own_hello(self._config, self.receiver.identity(), self._members))
         if theirs.cluster_id == self._config.cluster_id:
@@ -343,7 +343,7 @@ class LinkManager:
             if removal is not None:
                 return removal
             self._learn_members(theirs)
-        reason = self.objection(theirs, link.dialled)
+        reason = self.rejection_reason(theirs, link.dialled)
         if reason is not None:
             is_duplicate = theirs.node_id == self._config.node_id and self._up
             return HelloRefused(reason, rival_ms=self._linked_ms() if is_duplicate else msgspec.UNSET)
@@ -354,7 +354,7 @@ class LinkManager:
         """Return whether ``theirs`` is from another node of this cluster, and from the node expected on ``link``."""
         expected = link.peer or link.dialled or theirs.node_id
         is_other_node = theirs.cluster_id == self._config.cluster_id and self.node_id != theirs.node_id == expected
-        return is_other_node and self.encryption.objection(theirs, link.shown) is None
+        return is_other_node and self.encryption.rejection_reason(theirs, link.shown) is None
 
     def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
         """Notify the receiver that the logs have diverged, unless the report is not from the expected peer."""
@@ -419,9 +419,9 @@ class LinkManager:
             self._down(older, reason)
         self._up[link.peer] = link
         self._stopped.discard(link.peer)
-        objection = self._rejections.linked(hello)
-        if objection is not None:
-            self.log.warn("{objection}", objection=objection)
+        problem = self._rejections.linked(hello)
+        if problem is not None:
+            self.log.warn("{problem}", problem=problem)
         identity = identity_of(hello)
         self._duplicates.linked(link.peer, identity)
         if link.peer in self._refused:

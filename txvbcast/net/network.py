@@ -188,9 +188,9 @@ class Network:
         """Return the IDs of the members that shut down cleanly and have not returned. This is only known with TLS."""
         return self._links.stopped()
 
-    def objections(self) -> dict[int, str]:
+    def link_problems(self) -> dict[int, str]:
         """Return, by member ID, why a running member's link was rejected or how its settings differ."""
-        return self._links.objections()
+        return self._links.link_problems()
 
     def client_addresses(self) -> dict[int, str]:
         """Return each peer's client address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""

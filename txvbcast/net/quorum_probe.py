@@ -110,7 +110,7 @@ class QuorumProbe:
         """Return False: without a log, no peer's disk is known."""
         return False
 
-    def objection(self, peer: int, identity: Identity) -> str | None:
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Accept every peer of this cluster."""
         return None
 

@@ -88,7 +88,7 @@ class Encryption:
         why = f"node {self.node_id} has no certificate: add 'security:' to its configuration"
         return encode_frame(HelloRefused(why, node_id=self.node_id))
 
-    def objection(self, theirs: Hello, shown: Principal | None) -> str | None:
+    def rejection_reason(self, theirs: Hello, shown: Principal | None) -> str | None:
         """Return why to reject a peer whose certificate, or lack of TLS, is unacceptable; None to accept the peer.
 
         :param shown: the identity in the peer's certificate; None for a plaintext connection.

@@ -53,7 +53,7 @@ class AdminHost(Protocol):
     config: ProtocolConfig
     replica: Replica
     node_metrics: NodeMetrics
-    states: Snapshotter
+    snapshotter: Snapshotter
     absence_history: AbsenceHistory
     halted: bool
 
@@ -150,7 +150,7 @@ class Admin:
         checked = self._host.replica.sums.checks.last
         known = {
             "corruption_check": None if checked is None else checked.to_json(),
-            "state_on_disk": self._host.states.to_json(),
+            "state_on_disk": self._host.snapshotter.to_json(),
             "absences": self._host.absence_history.counters.documents(),
             "performed": self._host.node_metrics.performed,
         }

@@ -105,7 +105,7 @@ class Driver:
     :param on_step: called with each input and its effects before they are executed, for tracing.  May be reassigned.
     :param turn: the queue of calls for the end of a reactor turn, if it is shared.
     :param events: the event log to continue, or None to start a new one.
-    :ivar states: the node's snapshotter.
+    :ivar snapshotter: takes, loads and transfers snapshots.
     :ivar halted: whether :meth:`halt` has been called.
     """
 
@@ -144,7 +144,7 @@ class Driver:
         self._timers: dict[str, Timer] = {}
         self._stopper: Deferred[None] | None = None
         self._event_levels = EventLevels(lambda: self.replica.election.master_heard_s)
-        self.states = Snapshotter(
+        self.snapshotter = Snapshotter(
             config.node_id,
             resource_managers,
             store.states,
@@ -195,10 +195,10 @@ class Driver:
             effects.ResetLinks: lambda e: self._network.reset_links(e.reason),
             effects.MembersKnown: lambda e: self._network.know(e.members),
             effects.ReadLog: self._read_log,
-            effects.TakeSnapshot: lambda e: self.states.take_snapshot(e.prefix),
-            effects.ReadSnapshot: self.states.sender.read,
-            effects.ReceiveSnapshotChunk: lambda e: self.states.receiver.take(e.piece),
-            effects.RetainSnapshot: lambda e: self.states.retain_received(),
+            effects.TakeSnapshot: lambda e: self.snapshotter.take_snapshot(e.prefix),
+            effects.ReadSnapshot: self.snapshotter.sender.read,
+            effects.ReceiveSnapshotChunk: lambda e: self.snapshotter.receiver.take(e.chunk),
+            effects.RetainSnapshot: lambda e: self.snapshotter.retain_received(),
             effects.Install: self._install,
             effects.Prepare: self._prepare,
             effects.Release: lambda e: self.resource_managers.release(e.flight),
@@ -240,7 +240,7 @@ class Driver:
         if not stored.state and not stored.begin:
             return None
         try:
-            loaded = self.states.load(files)
+            loaded = self.snapshotter.load(files)
             if loaded.prefix.seq < stored.begin:
                 raise errors.CorruptStore(f"the snapshot ends at seq {loaded.prefix.seq}")
         except errors.StoreError as error:
@@ -259,7 +259,7 @@ class Driver:
         """
         if snapshot is None:
             return 0
-        self._step(self.states.begin_with(snapshot))
+        self._step(self.snapshotter.begin_with(snapshot))
         return snapshot.prefix.seq
 
     def start(self, chunks: Iterable[tuple[Entry, ...]]) -> None:
@@ -297,7 +297,7 @@ class Driver:
         self._submissions.halt()
         self._admin.halt()
         self.absences.halt()
-        self.states.stop()
+        self.snapshotter.stop()
         self._check.stop()
         self._stop_allowed(effects.StopAllowed())
 
@@ -353,9 +353,9 @@ class Driver:
         """Return the identity that this node presents on a new link."""
         return self.replica.identity
 
-    def objection(self, peer: int, identity: Identity) -> str | None:
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Return why a link to a peer with this identity is rejected, or None if it is accepted."""
-        return self.replica.disks.objection(peer, identity)
+        return self.replica.disks.rejection_reason(peer, identity)
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return why the peer's log conflicts with this node's, or None if they may link."""
@@ -406,7 +406,7 @@ class Driver:
 
     def _install(self, effect: effects.Install) -> None:
         self._check.abandon()
-        self.states.install()
+        self.snapshotter.install()
 
     def _read_log(self, effect: effects.ReadLog) -> None:
         def done(entries: tuple[Entry, ...]) -> None:
@@ -445,9 +445,9 @@ class Driver:
         self.resource_managers.prepare(effect.flight, done)
 
     def _apply(self, effect: effects.Apply) -> None:
-        result = self.resource_managers.apply(effect.entry, effect.dead)
+        result = self.resource_managers.apply(effect.entry, effect.skipped)
         flight = effect.entry.flight
-        if flight is None or effect.dead:
+        if flight is None or effect.skipped:
             return
         self.node_metrics.performed += len(flight.items)
         if result.starts_check:
@@ -464,7 +464,7 @@ class Driver:
         """
         self._step(inputs.PauseSeen(pause_s, evidence, loaded))
 
-    def doubt(self, evidence: str) -> None:
+    def mark_disk_untrusted(self, evidence: str) -> None:
         """Mark this node's disk as untrusted, because it may be a copy or rolled back.  The cluster re-admits it."""
         self._step(inputs.DiskUntrusted(evidence))
 

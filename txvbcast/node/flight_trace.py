@@ -26,8 +26,8 @@ def log_effects(event: Input, effects: Sequence[Effect]) -> None:
                 _log_flight("voting on flight {flight}: {count} transactions", flight)
             case Release(flight=name, reason=reason):
                 log.debug("released flight {flight}: {reason}", flight=flight_name(name), reason=reason)
-            case Apply(entry=entry, dead=dead) if entry.flight is not None:
-                done = "skipped fenced" if dead else "applied"
+            case Apply(entry=entry, skipped=skipped) if entry.flight is not None:
+                done = "skipped fenced" if skipped else "applied"
                 _log_flight(f"{done} flight {{flight}} at seq {{seq}}: {{count}} transactions", entry.flight, entry.seq)
             case ReplyCommitted(flight=name, seq=seq):
                 log.debug("replied to the clients of flight {flight} at seq {seq}", flight=flight_name(name), seq=seq)

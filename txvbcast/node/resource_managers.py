@@ -90,8 +90,8 @@ class ResourceManagers:
     def overload(self, labels: Iterable[Label]) -> str:
         """Return why a resource manager named in ``labels`` is rejecting new transactions, or an empty string."""
         for label in labels:
-            if label.rm in self._bounded and (objection := self._bounded[label.rm].objection):
-                return str(objection)
+            if label.rm in self._bounded and (reason := self._bounded[label.rm].objection):
+                return str(reason)
         return ""
 
     def outcome(self, request_id: str) -> Committed | None:
@@ -159,17 +159,17 @@ class ResourceManagers:
         """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
         self._applier.on_level(level, seq)
 
-    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
         """Apply a log entry to the resource managers.
 
-        If ``dead`` is true, the entry's flight is stale or a duplicate: it is aborted instead, and has no results.
+        If ``skipped`` is true, the entry's flight is stale or a duplicate: it is aborted instead, and has no results.
         """
         flight = entry.flight
         if flight is None:
             if entry.members and entry.members.min_revision is not UNSET:
                 self._applier.jump_revisions(entry.members.min_revision, entry.seq)
             return ApplyResult()
-        if dead:
+        if skipped:
             self._votes.settle(flight.id, frozenset())
             return ApplyResult()
         labels = labels_of(flight)

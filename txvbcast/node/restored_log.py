@@ -53,9 +53,9 @@ class RestoredLog:
         level_before = self._old.applied_table.level
         self._old.restore((entry,))
         self._old.commit(entry.seq)
-        ((_, dead),) = self._old.take_applicable()
+        ((_, skipped),) = self._old.take_applicable()
         level = self._old.applied_table.level
-        if entry.flight is None or dead:
+        if entry.flight is None or skipped:
             kept = MembersEntry(
                 (),
                 level=level if level > level_before else UNSET,

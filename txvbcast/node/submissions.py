@@ -148,15 +148,15 @@ def _report_committed(sink: OutcomeSink, part: SubmissionSlice, seq: int, index:
     start = index
     for duplicate in sorted(applied.repeats.keys() & range(index, end)) if applied.repeats else ():
         if start < duplicate:
-            sink.committed(part.place + start - index, seq, start, applied.results[start:duplicate])
-        place, response = part.place + duplicate - index, applied.repeats[duplicate]
+            sink.committed(part.offset + start - index, seq, start, applied.results[start:duplicate])
+        place, response = part.offset + duplicate - index, applied.repeats[duplicate]
         if isinstance(response, errors.Committed):
             sink.committed(place, response.seq, response.index, (response.result,))
         else:
             sink.failed((place,), response)
         start = duplicate + 1
     if start < end:
-        sink.committed(part.place + start - index, seq, start, applied.results[start:end])
+        sink.committed(part.offset + start - index, seq, start, applied.results[start:end])
 
 
 class SubmissionHost(Protocol):
@@ -319,7 +319,7 @@ class Submissions:
     def _report_forwarded(self, effect: effects.ReplyForwarded) -> None:
         sink = self._claim_sink(effect.tx_slice)
         if sink is not None:
-            sink.committed(effect.tx_slice.place, effect.seq, effect.index, effect.results)
+            sink.committed(effect.tx_slice.offset, effect.seq, effect.index, effect.results)
 
     def _submit_forwarded(self, effect: effects.SubmitForwarded) -> None:
         forward = effect.forward
@@ -354,7 +354,7 @@ class Submissions:
         if submission is None:
             return None
         submission.unanswered -= part.count
-        submission.answered.append(range(part.place, part.place + part.count))
+        submission.answered.append(range(part.offset, part.offset + part.count))
         if not submission.unanswered:
             del self._pending[part.ticket]
         return submission.sink
@@ -364,7 +364,7 @@ class Submissions:
             sink = self._claim_sink(part)
             if sink is not None:
                 reported = _as_unknown(error) if part.in_doubt else error
-                self._report_failed(sink, range(part.place, part.place + part.count), reported)
+                self._report_failed(sink, range(part.offset, part.offset + part.count), reported)
 
     def _report_failed(self, sink: OutcomeSink, places: Sequence[int], error: errors.SubmissionError) -> None:
         if not isinstance(sink, _PeerSink):  # the forwarding node counts its own clients' failures

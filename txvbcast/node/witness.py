@@ -56,10 +56,10 @@ class Witness(ResourceManagers):
     def release(self, fid: FlightId) -> None:
         """Do nothing, because a witness prepares nothing."""
 
-    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
         """Apply only the transactions for this witness's managers. Other nodes apply the rest and reply to clients."""
         flight = entry.flight
-        if flight is not None and not dead and any(label.rm in self._managers for label in flight.labels):
+        if flight is not None and not skipped and any(label.rm in self._managers for label in flight.labels):
             for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
                 if run.rm in self._managers:
                     self._applier.apply_run(run)

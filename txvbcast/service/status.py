@@ -25,7 +25,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "disk": None if disk is None else disk.to_json(),
         "configuration_differs": network.difference,
         "stopped": network.stopped(),
-        "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.objections().items()],
+        "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
         "http": [{"node_id": peer, "address": address} for peer, (address, _) in network.pages().items() if address],
         "plain_programs": [] if api is None else api.listeners.plain_programs(),
         "security": _security(components, network),

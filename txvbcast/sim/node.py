@@ -90,9 +90,9 @@ class WatchedResourceManagers(ResourceManagers):
         self._watch_restore(loaded.prefix.seq)
         super().restore(loaded)
 
-    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        self._watch(entry, dead)
-        return super().apply(entry, dead)
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+        self._watch(entry, skipped)
+        return super().apply(entry, skipped)
 
 
 class WatchedWitness(Witness):
@@ -106,9 +106,9 @@ class WatchedWitness(Witness):
     def restore(self, loaded: Loaded) -> None:
         self._watch_restore(loaded.prefix.seq)
 
-    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        self._watch(entry, dead)
-        return super().apply(entry, dead)
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+        self._watch(entry, skipped)
+        return super().apply(entry, skipped)
 
 
 class SimNode:
@@ -175,11 +175,11 @@ class SimNode:
         for hook in self._step_hooks:
             hook(self, event, wanted)
 
-    def _watch_apply(self, entry: Entry, dead: bool) -> None:
+    def _watch_apply(self, entry: Entry, skipped: bool) -> None:
         if entry.seq == len(self.world.applied) + 1:
             self.world.applied.append(entry)
         for hook in self._apply_hooks:
-            hook(self, entry, dead)
+            hook(self, entry, skipped)
 
     def _watch_restore(self, seq: int) -> None:
         for hook in self.world.watchers.of("on_restore"):
@@ -266,7 +266,7 @@ class SimNode:
         return self.driver.identity()
 
     def refuses(self, peer: int, identity: Identity) -> bool:
-        return bool(self.driver.removal_notice(peer) or self.driver.objection(peer, identity))
+        return bool(self.driver.removal_notice(peer) or self.driver.rejection_reason(peer, identity))
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return why the peer's log conflicts with this node's, or None."""

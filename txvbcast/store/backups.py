@@ -95,7 +95,7 @@ class Backups:
         :param without_quorum: record in the backup that no quorum confirmed this node to be up to date.
         """
         config, seq = self._config, self._driver.applied
-        snapshot = self._driver.states.pin_snapshot()
+        snapshot = self._driver.snapshotter.pin_snapshot()
         after = snapshot.prefix.seq if snapshot.deltas else 0
         self._store.pin_log(after)
         members = tuple(member.id for member in config.members)
@@ -109,7 +109,7 @@ class Backups:
         return backup
 
     def _unpin(self, snapshot: StoredSnapshot, after: int) -> None:
-        self._driver.states.unpin_snapshot(snapshot)
+        self._driver.snapshotter.unpin_snapshot(snapshot)
         self._store.unpin_log(after)
 
 

@@ -64,7 +64,7 @@ def _begin_incarnation(
     connection: apsw.Connection, path: Path, file: Mapping[str, str], machine: Mapping[str, str]
 ) -> StoredState:
     meta = database.with_end(database.read_meta(connection, path), path, segments.recover)
-    meta, doubt = disk_identity.identify(meta, file, machine)
+    meta, untrusted_reason = disk_identity.identify(meta, file, machine)
     meta = attrs.evolve(meta, incarnation=meta.incarnation + 1, begun=meta.incarnation + 1)
     connection.execute(absence_history.SCHEMA)
     database.replace_meta(connection, meta)
@@ -77,7 +77,7 @@ def _begin_incarnation(
         last_seq=database.last_seq(connection, meta),
         was=meta.was,
         start=1 + secrets.randbelow(U64_MAX),
-        doubt=doubt,
+        untrusted_reason=untrusted_reason,
         begin=meta.begin,
         state=meta.state,
     )

@@ -25,9 +25,9 @@ def identify(meta: Meta, file: Mapping[str, str], machine: Mapping[str, str]) ->
     :returns: the updated ``meta``, and why the disk is untrusted, or an empty string if it is trusted.
     """
     known = json.loads(meta.signs)
-    doubt = untrusted_reason(known, file, machine)
-    if doubt:
-        return _with_fresh_disk_id(meta, {**file, **machine}), doubt
+    reason = untrusted_reason(known, file, machine)
+    if reason:
+        return _with_fresh_disk_id(meta, {**file, **machine}), reason
     return attrs.evolve(_distinct_from_backups(meta), signs=json.dumps({**known, **file, **machine})), ""
 
 

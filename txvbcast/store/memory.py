@@ -31,7 +31,7 @@ class Disk:
 
     :ivar disk_id: the disk ID, which the simulation chooses.
     :ivar was: the space-separated earlier IDs of this disk.
-    :ivar doubt: why the next start will not trust this disk; empty if it will.
+    :ivar untrusted_reason: why the next start will not trust this disk; empty if it will.
     :ivar entries: the log; ``entries[k]`` has seq ``k + 1``. Compacted entries stay in the list, but cannot be read.
     :ivar begin: the last compacted seq.
     :ivar state: the space-separated names of the current snapshot's files.
@@ -45,7 +45,7 @@ class Disk:
 
     disk_id: str
     was: str = ""
-    doubt: str = ""
+    untrusted_reason: str = ""
     incarnation: int = 0
     promised_epoch: int = 0
     log_epoch: int = 0
@@ -72,15 +72,17 @@ class Disk:
             absences=tuple(self.absences),
             was=self.was,
             start=self.incarnation,
-            doubt=self.doubt,
+            untrusted_reason=self.untrusted_reason,
             begin=self.begin,
             state=self.state,
         )
 
     def copy(self, disk_id: str) -> Disk:
         """Return a copy of this disk with a new disk ID, as if the store had detected at startup that it is a copy."""
-        doubt = "the disk was replaced since the last start"
-        return attrs.evolve(self.backup(), disk_id=disk_id, was=renamed(self.was, self.disk_id), doubt=doubt)
+        untrusted_reason = "the disk was replaced since the last start"
+        return attrs.evolve(
+            self.backup(), disk_id=disk_id, was=renamed(self.was, self.disk_id), untrusted_reason=untrusted_reason
+        )
 
     def backup(self) -> Disk:
         """Return an exact copy of this disk, with the same disk ID, which a store cannot detect as a copy."""
@@ -215,7 +217,7 @@ class MemoryStore(BaseStore):
             raise StoreError(f"disk {disk.disk_id}: in use by an open store; close it or let it crash first")
         disk.held = True
         disk.incarnation += 1
-        state, disk.doubt = disk.stored(), ""
+        state, disk.untrusted_reason = disk.stored(), ""
         return cls(disk, clock, turn or EndOfTurnQueue(clock), delay, state, on_failure), state
 
     def __init__(

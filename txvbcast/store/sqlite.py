@@ -96,7 +96,7 @@ class SqliteStore(BaseStore):
     ) -> tuple[SqliteStore, StoredState]:
         """Open or create the store in ``data_dir``, and start a new incarnation.
 
-        A store that may be a copy gets a new disk ID, and ``doubt`` in the returned state gives the reason.
+        A store that may be a copy gets a new disk ID, and ``untrusted_reason`` in the returned state gives the reason.
 
         :param on_failure: called at most once, in the reactor thread, if the store fails. No operation completes after
             that, and the node must stop.

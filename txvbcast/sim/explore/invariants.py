@@ -128,29 +128,29 @@ class InvariantChecker:
         if entry.seq != expected:
             raise Violation(f"invariant 2: node {node_id} applies {entry.seq} after {expected - 1}")
         if entry.seq <= len(past.log):
-            if past.log[entry.seq - 1] != (entry, note.dead):
+            if past.log[entry.seq - 1] != (entry, note.skipped):
                 known = past.log[entry.seq - 1]
                 raise Violation(
-                    f"invariant 1: node {node_id} applies {entry} (fenced: {note.dead}) where another applied "
+                    f"invariant 1: node {node_id} applies {entry} (fenced: {note.skipped}) where another applied "
                     f"{known[0]} (fenced: {known[1]})"
                 )
             return past
-        if entry.flight is not None and not note.dead:
+        if entry.flight is not None and not note.skipped:
             self._check_new(past, node_id, entry)
         committed_in = (*past.committed_in, now.facts.log_epoch)
-        return attrs.evolve(past, log=(*past.log, (entry, note.dead)), committed_in=committed_in)
+        return attrs.evolve(past, log=(*past.log, (entry, note.skipped)), committed_in=committed_in)
 
     def _check_new(self, past: Past, node_id: int, entry: Entry) -> None:
         payloads = _payloads(entry)
-        for earlier, dead in past.log:
-            if not dead and set(payloads) & set(_payloads(earlier)):
+        for earlier, skipped in past.log:
+            if not skipped and set(payloads) & set(_payloads(earlier)):
                 raise Violation(f"invariant 5: {payloads} takes effect at {earlier.seq} and at {entry.seq}")
         for payload in payloads:
             if payload in past.aborted:
                 raise Violation(f"invariant 4: node {node_id} applies {payload!r}, which was reported as aborted")
 
     def _on_client_result(self, past: Past, node_id: int, note: ClientResult) -> Past:
-        effective = {payload: entry.seq for entry, dead in past.log if not dead for payload in _payloads(entry)}
+        effective = {payload: entry.seq for entry, skipped in past.log if not skipped for payload in _payloads(entry)}
         for payload in note.payloads:
             if note.seq is not None and effective.get(payload) != note.seq:
                 raise Violation(

@@ -168,7 +168,7 @@ class Applied:
     """An observation for the invariant checks: the node applied an entry."""
 
     entry: Entry
-    dead: bool
+    skipped: bool
 
 
 @attrs.frozen
@@ -275,7 +275,7 @@ class NodeStep:
             effects.Install: lambda effect: self.notes.append(InstalledSnapshot(effect.seq)),
             effects.SetTimer: self._set_timer,
             effects.Prepare: self._prepare,
-            effects.Apply: lambda effect: self.notes.append(Applied(effect.entry, effect.dead)),
+            effects.Apply: lambda effect: self.notes.append(Applied(effect.entry, effect.skipped)),
             effects.ReplyCommitted: lambda effect: self._record_result(effect.tx_slices, effect.seq),
             effects.ReplyAborted: lambda effect: self._record_result(effect.tx_slices, None),
             effects.ReplyOverloaded: lambda effect: self._record_result(effect.tx_slices, None),
@@ -351,7 +351,7 @@ class NodeStep:
         self._inputs.append(inputs.SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, 1, 0, b"s"))
 
     def _receive_chunk(self, effect: effects.ReceiveSnapshotChunk) -> None:
-        name = effect.piece.name
+        name = effect.chunk.name
         self._inputs.append(inputs.SnapshotChunkStored(name, 1, SnapshotInfo(SNAPSHOTS[name].prefix, name)))
 
     def _set_timer(self, effect: effects.SetTimer) -> None:

@@ -80,9 +80,9 @@ class Watched(ResourceManagers):
         super().__init__([manager])
         self._watch = watch
 
-    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        self._watch(Applied(entry, dead))
-        return super().apply(entry, dead)
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+        self._watch(Applied(entry, skipped))
+        return super().apply(entry, skipped)
 
 
 class HeldDisk:
