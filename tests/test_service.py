@@ -21,6 +21,7 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests import ROOT
+from tests.cluster.running import set_long_heartbeat_timeout
 from tests.api.native.test_protocol import Client
 from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
 from txvbcast.cli.init_files import write_cluster
@@ -98,6 +99,7 @@ class EmbeddedCase(unittest.TestCase):
         base_port, claim = claim_base_port(3)
         self.addCleanup(claim.close)
         paths = write_cluster(directory, 3, ["127.0.0.1"], base_port, "embedded", insecure=True)
+        set_long_heartbeat_timeout(paths)
         self.configs = [attrs.evolve(load(path), vms=(f"vm{k}",)) for k, path in enumerate(paths, 1)]
         self.registers = [Register() for _ in self.configs]
         self.services: list[Service] = []

@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
+from tests.cluster.running import set_long_heartbeat_timeout
 from tests.test_service import Register
 from txvbcast import Service
 from txvbcast.cli.init_files import write_cluster
@@ -82,6 +83,7 @@ class EmbeddedClusterCase(unittest.TestCase):
         base_port, claim = claim_base_port(size)
         self.addCleanup(claim.close)
         paths = write_cluster(self.folder / name, size, ["127.0.0.1"], base_port, name, insecure=True)
+        set_long_heartbeat_timeout(paths)
         for path in paths:
             path.write_text(f"{path.read_text()}\nsnapshot_every: {snapshot_every}\n")
         return paths

@@ -119,8 +119,13 @@ def common_master(nodes: Iterable[LocalNode]) -> int | None:
 
 def tolerate_stalls(cluster: LocalCluster) -> None:
     """Configure a long heartbeat timeout, so that a stall of the machine does not count as a node failure."""
-    for node in cluster.nodes.values():
-        with node.config.open("a") as config:
+    set_long_heartbeat_timeout(node.config for node in cluster.nodes.values())
+
+
+def set_long_heartbeat_timeout(configs: Iterable[Path]) -> None:
+    """Append the long heartbeat timeout to configuration files. Native clients adopt it as their silence timeout."""
+    for path in configs:
+        with path.open("a") as config:
             config.write(f"heartbeat: {{interval: 50ms, timeout: {LONG_TIMEOUT_S}s}}\n")
 
 
