@@ -273,10 +273,10 @@ class ServingTests(unittest.TestCase):
 class OptionTests(unittest.TestCase):
     def test_invalid_option_is_named_in_the_error(self) -> None:
         for options, words in (
-            ({"away": "maybe"}, "away: expected refuse or wait, got 'maybe'"),
+            ({"away": "maybe"}, "away: expected 'refuse' or 'wait', got 'maybe'"),
             ({"keep": "1KiB"}, "keep: expected a size of at least 1MiB, got '1KiB'"),
             ({"keep": 5}, "keep: expected a size of at least 1MiB, got 5"),
-            ({"kept": "1MiB"}, "expected away or keep, got kept"),
+            ({"kept": "1MiB"}, "unknown option kept; the options are 'away' and 'keep'"),
         ):
             with self.assertRaises(ConfigError) as caught:
                 loader.load(PluginConfig("journal", "program", options))

@@ -131,11 +131,11 @@ class SnapshotAndLogTests(VerifyCase):
     def test_log_that_ends_before_snapshot_is_detected(self) -> None:
         self.write("begin", 3)
         self.execute("DELETE FROM log")
-        self.check_found("the log ends at entry 3, but the snapshot is at 5")
+        self.check_found("the log ends at entry 3, but the snapshot is at entry 5")
 
     def test_gap_between_snapshot_and_log_is_detected(self) -> None:
         self.write("begin", 6)
-        self.check_found("the log begins after entry 6, but the snapshot is at 5")
+        self.check_found("the log begins after entry 6, but the snapshot is at entry 5")
 
     def test_compaction_during_verification_is_accepted(self) -> None:
         read_snapshot = verifying._read_snapshot

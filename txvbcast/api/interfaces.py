@@ -1,4 +1,4 @@
-"""The structural types through which the client-facing APIs use the driver and the key-value store."""
+"""The interfaces of the driver and the key-value store that the client-facing APIs depend on."""
 
 from __future__ import annotations
 
@@ -53,8 +53,9 @@ class ChangeHandle(Protocol):
 
     @property
     def go(self) -> Deferred[Any]:
-        """A Deferred that fires with a :class:`txvbcast.interfaces.Clearance` when the operation that pauses the node
-        may begin.
+        """A Deferred that fires when the node may be paused.
+
+        Its result is a :class:`txvbcast.interfaces.Clearance`.
         """
 
 
@@ -110,9 +111,7 @@ class ApiHost(Protocol):
 
     @property
     def serves_local_reads(self) -> bool:
-        """Whether this node may serve a local read from its own data, without first confirming that it is up to
-        date.
-        """
+        """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
@@ -137,7 +136,7 @@ class ApiHost(Protocol):
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
 
     def change_member(self, change: ChangeMember) -> Deferred[None]:
-        """Add, remove, promote or readdress a member."""
+        """Add, remove or promote a member, or change its address."""
 
     def status(self) -> dict[str, Any]:
         """Return the node's status, the body of ``GET /v1/status``."""
@@ -157,8 +156,10 @@ class ExternalManagerView(Protocol):
         """
 
     def register(self, life: str, holder: object, /) -> Any:
-        """Attach a client's connection ``holder`` to the registration with ID ``life``, or to a new one, and return the
-        registration.
+        """Register a client, or resume its earlier registration. Return the registration.
+
+        :param holder: the client's connection.
+        :param life: the ID of the registration to resume. If it is unknown, a new registration is created.
         """
 
     def leave(self, registration: Any, holder: object, /) -> None:
@@ -170,7 +171,7 @@ class ExternalManagerView(Protocol):
         """
 
     def cast(self, life: str, votes: Iterable[ProgramVote], /) -> None:
-        """Record the votes of the client whose registration has the ID ``life``."""
+        """Record a client's votes. ``life`` is the client's registration ID."""
 
 
 class LeaseControl(Protocol):
@@ -194,7 +195,7 @@ class BackupStreamSource(Protocol):
 
 
 class BackupProvider(Protocol):
-    """A source of backups of a node.  See :class:`txvbcast.store.backups.Backups`."""
+    """Creates backups of a node.  See :class:`txvbcast.store.backups.Backups`."""
 
     def begin(self, without_quorum: bool) -> BackupStreamSource:
         """Start a backup of everything that the node has applied.

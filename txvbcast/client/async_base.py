@@ -37,7 +37,7 @@ class AsyncLink(Protocol):
     def send(self, message: wire.ToNode) -> None:
         """Write a message to the transport immediately.
 
-        The client has already merged single submissions into batches.
+        No buffering is needed, because the client has already batched its transactions.
         """
 
     def disconnect(self) -> None:
@@ -206,7 +206,7 @@ class LoopClient(SessionDriver, AsyncKvCalls):
     # --- lifecycle --------------------------------------------------------------------------------
 
     def _enter(self) -> None:
-        """Start the session if this is the client's first call, or its first since the process forked."""
+        """Start the session on the client's first call, and again on the first call after a fork."""
         if not self._started:
             self._start_session(self._subscribers)
 

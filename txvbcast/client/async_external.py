@@ -1,4 +1,4 @@
-"""Run an external resource manager on an event loop, so that slow votes and snapshot uploads do not block it."""
+"""Run an external resource manager on an event loop. Slow votes and snapshot uploads run in the background."""
 
 from __future__ import annotations
 
@@ -36,9 +36,7 @@ class AsyncExternalManager:
         self._begin_task = begin_task
 
     async def serve(self, payload_bytes_max: Callable[[], int]) -> None:
-        """Fetch transactions from the node, and have the resource manager vote on or apply them, until the client is
-        closed.
-        """
+        """Fetch transactions and pass them to the resource manager to vote on or apply, until the client is closed."""
         runner = self._runner
         try:
             while True:

@@ -184,17 +184,19 @@ class AsyncKvCalls(ABC):
     async def serve(self, manager: IResourceManager) -> None:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
-        Returns when the client is closed. The nodes must configure it with ``plugin: program`` (see
-        ``docs/development/resource-managers.md``). Its ``prepare`` may return an awaitable.
+        Returns when the client is closed. The nodes must configure the resource manager with ``plugin: program`` (see
+        ``docs/development/resource-managers.md``). ``manager.prepare`` may return an awaitable.
 
-        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match theirs.
+        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match their
+            log.
         """
         runner = AsyncExternalManager(manager, self._run, self._ask, self._begin_task)
         await runner.serve(self._payload_bytes_max)
 
     async def _run(self, flow: Flow[T]) -> T:
-        """Run a multi-step operation from :mod:`txvbcast.client.recipes`: execute each request that the generator
-        yields, and return its result.
+        """Run a multi-step operation from :mod:`txvbcast.client.recipes`, and return its result.
+
+        The operation is a generator that yields the requests to execute.
         """
         answer: Any = None
         error: SubmissionError | None = None
@@ -268,9 +270,7 @@ class Lease:
 
     @property
     def lost(self) -> str:
-        """The reason why this lease may have expired despite automatic renewal, or an empty string if no loss has been
-        detected.
-        """
+        """The reason why this lease may have been lost, or an empty string if no loss has been detected."""
         return self._schedule.lost
 
     async def keep_alive(self) -> None:
@@ -343,7 +343,7 @@ class Lock:
     async def __aenter__(self) -> Lock:
         """Acquire the lock.
 
-        :raises Aborted: the lock was not free in time.
+        :raises Aborted: the lock could not be acquired in time.
         """
         until_s = None if self._wait_s is None else time.monotonic() + self._wait_s
         lease = self._lease = await self._client.lease(self._ttl_s, self._timeout_s, self._rm)

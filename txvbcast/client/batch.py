@@ -71,7 +71,7 @@ class Batch:
         self.states[start:end] = bytes((state,)) * (end - start)
 
     def drop_payloads(self, offset: int, count: int) -> int:
-        """Drop the payloads of ``count`` reported transactions starting at ``offset``, and return their total size."""
+        """Free the payloads of ``count`` completed transactions starting at ``offset``, and return their total size."""
         if count == self.unreported:
             size, self.payloads = self.payload_bytes, []
         else:
@@ -82,12 +82,12 @@ class Batch:
         return size
 
     def may_commit(self, offset: int) -> bool:
-        """Return whether the transaction at ``offset`` may still commit as a result of having been sent earlier."""
+        """Return whether an earlier attempt may still commit the transaction at ``offset``."""
         return bool(self.doubts[offset]) or any(attempt.waits(offset) for attempt in self.attempts)
 
     @property
     def first_unreported(self) -> int:
-        """The offset of the first transaction whose outcome has not been reported. There must be one."""
+        """The offset of the first transaction without a reported outcome. The batch must have such a transaction."""
         return min(offset for state in (QUEUED, SENT, HELD) if (offset := self.states.find(state)) >= 0)
 
 

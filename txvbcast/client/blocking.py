@@ -281,10 +281,11 @@ class Client:
     def serve(self, manager: IResourceManager) -> None:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
-        Returns when another thread closes the client. The nodes must configure it with ``plugin: program`` (see
-        ``docs/development/resource-managers.md``).
+        Returns when another thread closes the client. The nodes must configure the resource manager with ``plugin:
+        program`` (see ``docs/development/resource-managers.md``).
 
-        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match theirs.
+        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match their
+            log.
         """
         runner = ExternalManagerRunner(manager)
         try:
@@ -306,8 +307,9 @@ class Client:
             runner.release()
 
     def run(self, flow: Flow[T]) -> T:
-        """Run a multi-step operation from :mod:`txvbcast.client.recipes`: execute each request that the generator
-        yields, and return its result.
+        """Run a multi-step operation from :mod:`txvbcast.client.recipes`, and return its result.
+
+        The operation is a generator that yields the requests to execute.
         """
         answer: Any = None
         error: SubmissionError | None = None

@@ -283,7 +283,7 @@ class BlockingDriver(SessionDriver):
         if self._closed:
             raise ClientClosed(CLOSED)
         if self._busy:
-            raise RuntimeError("a signal handler called this client during another call: give it its own client")
+            raise RuntimeError("a signal handler called this client during another call; use a separate client there")
         if not self._started:
             self._start_session(self._subscribers)
 
@@ -321,7 +321,7 @@ class BlockingDriver(SessionDriver):
                 self._waiters[0].woken.notify()  # that thread takes over polling
 
     def _poll(self, until_s: float | None) -> None:
-        """Poll once on behalf of all waiting threads. Other threads may submit while this one blocks."""
+        """Poll the sockets once on behalf of all waiting threads. Other threads may submit requests meanwhile."""
         times = [time_s for time_s in (self._timer_s, until_s) if time_s is not None]
         timeout_s = max(0.0, min(times) - self._now_s()) if times else None
         interrupted, self._poller = self._poller, threading.get_ident()

@@ -90,9 +90,7 @@ class Lease:
 
     @property
     def lost(self) -> str:
-        """The reason why this lease may have expired despite automatic renewal, or an empty string if no loss has been
-        detected.
-        """
+        """The reason why this lease may have been lost, or an empty string if no loss has been detected."""
         return self._schedule.lost
 
     def keep_alive(self) -> None:
@@ -164,7 +162,7 @@ class Lock:
     def __enter__(self) -> Lock:
         """Acquire the lock.
 
-        :raises Aborted: the lock was not free in time.
+        :raises Aborted: the lock could not be acquired in time.
         """
         until_s = None if self._wait_s is None else time.monotonic() + self._wait_s
         lease = self._lease = self._client.lease(self._ttl_s, self._timeout_s, self._rm)

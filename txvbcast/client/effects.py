@@ -58,16 +58,16 @@ class SetTimer(msgspec.Struct, frozen=True):
 
 
 class Using(msgspec.Struct, frozen=True):
-    """A notice that requests now go to node ``node_id``.
+    """A notification that the client now sends its requests to node ``node_id``.
 
-    If that is 0, requests are queued until a node is available.
+    If ``node_id`` is 0, requests are queued until a node is available.
     """
 
     node_id: int
 
 
 class AllRefused(msgspec.Struct, frozen=True):
-    """A notice that every known address has rejected this client, so that retrying is unlikely to help."""
+    """A notification that every known node has rejected this client, so retrying is unlikely to help."""
 
     reason: str
 
@@ -108,7 +108,7 @@ class DeliverResponse(msgspec.Struct, frozen=True):
 
 
 class DeliverQueryFailed(msgspec.Struct, frozen=True):
-    """The failure of a query."""
+    """A notification that a query has failed."""
 
     ticket: int
     failure: CallFailure
@@ -139,7 +139,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class DeliverEvent(msgspec.Struct, frozen=True):
-    """An event for a subscriber."""
+    """An event to deliver to a subscriber."""
 
     ticket: int
     event: Event

@@ -59,9 +59,9 @@ class EventCursor:
         return self.since
 
     def on_following(self, message: Following) -> None:
-        """Record the position from which the node has confirmed that it resumes the stream.
+        """Record the position at which the node has resumed the event stream.
 
-        If the cursor had no log position, duplicates continue to be detected by timestamp.
+        If no log position was known at the failover, duplicate events are still detected by their timestamps.
         """
         self.by_clock = self.by_clock and not self.place.seq
         self.place = message.place
@@ -88,9 +88,9 @@ class EventCursor:
         return event.time_s <= self.last_event_s - overlap_s
 
     def _is_duplicate(self, details: EventDetails) -> bool:
-        """Return whether the node used before the failover already reported this event.
+        """Return whether this event was already delivered before the failover.
 
-        A lagging node may emit it again.
+        The new node may report such an event again if it is lagging.
         """
         if details.kind == "master_changed":
             return details.epoch < self.since.epoch

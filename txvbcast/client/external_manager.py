@@ -43,7 +43,7 @@ class _Pending(enum.Enum):
 
 
 class ExternalManagerRunner:
-    """The progress of an external resource manager: its applied position, pending votes and incoming snapshot.
+    """Drives an external resource manager, and tracks its applied seq, pending votes and incoming snapshot.
 
     :raises TypeError: ``manager`` lacks a valid ``name`` or ``applied_seq``.
     """
@@ -85,8 +85,8 @@ class ExternalManagerRunner:
     def release(self) -> None:
         """Abort all prepared transactions.
 
-        Called when the client gets a new registration with a node or stops serving, because it will then never be told
-        whether they were aborted.
+        Called when the client gets a new registration from a node or stops serving. In both cases, the node will no
+        longer send it aborts for these transactions.
         """
         for key in (*self._pending, *self._prepared):
             self._abandon(key)
@@ -216,9 +216,9 @@ def next_work(runner: ExternalManagerRunner) -> Flow[wire.Work]:
 def offer_snapshot(
     runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int
 ) -> Flow[Iterator[SubmitStep]]:
-    """Offer the nodes a snapshot of the external resource manager.
+    """Offer to upload a snapshot of the external resource manager.
 
-    Return the submissions that upload its chunks in order, or an empty iterator if the nodes decline the offer.
+    Return an iterator over the submissions that upload the chunks. It is empty if the nodes decline the offer.
     """
     sender, rm = secrets.token_urlsafe(9), state_manager(runner.rm)
     taken = yield from _submit_until_committed(

@@ -52,7 +52,7 @@ _CLASSES: Final[dict[FailureKind, type[SubmissionError]]] = {
 
 @attrs.frozen
 class CallFailure:
-    """The description of a failed call, which is turned into an exception on demand.
+    """The details of a failed call, from which an exception is created when needed.
 
     :ivar closed: whether the client was closed before anything was sent.
     """

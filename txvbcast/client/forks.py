@@ -1,4 +1,4 @@
-"""Fork support: a client in a child process leaves its connections to the parent and starts a new session.
+"""Fork support: after a fork, the child's client abandons the inherited connections and starts a new session.
 
 Parent and child share sockets and epoll instances. The child must not read from such a socket, shut it down or remove
 it from an epoll instance, because that would also affect the parent.
@@ -45,7 +45,7 @@ def disown(sock: socket.socket) -> None:
 
 
 def give_own_epoll(reactor: Any) -> None:
-    """Replace the epoll instance that the reactor shares with the parent process by a new one.
+    """Give a forked child's reactor its own epoll instance, instead of the one that it shares with the parent.
 
     Twisted has no public way to reach that instance, so this reads the private ``_poller``. Without the replacement,
     closing a connection in the child would remove it from the parent's reactor.

@@ -52,10 +52,9 @@ class LeaseKeepAlive:
         self.lost = reason
 
     def on_failed(self, asked_s: float, reason: str) -> None:
-        """Record that a renewal requested at ``asked_s`` failed without showing that the lease is gone, and schedule a
-        retry.
+        """Record that a renewal sent at ``asked_s`` has failed, and schedule a retry.
 
-        The lease is considered lost only if that request was sent after the TTL had passed. A client whose machine was
+        The lease is considered lost only if that renewal was sent after the TTL had passed. A client whose machine was
         paused thus gets one more try, because the cluster may have suspended the lease during the pause.
         """
         self._next_s = asked_s + min(RETRY_DELAY_S, self._ttl_s / 3)

@@ -91,7 +91,7 @@ class WatchCursor:
         self._part: tuple[KeyInfo, ...] = ()  # keys of an entry that spans several responses
 
     def add(self, answer: wire.Changes) -> None:
-        """Queue the changes in a node's response, and update ``question`` to the query for the changes that follow.
+        """Queue the changes in a node's response, and set ``question`` to the next query to send.
 
         :raises HistoryCompacted: the requested changes are no longer in the key history.
         """

@@ -76,7 +76,7 @@ class NodeLink:
         return not self.outstanding and not any(query.awaited for query in self.queries.values())
 
     def check_s(self) -> float:
-        """Return the time at which this connection must be pinged or dropped if the node stays silent until then."""
+        """Return the time at which this connection must be pinged or dropped if the node stays silent."""
         if self.state in (LinkState.DIALLING, LinkState.GREETING):
             return self.since_s + WELCOME_S
         if self.pinged_s is not None:

@@ -67,7 +67,7 @@ class LinkPool:
     # --- link lifecycle ------------------------------------------------------------------
 
     def on_opened(self, link: NodeLink) -> None:
-        """Send the greeting on a newly established connection."""
+        """Send ClientHello on a newly established connection."""
         link.state = LinkState.GREETING
         link.standby = self.in_use is not None
         self._out.append(Send(link.number, msgspec.structs.replace(self._hello, standby=link.standby)))
@@ -100,7 +100,7 @@ class LinkPool:
         link.target.answered(welcome.node_id)
 
     def _mismatch(self, welcome: Welcome) -> str:
-        """Return why the node has the wrong protocol version or cluster, or an empty string."""
+        """Return an error message if the node's protocol version or cluster ID is wrong, otherwise an empty string."""
         if welcome.version != VERSION:
             return f"node {welcome.node_id} uses protocol version {welcome.version}, but this client uses {VERSION}"
         if self.cluster_id and welcome.cluster_id != self.cluster_id:
@@ -108,7 +108,10 @@ class LinkPool:
         return ""
 
     def _unusable(self, welcome: Welcome) -> str:
-        """Return why the node that sent ``welcome`` cannot be used now or is already connected, or an empty string."""
+        """Return the reason for not using a new connection, or an empty string if it can be used.
+
+        It is not used if the node does not accept transactions, or if the client is already connected to that node.
+        """
         if not welcome.serving and (not welcome.passes_on or self.of_state(LinkState.READY)):
             return f"node {welcome.node_id} is not accepting transactions"
         if any(other.node_id == welcome.node_id for other in self.of_state(LinkState.READY, LinkState.SPARE)):
@@ -168,14 +171,15 @@ class LinkPool:
         return self.in_use
 
     def _last_resort(self) -> list[NodeLink]:
-        """Return the connections to nodes that only forward requests, provided that every other address has failed."""
+        """Return the connections to nodes that only forward requests to other nodes.
+
+        They are a last resort, so the result is empty unless every other address has failed.
+        """
         spare = self.of_state(LinkState.SPARE)
         return spare if self.targets.all_failed({link.target for link in spare}) else []
 
     def _leave_spare(self, now_s: float) -> None:
-        """Drain the connections to nodes that only forward requests, now that a node that serves them itself is
-        available.
-        """
+        """Drain the connections to nodes that only forward requests, because a fully serving node is now available."""
         for link in self.of_state(LinkState.SPARE):
             link.state = LinkState.LEAVING
             link.target.leaves(now_s, f"node {link.node_id} is not normal")
@@ -195,7 +199,7 @@ class LinkPool:
         self._out.append(Send(link.number, Ping(self._pings, link.standby)))
 
     def dial(self, now_s: float) -> None:
-        """Start connection attempts until there are enough links."""
+        """Start connection attempts until the client has enough connections, including a standby for failover."""
         while self._may_dial(now_s):
             target = self.targets.best(now_s, *self._taken())
             if target is None:
@@ -234,7 +238,7 @@ class LinkPool:
         return lost
 
     def on_process_paused(self, now_s: float) -> None:
-        """Restart all link timeouts after this process was paused, since the silence was not the nodes' fault."""
+        """Restart all connection timeouts, so that a pause of this process is not mistaken for a node failure."""
         for link in self._links.values():
             link.since_s = link.heard_s = now_s
             link.busy_s = now_s if link.busy_s is not None else None

@@ -86,7 +86,7 @@ class Queries:
             self._unsubscribe(link, query)
 
     def _unsubscribe(self, link: NodeLink, *unwanted: Query) -> None:
-        """Cancel the subscriptions and long polls among ``unwanted`` on ``link``."""
+        """Tell the node on ``link`` to cancel the subscriptions and long polls in ``unwanted``."""
         for number, query in tuple(link.queries.items()):
             if query in unwanted and not query.awaited:
                 del link.queries[number]
@@ -133,7 +133,7 @@ class Queries:
             self._out.append(DeliverQueryFailed(query.ticket, CallFailure(message.kind, message.reason)))
 
     def on_following(self, link: NodeLink, message: wire.Following) -> None:
-        """Record the position from which the node will send a subscription's events."""
+        """Record the position at which the node starts a subscription's event stream."""
         query = link.queries.get(message.query)
         if query is not None:
             query.progress.on_following(message)

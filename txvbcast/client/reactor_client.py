@@ -124,7 +124,7 @@ class _Link(Protocol):
     def send(self, message: wire.ToNode) -> None:
         """Write a message to the transport immediately.
 
-        The client has already merged single submissions into batches.
+        No buffering is needed, because the client has already batched its transactions.
         """
         send(self.transport, encode_frame(message))
 
@@ -269,7 +269,7 @@ class Client(LoopClient):
         return begun.cancel
 
     def _using(self, effect: effects.Using) -> None:
-        log.info("node in use: {node_id}", node_id=effect.node_id or "none")
+        log.info("active node changed to {node_id}", node_id=effect.node_id or "none")
         super()._using(effect)
 
     # --- connections -----------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 @attrs.frozen
 class SubmitStep:
-    """A request, yielded by a multi-step operation, to submit a transaction.
+    """A step in a multi-step operation that submits a transaction.
 
     The client sends back the Committed result.
     """
@@ -57,7 +57,7 @@ class SubmitStep:
 
 @attrs.frozen
 class QueryStep:
-    """A request, yielded by a multi-step operation, to send a query. A timeout of None means no limit."""
+    """A step in a multi-step operation that sends a query. A timeout of None means no limit."""
 
     message: QueryMessage
     timeout_s: float | None
@@ -65,7 +65,7 @@ class QueryStep:
 
 @attrs.frozen
 class SleepStep:
-    """A request, yielded by a multi-step operation, to wait for ``delay_s`` seconds."""
+    """A step in a multi-step operation that waits for ``delay_s`` seconds."""
 
     delay_s: float
 
@@ -170,8 +170,7 @@ def _transaction(conditions: Sequence[Compare], then: Sequence[KeyStep], otherwi
 
 
 def _all(name: str, given: object, kinds: tuple[type, ...], makers: str) -> tuple[Any, ...]:
-    """Check that every item of the argument ``given`` is an instance of one of ``kinds``, and return the items as a
-    tuple.
+    """Check that every item in ``given`` is an instance of one of ``kinds``, and return the items as a tuple.
 
     :param name: the argument's name, for error messages.
     :param makers: the names of the functions that build valid items, for error messages.
@@ -243,8 +242,9 @@ def lock_name(name: object) -> str:
 
 @attrs.frozen
 class LockClaim:
-    """One client's request for a lock, represented by a leased key under the lock's name. The oldest such key holds the
-    lock.
+    """A client's request for a lock.
+
+    Each request is a leased key under the lock's name, and the oldest key holds the lock.
 
     ``etcdctl lock`` and ``vbcast kv lock`` use the same keys, so they and this client exclude each other.
 
@@ -265,10 +265,10 @@ class LockClaim:
 
 
 def acquire(claim: LockClaim, timeout_s: float, left_s: Callable[[], float | None]) -> Flow[int]:
-    """Wait until ``claim`` holds the lock. Return the fencing token, which is the create revision of its key.
+    """Wait until ``claim`` holds the lock, and return the fencing token: the create revision of the claim's key.
 
     :param left_s: returns the remaining time to wait, or None for no limit.
-    :raises Aborted: the lock was not free in time, or the lease has expired.
+    :raises Aborted: the lock could not be acquired in time, or the lease has expired.
     """
     listing = steps.items(f"{claim.name}/")
     put = steps.put(claim.key, claim.holder, claim.lease)
@@ -280,13 +280,16 @@ def acquire(claim: LockClaim, timeout_s: float, left_s: Callable[[], float | Non
         wait_s = left_s()
         if wait_s is not None and wait_s <= 0:
             who = before.value.decode(errors="replace") or f"the key {before.key}"
-            raise Aborted(f"the lock {claim.name!r} is not free: held or claimed earlier by {who}")
+            raise Aborted(f"the lock {claim.name!r} is not free: {who} is ahead in the queue")
         yield from _wait(claim, before.key, done.seq + 1, wait_s)
         done = yield from transact(claim.rm, (), [listing], (), timeout_s)
 
 
 def _queue_position(claim: LockClaim, found: StepAnswer) -> tuple[int, KeyInfo | None]:
-    """Return a claim's fencing token and the key just ahead of it in the queue, or None if it holds the lock."""
+    """Return a lock claim's fencing token, and the key just ahead of the claim in the lock's queue.
+
+    The key is None if the claim holds the lock.
+    """
     assert isinstance(found, FoundKeys)
     if found.more:
         raise Aborted(f"too many clients are waiting for the lock {claim.name!r}")
@@ -298,7 +301,7 @@ def _queue_position(claim: LockClaim, found: StepAnswer) -> tuple[int, KeyInfo |
 
 
 def _wait(claim: LockClaim, key: str, first: int, wait_s: float | None) -> Flow[None]:
-    """Wait until ``key`` may have changed, the time is up, or the claim's own lease may have expired."""
+    """Wait for a change to ``key``. Return early on timeout, or if the lock claim's lease may have expired."""
     longest_s = claim.ttl_s if wait_s is None else min(wait_s, claim.ttl_s)
     try:
         yield QueryStep(wire.AskChanges(1, claim.rm, key, first), longest_s)

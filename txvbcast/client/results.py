@@ -187,7 +187,10 @@ def key_value(values: wire.Values) -> KeyValue | None:
 
 
 def committed_or_none(outcome: wire.Outcome) -> Committed | None:
-    """Convert the response to AskOutcome. None means that the outcome is unknown, not that it was aborted."""
+    """Convert the response to an AskOutcome query.
+
+    None means that the outcome is unknown, and does not imply an abort.
+    """
     return Committed(outcome.seq, outcome.index, outcome.result) if outcome.seq else None
 
 

@@ -114,8 +114,9 @@ class Session:
 
     @property
     def done(self) -> int:
-        """The highest transaction number up to which the client needs no more results, so that nodes may discard
-        them.
+        """The transaction number up to which the client has received all the results that it needs.
+
+        Nodes may discard those results.
         """
         return self._transactions.done()
 
@@ -157,13 +158,15 @@ class Session:
 
     def _check(self, payloads: tuple[bytes, ...], names: tuple[str, ...] | None) -> None:
         if not payloads:
-            raise ValueError("there is nothing to submit")
+            raise ValueError("no transactions to submit: the list of payloads is empty")
         if names is not None and len(names) != len(payloads):
             raise ValueError(f"got {len(names)} request IDs for {len(payloads)} payloads")
         self.check_lengths(max(map(len, payloads)), names or ())
 
     def check_lengths(self, payload_bytes: int, request_ids: Iterable[str]) -> None:
-        """Check lengths locally, because a node would reject the whole message, including its other transactions.
+        """Check the lengths of a payload and its request ID before sending them.
+
+        A node would reject the whole message, including the other transactions in it.
 
         :raises BadRequest: the payload exceeds the cluster's limit, or a request ID is empty or too long.
         """
@@ -188,7 +191,7 @@ class Session:
         return self._effects(now_s)
 
     def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None = None) -> list[Effect]:
-        """Subscribe to events, starting now or after the event that the connected node numbered ``after``.
+        """Subscribe to events, starting now or after the event with ID ``after`` on the connected node.
 
         :param wall_s: the current wall-clock time in seconds since the Unix epoch, for comparison with event times.
         :raises TypeError: ``after`` is not an integer.
@@ -230,7 +233,7 @@ class Session:
         return self._update_links(now_s)
 
     def refused(self, now_s: float, number: int, reason: str) -> list[Effect]:
-        """Handle a connection on which the client or the node rejected the other, as in a failed TLS handshake.
+        """Handle a connection that either side has rejected, for example in the TLS handshake.
 
         Retrying soon would fail again, so the address gets a long backoff.
         """
@@ -254,7 +257,9 @@ class Session:
     def _received(self, now_s: float, link: NodeLink, message: wire.ClientMessage) -> list[Effect]:
         greeted = link.state is not LinkState.GREETING
         if greeted == isinstance(message, wire.Welcome) and not isinstance(message, wire.Refused):
-            raise RemoteProtocolError(f"{type(message).__name__} came {'after' if greeted else 'before'} Welcome")
+            raise RemoteProtocolError(
+                f"unexpected {type(message).__name__} message {'after' if greeted else 'before'} the handshake"
+            )
         match message:
             case wire.Committed():
                 self._transactions.on_committed(link, message)
@@ -289,11 +294,13 @@ class Session:
                 self._links.on_leaving(now_s, link, message)
                 return self._update_links(now_s)
             case _:
-                raise RemoteProtocolError(f"a node sent {type(message).__name__}, which only clients send")
+                raise RemoteProtocolError(
+                    f"received a {type(message).__name__} message from a node, but only clients may send it"
+                )
         return self._answered(now_s, link)
 
     def _answered(self, now_s: float, link: NodeLink) -> list[Effect]:
-        """Send queued transactions after a response on ``link`` may have freed capacity."""
+        """Send queued transactions, because a response on ``link`` may have made room for more."""
         if link.idle:
             link.busy_s = None
             if link.leaving:
@@ -340,8 +347,9 @@ class Session:
         self._queries.on_lost(link)
 
     def _update_links(self, now_s: float) -> list[Effect]:
-        """Choose the connection to use after the connections have changed, open more if needed, and return the
-        effects.
+        """Choose the active connection, open more connections if needed, and return the resulting effects.
+
+        Called whenever the set of connections changes.
         """
         if self._closed:
             return self._drain_effects()

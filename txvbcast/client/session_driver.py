@@ -74,7 +74,7 @@ def new_lease_id() -> int:
 
 
 def describe_holder() -> str:
-    """Describe this process as a lock holder, for clients that are waiting for the lock."""
+    """Return a description of this process, to show to other clients that are waiting for a lock that it holds."""
     return f"{socket.gethostname()}, process {os.getpid()}"
 
 
@@ -156,7 +156,7 @@ class SessionDriver:
 
 
 def _explain_protocol_error(error: RemoteProtocolError, data: bytes) -> str:
-    """Explain a protocol error, and recognize from ``data`` if the client has reached an HTTP port."""
+    """Return a message for a protocol error, with a hint if ``data`` shows that the client reached an HTTP port."""
     if data.startswith(b"HTTP/"):
         return f"this is an HTTP port (a node's listen.http?), but the client needs {CLIENTS.port}"
     return str(error)

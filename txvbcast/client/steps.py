@@ -22,7 +22,7 @@ def when(
 ) -> Compare:
     """Build a condition on one attribute of a key, or of every key that starts with ``prefix``.
 
-    Give exactly one of the attributes ``version``, ``revision``, ``create_revision``, ``writes``, ``lease`` and
+    Specify exactly one of the attributes ``version``, ``revision``, ``create_revision``, ``writes``, ``lease`` and
     ``value``. For a missing key, all numeric attributes are 0, and no condition on ``value`` holds.
 
     :param relation: ``=``, ``!=``, ``<`` or ``>``.

@@ -1,4 +1,4 @@
-"""The addresses that a client can dial: those that the application gave, and those discovered from nodes."""
+"""The addresses that a client can dial, both supplied by the application and discovered from nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TARGETS_MAX: Final = 1024
 class DialTarget:
     """One address that a client can dial, with its backoff state.
 
-    :ivar given: whether the application gave the address, as opposed to a node.
+    :ivar given: True if the application supplied the address, and False if it was discovered from a node.
     :ivar node_id: the ID of the node at the address, or 0 if unknown.
     :ivar rank: the dial order, lowest first.
     :ivar failures: the number of failures since the last Welcome.
@@ -108,7 +108,7 @@ class DialTargets:
         return TARGETS_MAX + crc32(f"{self._session} {address}".encode())
 
     def best(self, now_s: float, taken: set[DialTarget], node_ids: set[int]) -> DialTarget | None:
-        """Return the address to dial next, or None. Addresses in ``taken`` or of the nodes ``node_ids`` are skipped."""
+        """Return the address to dial next, or None. Skip the addresses in ``taken`` and the nodes in ``node_ids``."""
         free = [
             target
             for target in self._all.values()
@@ -126,7 +126,7 @@ class DialTargets:
         return min(times, default=None)
 
     def all_failed(self, but: set[DialTarget]) -> bool:
-        """Return whether the last attempt failed for every address that is not in ``but``."""
+        """Return whether the last attempt failed for every address, ignoring the addresses in ``but``."""
         return all(target.problem for target in self._all.values() if target not in but)
 
     @property

@@ -119,7 +119,7 @@ class Transactions:
         self._check_at(batch.deadline_s)
 
     def _capacity(self) -> int:
-        """Return the number of further transactions that can be accepted."""
+        """Return how many more transactions can be accepted."""
         link, waiting_max = self._in_use, self._waiting_max
         unanswered_max = waiting_max if link is None else link.outstanding_max + min(QUEUED_MAX, waiting_max)
         return max(0, unanswered_max - self.unanswered)
@@ -136,7 +136,7 @@ class Transactions:
     def send(self, now_s: float) -> bool:
         """Send queued transactions, up to the node's limit on outstanding transactions.
 
-        Return whether the queue held any.
+        Return False if the queue was empty.
         """
         link = self._in_use
         if not self._queue:
@@ -160,7 +160,7 @@ class Transactions:
         return True
 
     def _message_end(self, batch: Batch, start: int, end: int) -> int:
-        """Return the end of the longest range from ``start`` that fits in one message."""
+        """Return the end offset of the transactions from ``start`` on that fit in one message."""
         if batch.payload_bytes <= SUBMIT_BYTES_MAX:
             return end
         size = 0
@@ -198,8 +198,9 @@ class Transactions:
         )
 
     def done(self) -> int:
-        """Return the highest transaction number up to which the client needs no more results, so that nodes may discard
-        them.
+        """Return the transaction number up to which the client has received all the results that it needs.
+
+        Nodes may discard those results.
         """
         numbered = self._numbered
         while numbered and not numbered[0].unreported:
@@ -238,8 +239,9 @@ class Transactions:
         self._mark_reported(batch, offset, len(results))
 
     def on_failed(self, now_s: float, link: NodeLink, message: Failed) -> None:
-        """Handle a Failed message: report the transactions that can no longer commit, and schedule a retry of those in
-        doubt.
+        """Handle a node's report that transactions have failed.
+
+        A transaction is retried if an earlier attempt may still commit it. Otherwise, its failure is reported.
 
         :raises RemoteProtocolError: the message refers to offsets outside the batch.
         """
@@ -269,10 +271,10 @@ class Transactions:
     def _definitely_failed(
         self, link: NodeLink, batch: Batch, start: int, end: int, failure: CallFailure
     ) -> Iterator[int]:
-        """Yield the offsets of the failed transactions from ``start`` to ``end`` that no earlier transmission can still
-        commit.
+        """Yield the offsets, from ``start`` to ``end``, of the transactions that have definitely failed.
 
-        A transaction that may still commit is marked for a retry instead, if ``link`` is the active connection.
+        A transaction is skipped if an earlier attempt may still commit it. It is then marked for a retry if ``link`` is
+        the active connection.
         """
         for offset in range(start, end):
             if batch.states[offset] == REPORTED:
@@ -284,8 +286,9 @@ class Transactions:
                 batch.failures[offset] = failure
 
     def _schedule_retry(self, now_s: float, link: NodeLink, batch: Batch) -> None:
-        """Schedule a retry of the batch's in-doubt transactions, or fail them with OutcomeUnknown if the deadline is
-        too close.
+        """Schedule a retry of the batch's in-doubt transactions.
+
+        If the deadline is too close, fail them with OutcomeUnknown instead.
         """
         if now_s + self._pause_s >= batch.deadline_s and not batch.attempts:
             self._fail_as_unknown(batch, _LATE)
@@ -300,7 +303,8 @@ class Transactions:
         end = offset + count
         if not 0 <= offset < end <= len(attempt.waiting):
             raise RemoteProtocolError(
-                f"node {link.node_id} answered offsets {offset} to {end - 1} of a batch of {len(attempt.waiting)}"
+                f"node {link.node_id} sent results for offsets {offset} to {end - 1}, "
+                f"but the batch has {len(attempt.waiting)} transactions"
             )
         answered = attempt.waiting.count(1, offset, end)
         link.outstanding -= answered

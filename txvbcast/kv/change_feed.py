@@ -21,7 +21,7 @@ BYTES_AT_ONCE: Final = 1 << 20
 
 @attrs.frozen
 class EntryPart:
-    """The key events of log entry ``seq``, or some of them if the entry has too many to deliver in one step.
+    """The key events of log entry ``seq``. An entry with many events is split into several parts.
 
     :ivar place: the history position after the last event that was examined.
     :ivar is_last: whether this is the entry's final part.
@@ -34,10 +34,9 @@ class EntryPart:
 
 
 def parts(history: Any, position: int, prefix: bytes) -> Iterator[EntryPart]:
-    """Yield the key events from history position ``position`` on whose keys start with ``prefix``, grouped by log
-    entry.
+    """Yield the key events for ``prefix``, grouped by log entry, starting at history position ``position``.
 
-    A large entry is split into several parts. A part without matching keys is empty.
+    A large entry is split into several parts. A part is empty if none of its keys match.
     """
     position = begin = max(position, history.begin)
     own: list[KeyEvent] = []

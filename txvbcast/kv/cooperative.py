@@ -12,12 +12,15 @@ from txvbcast.kv.manager import KeyValueManager
 
 
 def sort_cooperatively(store: KeyValueManager) -> Deferred[Any]:
-    """Sort a store's keys in steps. The Deferred fires when they can be listed without a long pause."""
+    """Sort a store's keys in small steps. The Deferred fires when listing them no longer blocks the reactor."""
     return run_cooperatively(store.sort_keys())
 
 
 def run_cooperatively(steps: Iterator[None]) -> Deferred[Any]:
-    """Run ``steps`` cooperatively. The Deferred fires when they are done, immediately if the iterator never yields."""
+    """Run the iterator ``steps`` cooperatively, and return a Deferred that fires when it is exhausted.
+
+    The Deferred fires immediately if the iterator is empty.
+    """
     for _ in steps:
         return cooperate(steps).whenDone()
     return succeed(None)

@@ -1,4 +1,4 @@
-"""Track the keys that changed since the last snapshot, and read their rows as of the moment a snapshot is taken."""
+"""Track the keys that have changed since the last snapshot, so that the next delta snapshot can include them."""
 
 from __future__ import annotations
 
@@ -24,11 +24,10 @@ _PAUSE: Final = (None,)
 
 @attrs.define(eq=False)
 class DirtyPeriod:
-    """The keys that changed after log entry ``since``, which the next delta snapshot must contain.
+    """The keys that changed after log entry ``since``. The next delta snapshot must contain them.
 
     :ivar names: the names of the changed keys, without duplicates.
-    :ivar hidden: the changed keys that were deleted, or whose version does not show the change. Any other changed key
-        has a version above ``since``.
+    :ivar hidden: the changed keys that cannot be recognized by a version above ``since``, such as deleted keys.
     """
 
     since: int
@@ -42,7 +41,7 @@ class DirtyPeriod:
 
 
 class _PeriodReader:
-    """A copy-on-write reader that returns the dirty keys' rows as of a snapshot, while writes continue.
+    """A copy-on-write reader that returns the changed keys' rows as they were when a snapshot was taken.
 
     Each row is captured when its key is overwritten or when the reader looks it up, whichever happens first.
     """
@@ -56,9 +55,7 @@ class _PeriodReader:
         self._looked_up: ShardedSet | None = None
 
     def on_written(self, rows: _Rows) -> None:
-        """Capture the previous rows of keys that are being overwritten for the first time since the snapshot was
-        taken.
-        """
+        """Save the old rows of keys that are being overwritten, unless they were saved already."""
         if not self._missing:
             return
         rows = self._period.among(rows)
@@ -67,16 +64,17 @@ class _PeriodReader:
         self._add(rows)
 
     def find_all(self) -> None:
-        """Capture all remaining rows immediately.
+        """Read the rows of all remaining changed keys immediately.
 
-        This is needed when the next snapshot begins before this one has been read.
+        This is needed when a new snapshot begins before the previous one has been read completely.
         """
         while self._missing and self._period.names:
             self._look_up()
 
     def steps(self) -> Iterator[_Step]:
-        """Yield the captured rows in batches, then free this reader's key lists in small steps to avoid a long
-        pause.
+        """Yield the changed keys' rows in batches.
+
+        Afterwards, the reader's memory is freed in small steps to avoid a long pause.
         """
         while self._found or self._missing and self._period.names:
             if self._found:
@@ -87,7 +85,6 @@ class _PeriodReader:
             yield _PAUSE
 
     def _look_up(self) -> bool:
-        """Look up the next batch of keys. Return whether any of them had not been overwritten yet."""
         names = self._period.names
         some, names[-STEP_KEYS:] = names[-STEP_KEYS:], ()
         rows = dict(zip(some, map(self._values.get, some), strict=True))
@@ -104,7 +101,7 @@ class _PeriodReader:
             self._found.append(rows)
 
     def _forget_some(self) -> bool:
-        """Free a limited number of entries from this reader's key lists. Return whether more remain."""
+        """Free part of this reader's memory. Return whether more remains to be freed."""
         names, hidden, looked_up = self._period.names, self._period.hidden, self._looked_up
         del names[-KEYS_FREED_PER_STEP:]
         for _ in range(min(len(hidden), KEYS_FREED_PER_STEP)):
@@ -131,8 +128,8 @@ class DirtyKeys:
     def note(self, rows: _Rows) -> None:
         """Mark keys as dirty. ``rows`` maps each key to its row before the write.
 
-        Call this before the iterator from :meth:`take` advances again, so that a snapshot in progress gets the old
-        rows.
+        A snapshot in progress needs the old rows, so call this before the iterator returned by :meth:`take` is advanced
+        again.
         """
         self.period.names += rows
         if self._reading is not None and (reading := self._reading()) is not None:
@@ -144,9 +141,10 @@ class DirtyKeys:
         return not self.period.hidden and len(self.period.names) == len(self._values)
 
     def take(self, seq: int) -> Iterator[tuple[str, StoredValue | None] | None]:
-        """Return the dirty keys with their current rows, unaffected by later writes. A deleted key has the row None.
+        """Return the dirty keys with their current rows, or None for a deleted key.
 
-        The dirty set is then reset, and tracks the entries after ``seq``.
+        Later writes do not affect the result. The set of dirty keys is then cleared, and tracks the changes after log
+        entry ``seq``.
         """
         if self._reading is not None and (earlier := self._reading()) is not None:
             earlier.find_all()

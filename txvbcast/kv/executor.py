@@ -69,7 +69,7 @@ def execute(store: KvStore, command: Command, seq: int, epoch: int) -> CommandRe
 
 
 class CommandExecutor:
-    """The execution of one multi-key or lease command against a key-value store.
+    """Executes one multi-key or lease command against a key-value store.
 
     :ivar revision: the revision that is assigned to the command's changes.
     """
@@ -105,7 +105,7 @@ class CommandExecutor:
     def step(self, step: Step) -> OpResponse:
         """Execute a single operation.
 
-        If both its lease and its key are missing, the error is "no such lease", as in etcd.
+        If neither the operation's lease nor its key exists, the error is "no such lease", as in etcd.
         """
         self.check_lease(step)
         self.check_key_exists(step)
@@ -122,7 +122,7 @@ class CommandExecutor:
         return all(holds(field(value), compare.operand) for value in found)
 
     def check_key_exists(self, step: Step) -> None:
-        """Check that the key exists if a put keeps its current value or lease.
+        """Check that the key exists, for a put that keeps the key's current value or lease.
 
         :raises CommandRejected: the key does not exist.
         """
@@ -130,7 +130,7 @@ class CommandExecutor:
             raise CommandRejected(CommandFailure.NO_SUCH_KEY)
 
     def check_lease(self, step: Step) -> None:
-        """Check that the lease of a put exists.
+        """Check that the lease specified in a put exists.
 
         :raises CommandRejected: the lease does not exist.
         """
@@ -180,7 +180,7 @@ class CommandExecutor:
         self.store.revision = self.revision
 
     def remove(self, names: Sequence[str]) -> int:
-        """Delete existing keys and return their number."""
+        """Delete existing keys, and return the number of keys deleted."""
         for name in names:
             self.store.delete(name, self.seq, self.revision)
         if names:
@@ -188,7 +188,7 @@ class CommandExecutor:
         return len(names)
 
     def compact(self, command: Compact) -> None:
-        """Make the revisions before the command's revision unreadable."""
+        """Compact the key history, so that revisions before the requested one can no longer be read."""
         if command.revision > self.store.revision:
             raise CommandRejected(CommandFailure.IN_FUTURE)
         if command.revision <= self.store.compacted_at:
@@ -228,7 +228,7 @@ class CommandExecutor:
 
 @attrs.frozen
 class _Selection:
-    """The operations of a transaction, with the outcome of the comparisons of each ``Txn`` operation among them."""
+    """A transaction's operations, together with the branch that each ``Txn`` operation has selected."""
 
     steps: Sequence[Step]
     held: Sequence[bool]

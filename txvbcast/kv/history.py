@@ -59,11 +59,11 @@ class HistoryPart(msgspec.Struct, array_like=True):
         return len(self.names) >= PART_CHANGES or bool(self.names) and self.size_bytes >= PART_BYTES
 
     def copy(self) -> HistoryPart:
-        """Return an immutable copy of this part, to which later events are not appended."""
+        """Return an immutable copy of this part of the key history."""
         return self._slice(0, len(self.names), self.size_bytes)
 
     def split(self) -> list[HistoryPart]:
-        """Split this part into immutable parts of about the size limit each.
+        """Split this part of the key history into immutable parts, each roughly as large as the size limit.
 
         A single large event may exceed the limit.
         """
@@ -109,7 +109,10 @@ class _OnDisk(msgspec.Struct, array_like=True):
 def _snapshot_rows(
     parts: dict[str, HistoryPart | None], is_brief: bool
 ) -> Iterator[tuple[str, HistoryPart | _OnDisk | None]]:
-    """Yield the parts as snapshot rows, oldest first, so that each is freed about when the history drops it."""
+    """Yield the parts of the key history as snapshot rows, oldest first.
+
+    Each part is removed from ``parts`` as it is yielded, so that its memory can be freed early.
+    """
     for name in list(parts):
         part = parts.pop(name)
         if part is None or not is_brief:
@@ -168,7 +171,8 @@ class KeyHistory:
     def _drop(self) -> None:
         """Drop the events of the oldest log entries while the history exceeds its limits.
 
-        The newest finished part is always kept, because its first event shows up to which revision events were dropped.
+        The newest finished part is always kept, because the last dropped revision is derived from the first retained
+        event.
         """
         size_bytes, gone = self._size_bytes, 0
         for position, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
@@ -181,7 +185,10 @@ class KeyHistory:
         del self.parts[:gone]
 
     def restart(self) -> None:
-        """Discard all events and skip one position, so that even a watch that was up to date detects a gap."""
+        """Discard all key events.
+
+        The history position is advanced by one, so that even an up-to-date watch detects the gap.
+        """
         self.origin = self.end + 1
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
@@ -201,13 +208,16 @@ class KeyHistory:
         return oldest.after[0].modified - 1 if oldest.first > self.origin and oldest.names else 0
 
     def since(self, position: int) -> Iterator[KeyEvent]:
-        """Yield the retained events from ``position`` on, in order. Parts that are started later are not included."""
+        """Yield the retained events in order, starting at ``position``.
+
+        History parts that are created during the iteration are not included.
+        """
         begin = max(0, bisect_right(self.parts, position, key=_first) - 1)
         for part in self.parts[begin:]:
             yield from part.since(position)
 
     def position_after(self, revision: int) -> int:
-        """Return the history position at which the store had ``revision``."""
+        """Return the history position just after the last event of ``revision``."""
         return self._position_after(revision, _modified)
 
     def position_after_entry(self, seq: int) -> int:
@@ -233,7 +243,7 @@ class KeyHistory:
         return self.parts[0].first
 
     def undone(self, position: int) -> dict[str, StoredValue | None]:
-        """Return the value at ``position`` of every key that has changed since then."""
+        """Return the values that keys had at history position ``position``, for all keys that have changed since."""
         found: dict[str, StoredValue | None] = {}
         for part in reversed(self.parts):
             begin = max(0, position - part.first)
@@ -246,9 +256,7 @@ class KeyHistory:
 
     @property
     def all_rows_changed(self) -> bool:
-        """Whether every part of the history has changed since the last snapshot, so that a delta would contain all of
-        it.
-        """
+        """Whether every part of the key history has changed since the last snapshot."""
         return str(self.begin) in self._changed
 
     def changed_rows(self) -> Iterator[tuple[str, Any]]:

@@ -134,7 +134,7 @@ class Term:
     def not_renewed_since(self, since_s: float) -> list[int]:
         """Return the leases that no client has renewed after ``since_s``.
 
-        A new master's reset of the TTLs does not count.
+        A new master resets all TTLs, but that does not count as a renewal.
         """
         return [lease for lease in self.ends_s if self.renewed_s.get(lease, since_s) <= since_s]
 
@@ -149,7 +149,7 @@ class LeaseRequest:
 
 
 class Lessor:
-    """The lease timer of one node. It tracks deadlines on the master, and forwards local clients' requests to it.
+    """Expires leases while this node is the master, and forwards local clients' lease requests to the master.
 
     :param send: sends a message to a peer.
     :param hold_max_s: the longest time for which an absence suspends a lease.
@@ -197,9 +197,10 @@ class Lessor:
     # --- for this node's clients -------------------------------------------------------------
 
     def keep(self, lease: int) -> Deferred[LeaseTime]:
-        """Renew a lease to its full TTL. The Deferred fires with the lease's times, which are 0 if it does not exist.
+        """Renew a lease for its full TTL.
 
-        The request waits for as long as there is no master; no lease expires during that time either.
+        The Deferred fires with the TTL and the remaining time, which are both 0 if the lease does not exist. If there
+        is no master, the request waits for one. No lease expires in the meantime.
         """
         return self._request(lease, renews=True)
 
@@ -343,7 +344,10 @@ class Lessor:
             term.ends_s[lease] += now_s - term.checked_s
 
     def _suspended_by(self, term: Term, absence: AnnouncedAbsence, now_s: float) -> Sequence[int]:
-        """Return the leases that an absence suspends, and emit an event for those that would have expired by now."""
+        """Return the leases that are suspended during an absence.
+
+        Emit an event if any of them would otherwise have expired by now.
+        """
         if now_s >= absence.since_s + self._hold_max_s:
             absence.held.clear()
             return ()
@@ -394,7 +398,7 @@ class Lessor:
         submitted.addCallbacks(committed, failed)
 
     def _batch_size(self, term: Term) -> int:
-        """Return how many leases fit into one command under the current ``limits.payload``."""
+        """Return how many leases one command can expire without exceeding ``limits.payload``."""
         # The length field of a long array takes two more bytes.
         header_bytes = len(encode_command(ExpireLeases(term.epoch, ()))) + 2
         fitting: int = (self._node.replica.context.config.limits.payload - header_bytes) // LEASE_ID_BYTES

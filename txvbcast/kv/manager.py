@@ -89,9 +89,7 @@ class KeyValueManager:
         return islice(((text, value.value, value.version) for text, value in found), count_max)
 
     def sort_keys(self) -> Iterator[None]:
-        """Return an iterator that sorts the keys in small steps, so that a later call of :meth:`items` does not block
-        for long.
-        """
+        """Return an iterator that sorts the keys in small steps, so that :meth:`items` does not block later."""
         return self.store.order.sort_keys()
 
     def evaluate(self, transaction: TxnCommand) -> CommandResult:
@@ -118,7 +116,10 @@ class KeyValueManager:
     # --- IResourceManager ---
 
     def prepare(self, tx: Tx) -> PrepareAnswer:
-        """Reserve the key, or refuse if ``if_version`` does not match or another prepared transaction holds it."""
+        """Vote on ``tx``, and reserve its key.
+
+        Refuse if ``if_version`` does not match, or if another prepared transaction has reserved the key.
+        """
         return self._vote(tx.payload, (tx.flight, tx.index))
 
     def prepare_many(self, run: Run) -> list[PrepareAnswer]:
@@ -242,8 +243,9 @@ class KeyValueManager:
         return kv.encode_snapshot(tuple(self.items()))
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Replace all data with the snapshot ``state``, taken at ``seq``. Keys reserved by undecided transactions stay
-        reserved.
+        """Replace all data with the snapshot ``state``, taken at ``seq``.
+
+        Keys reserved by undecided transactions stay reserved.
 
         :raises ValueError: ``state`` is not a snapshot of a key-value store; nothing is changed.
         """
@@ -258,9 +260,7 @@ class KeyValueManager:
 
     @property
     def all_rows_changed(self) -> bool:
-        """Whether every key has changed since the last snapshot, so that :meth:`changed_rows` would return all of
-        them.
-        """
+        """Whether every key has changed since the last snapshot."""
         return self.store.changes.are_all
 
     def changed_rows(self) -> Iterator[tuple[str, StoredValue | None] | None]:
@@ -278,17 +278,16 @@ class KeyValueManager:
         self._notify()
 
     def on_level(self, level: int, seq: int) -> None:
-        """Enable the features that the cluster's feature level allows: revisions, and the compact snapshot format of
-        the key history.
-        """
+        """Enable revisions and the compact snapshot format once the cluster's feature level supports them."""
         if level >= MEMBERS_LEVEL:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:
             self.store.begin_brief_history()
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
-        """Raise the revision far ahead and discard the key history, so that open watches fail instead of missing lost
-        writes.
+        """Increase the revision by a large amount, and discard the key history.
+
+        This is used when writes may have been lost. Open watches then fail instead of continuing unaware of the loss.
         """
         self.store.jump_revision(min_revision, seq)
         self._notify()

@@ -1,4 +1,4 @@
-"""Find the watchers of a key, in a time that does not grow with the number of watched keys and prefixes."""
+"""Find the watchers of a key. The lookup time does not grow with the number of watched keys and prefixes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Keep a store's keys in order, without ever sorting many of them in one step.
+"""Sort a store's keys incrementally, so that no single step blocks for long.
 
-A write only counts the new key. A listing sorts the new keys into sorted runs of a few thousand, and merges the runs
-lazily as it is read. Runs are immutable, so a listing in progress is unaffected by later writes.
+A write only increments the count of unsorted keys. A listing sorts those keys into runs of a few thousand, and merges
+the runs lazily. Runs are immutable, so a listing in progress is unaffected by later writes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class SortedKeys:
         self.added = len(keys)  #: the number of keys added since the last sort
 
     def sort_keys(self) -> Iterator[None]:
-        """Sort the new keys, yielding after each batch of RUN_KEYS, until at most one such batch remains unsorted."""
+        """Sort the new keys in batches of RUN_KEYS, yielding after each batch. At most one batch is left unsorted."""
         if sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS:  # drop the many deleted keys
             self._runs, self._unsorted, self.added = [], [], len(self._keys)
         while self.added + len(self._unsorted) > RUN_KEYS:
@@ -63,7 +63,6 @@ class SortedKeys:
 
 
 def _part(run: list[str], low: str, high: str | None, after: str) -> tuple[list[str], int, int]:
-    """Return a sorted run of keys together with the start and end offsets of the requested key range in it."""
     begin = max(bisect_left(run, low), bisect_right(run, after))
     return run, begin, len(run) if high is None else bisect_left(run, high)
 

@@ -29,10 +29,10 @@ SCAN_AHEAD_KEYS: Final = 16
 
 @attrs.define(eq=False)
 class OpenListing:
-    """A listing that is still being read.
+    """A key listing that is still being read.
 
-    :ivar before: the values, as of the listing's start, of the keys written since then. None marks a key that did not
-        exist.
+    :ivar before: the original values of the keys that were written after the listing was opened. None marks a key that
+        did not exist.
     """
 
     before: dict[str, StoredValue | None] = attrs.field(factory=dict)
@@ -142,7 +142,10 @@ class KvStore:
         self._counters.put("compacted", revision)
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
-        """Raise the revision far ahead at entry ``seq`` and compact all earlier history. Keys keep their revisions."""
+        """Increase the store's revision by a large amount at entry ``seq``, and compact all earlier history.
+
+        Existing keys keep their revisions.
+        """
         self.begin_revisions(seq)
         self.revision = max(self.revision + REVISION_JUMP, min_revision)
         self.compact(self.revision)
@@ -166,7 +169,7 @@ class KvStore:
         self.values[name] = value
 
     def remove(self, name: str, seq: int) -> None:
-        """Delete an existing key in a new revision."""
+        """Delete an existing key, and increment the revision."""
         if self.revision:
             self.revision += 1
         self.delete(name, seq, self.revision)
@@ -179,7 +182,7 @@ class KvStore:
         self.changes.period.hidden.add(name)
 
     def on_applied(self, seq: int, size_bytes: int) -> None:
-        """Record that transactions of ``size_bytes`` from entry ``seq`` were applied."""
+        """Record that transactions from log entry ``seq`` were applied. ``size_bytes`` is their total size."""
         self.last_applied = seq
         if self.revision:
             self._counters.put("revision", self.revision)
@@ -277,7 +280,10 @@ class KvStore:
     def listed(
         self, names: Iterable[str], before: dict[str, StoredValue | None] | None = None
     ) -> Iterator[tuple[str, StoredValue]]:
-        """Return the existing keys among ``names`` with their current values, or with those in ``before``."""
+        """Return the keys in ``names`` that exist, with their values. Later writes do not affect the result.
+
+        :param before: earlier values to use instead of the current ones, by key name.
+        """
         listing = OpenListing({} if before is None else before)
         self.listings.add(listing)
         return _values_as_listed(self.values, listing, iter(names))
@@ -285,7 +291,7 @@ class KvStore:
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return every key with its current value, in any order, without copying the store.
 
-        A None item tells the caller to yield to the reactor.
+        The iterator also yields None at times, to let the caller return control to the reactor.
         """
         early = OpenListing()
         self.listings.add(early)
@@ -319,7 +325,7 @@ class KvStore:
 
 
 def _bytes(text: str) -> bytes:
-    """Encode a string that is only used for comparison, and may therefore contain surrogates."""
+    """Encode a string as bytes for comparison. The string may contain surrogates."""
     return text.encode(errors="surrogatepass")
 
 

@@ -57,7 +57,7 @@ def read(
 
 
 def _first(found: Iterable[tuple[str, StoredValue]]) -> Iterator[tuple[str, StoredValue]]:
-    """Yield as many keys as one range read may return, and at least one if there is any."""
+    """Yield the keys in ``found`` until a range read's count or size limit is reached."""
     size_bytes = 0
     for count, (name, value) in enumerate(found, start=1):
         yield name, value

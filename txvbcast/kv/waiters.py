@@ -1,4 +1,4 @@
-"""Wake the clients that wait for a change to a key range. Applying an entry costs nothing for waiters on other keys."""
+"""Wake the clients that are waiting for a change to a key range. Clients that wait for other keys add no cost."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUIET_CHANGES: Final = 10_000
 class Waiter:
     """A client that waits for a change in the key range ``span``.
 
-    :ivar seen: the seq up to which the log has no event for this waiter.
+    :ivar seen: the seq of the last log entry that has been checked for changes in this range.
     :ivar since: the history position at which the waiter was added.
     """
 

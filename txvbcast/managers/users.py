@@ -1,4 +1,4 @@
-"""The cluster's users and roles, kept by a resource manager that every node has regardless of its configuration."""
+"""The built-in resource manager for the cluster's users and roles. Every node has it, regardless of configuration."""
 
 from __future__ import annotations
 
@@ -91,11 +91,11 @@ class UsersManager:
 
     @property
     def objection(self) -> str:
-        """The reason why user and role commands are rejected, or an empty string once every node supports them."""
+        """The reason why user and role commands are rejected, or an empty string if they are accepted."""
         return "" if self._has_begun else "users and roles cannot change yet: a node may still run an older version"
 
     def on_level(self, level: int, seq: int) -> None:
-        """Once all members support users, start accepting commands and add the initial users to the snapshot."""
+        """Create the initial users and start accepting commands, once the feature level supports user management."""
         if level >= USERS_LEVEL and not self._has_begun:
             self._has_begun = True
             for name, user in FIRST_USERS.items():
@@ -122,11 +122,11 @@ class UsersManager:
 
     def snapshot(self) -> bytes:
         """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""
-        raise NotImplementedError(f"{self.name} is snapshotted as rows; use changed_rows()")
+        raise NotImplementedError(f"{self.name} does not support snapshot(); use changed_rows()")
 
     def restore(self, state: bytes, seq: int) -> None:
         """Raise NotImplementedError: nodes call :meth:`restore_rows` instead."""
-        raise NotImplementedError(f"{self.name} is snapshotted as rows; use restore_rows()")
+        raise NotImplementedError(f"{self.name} does not support restore(); use restore_rows()")
 
     # --- IIncrementalResourceManager ---
 
@@ -206,7 +206,7 @@ class UsersManager:
                 raise _Rejected(UserFailure.NO_SUCH_ROLE, name)
 
     def _check_admin(self, name: str, roles: Iterable[str]) -> None:
-        """Reject the command if no administrator would remain once user ``name`` has only ``roles``."""
+        """Reject the command if setting the roles of user ``name`` to ``roles`` would leave no administrator."""
         if ADMIN in roles:
             return
         if not any(ADMIN in user.roles for other, user in self._users.users.items() if other != name):
@@ -277,7 +277,7 @@ def _in_order(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def _with_permissions(permissions: Iterable[Permission], more: Iterable[Permission]) -> list[Permission]:
-    """Add permissions to those of a role, replacing any for the same key range.
+    """Add permissions to a role. A new permission replaces any existing one for the same key range.
 
     :raises _Rejected: the role would have too many permissions.
     """

@@ -223,7 +223,7 @@ class BaseStore(abc.ABC):
         return taken
 
     def _disable_absence_history(self, problem: str) -> None:
-        """Stop saving absence records for the rest of this incarnation. The log is not affected."""
+        """Stop saving absence records until the node restarts. The log is not affected."""
         if self._saves_absences:
             self._saves_absences = False
             log.warn("cannot save the absence history: {problem}", problem=problem)
@@ -237,7 +237,10 @@ class BaseStore(abc.ABC):
             callback()
 
     def _notify(self, callbacks: Sequence[Completion]) -> None:
-        """Run callbacks of operations that do not count towards OPERATIONS_MAX, unless the store has failed."""
+        """Run completion callbacks, unless the store has failed.
+
+        Use this for operations that do not count towards the queue limit OPERATIONS_MAX.
+        """
         for callback in callbacks:
             if not self._failed:
                 callback()

@@ -1,7 +1,7 @@
 """The bootstrap permit: a file that allows a node without data to start a new cluster, once.
 
-A node cannot tell its first start from a start after its disk was wiped.  The permit can, because it is deleted as soon
-as the node belongs to a cluster.
+A node cannot tell its first start from a start after its disk was wiped.  The permit distinguishes the two cases,
+because it is deleted as soon as the node belongs to a cluster.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ def has_permit(path: Path | None) -> bool:
 
 
 def use_up(path: Path | None) -> None:
-    """Delete the permit durably, if there is one.  A failure is logged, because the node can run regardless."""
+    """Durably delete the bootstrap permit, if there is one.
+
+    A failure is only logged, because the node can still run.
+    """
     if path is None or not os.path.isfile(path):
         return
     try:

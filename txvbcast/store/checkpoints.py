@@ -63,7 +63,9 @@ class Checkpoints:
         start_thread(self._thread)
 
     def run_if_due(self, writing: apsw.Connection) -> None:
-        """Start a background checkpoint, or finish one on ``writing``, if that is due. Call this between transactions.
+        """Start or finish a WAL checkpoint if one is due. Call this between transactions.
+
+        A checkpoint starts in the background, and is finished on the writer's connection ``writing``.
 
         :raises apsw.Error: the end of the write-ahead log could not be copied.
         """

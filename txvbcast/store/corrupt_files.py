@@ -46,7 +46,7 @@ _STORE_NAMES: Final = (
 
 @attrs.frozen
 class SetAside:
-    """A folder under ``DATA_DIR/damaged/``, into which an automatic repair has moved a corrupt store's files."""
+    """A folder under ``DATA_DIR/damaged/`` that holds the corrupt files from one automatic repair."""
 
     path: Path
     reason: str
@@ -54,7 +54,7 @@ class SetAside:
 
     @classmethod
     def read(cls, path: Path) -> SetAside:
-        """Describe the folder at ``path``, as far as it can be read."""
+        """Read the details of the folder at ``path``. Details that cannot be read are omitted."""
         reason, size = "", 0
         with contextlib.suppress(OSError), (path / REASON_NAME).open(encoding="utf-8", errors="replace") as file:
             reason = file.read(_REASON_CHARS_MAX).strip()
@@ -78,8 +78,7 @@ def was_repaired(data_dir: Path) -> bool:
 
 
 def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[SetAside, ...]:
-    """Return the folders of corrupt files under ``DATA_DIR/damaged/`` that the operator has not removed yet, oldest
-    first.
+    """Return the folders of corrupt files under ``DATA_DIR/damaged/``, oldest first.
 
     :param known: an earlier result; its folders are not read again.
     """
@@ -102,7 +101,7 @@ def check_repairable(data_dir: Path) -> None:
     if count >= FOLDERS_MAX:
         raise StoreError(
             f"{data_dir / DIRECTORY_NAME} already holds the files of {count} repairs; "
-            "check or replace the disk, then remove them"
+            "check or replace the disk, then remove those files"
         )
 
 
@@ -122,8 +121,9 @@ def set_aside(data_dir: Path, reason: str) -> SetAside:
 
 
 def finish_interrupted(data_dir: Path) -> SetAside | None:
-    """Finish moving a corrupt store's files if a crash interrupted :func:`set_aside`. Return None if no files had been
-    moved.
+    """Finish moving a corrupt store's files if a crash interrupted :func:`set_aside`.
+
+    Return None if no files had been moved.
 
     :raises StoreError: the directory is in use, or the files cannot be moved.
     """

@@ -208,8 +208,7 @@ def last_seq(connection: apsw.Connection, meta: Meta) -> int:
 
 
 def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], segments.RecordHeader]) -> Meta:
-    """Return a copy of ``meta`` in which the segment that was being appended to is closed, so that its last seq is
-    known.
+    """Return a copy of ``meta`` in which the open segment is marked as closed, with its last seq filled in.
 
     :param find: returns the header of a segment's last valid record.
     :raises StoreError: the segment is corrupt.
@@ -247,7 +246,7 @@ def open_additional(path: Path) -> apsw.Connection:
 
 
 def files_of(path: Path) -> OpenFiles:
-    """Return an object that detects the deletion or replacement of the files of the open database at ``path``.
+    """Return an :class:`OpenFiles` that detects when the database files at ``path`` are deleted or replaced.
 
     :raises StoreError: one of the files is missing.
     """
@@ -359,8 +358,9 @@ def confirm(connection: apsw.Connection) -> None:
 
 
 def shrink(connection: apsw.Connection, meta: Meta) -> None:
-    """Delete the log's database rows and free their space, once they are all compacted and new entries go to segment
-    files.
+    """Delete the log entries that are stored as database rows, and reclaim their space.
+
+    Do nothing unless all of them are compacted and new entries are written to segment files.
     """
     last_row = connection.execute("SELECT max(seq) FROM log").get
     if meta.format >= FORMAT_WITH_SEGMENTS and last_row is not None and last_row <= meta.begin:
@@ -402,7 +402,7 @@ def needed_format(write: Persist) -> int:
 
 
 def delete_oldest(connection: apsw.Connection, upto: int, count: int) -> None:
-    """Delete the first ``count`` rows of the log up to ``upto``, within the open transaction."""
+    """Delete the oldest ``count`` log rows with a seq of at most ``upto``, within the open transaction."""
     oldest = "SELECT seq FROM log WHERE seq <= ? ORDER BY seq LIMIT ?"
     connection.execute(f"DELETE FROM log WHERE seq IN ({oldest})", (upto, count))
 
@@ -430,7 +430,7 @@ def set_durable(connection: apsw.Connection, path: Path) -> None:
     # only in the page cache.  Checkpoint and truncate it, so that no later write depends on that data.
     busy, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").get
     if busy:
-        raise StoreError(f"{path}: another process is using it; stop that process and restart")
+        raise StoreError(f"{path}: another process is using the database; stop that process and restart")
 
 
 def _sync_all(connection: apsw.Connection) -> None:

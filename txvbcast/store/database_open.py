@@ -161,6 +161,6 @@ def reject_foreign(path: Path, meta: Meta, node_id: int, cluster_id: str) -> Non
     for name, found, wanted in (("cluster", meta.cluster_id, cluster_id), ("node", meta.node_id, node_id)):
         if found != wanted:
             raise StoreError(
-                f"{path} belongs to {name} {found}, this node is configured as {name} {wanted}; "
-                "set the data_dir that belongs to this node"
+                f"{path} belongs to {name} {found}, but this node is configured as {name} {wanted}; "
+                "set data_dir to this node's own directory"
             )

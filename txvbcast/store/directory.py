@@ -1,4 +1,4 @@
-"""A node's data directory: create it durably, lock it, and detect that it is a copy."""
+"""Create and lock a node's data directory, and detect whether it has been copied."""
 
 from __future__ import annotations
 
@@ -98,8 +98,7 @@ def file_fingerprint(path: Path) -> dict[str, str]:
 
 
 def untrusted_reason(known: Mapping[str, str], file: Mapping[str, str], machine: Mapping[str, str]) -> str:
-    """Return why the data directory may be a copy of the one that the node last voted with, or an empty string if it is
-    trusted.
+    """Return the reason for suspecting that the data directory is a copy, or an empty string if there is none.
 
     This detects a database file that was recreated since the last start (copied, unpacked or restored), and a move to
     another machine. It cannot detect older contents that were written into the same file (``cp`` over it, ``rsync
@@ -121,7 +120,7 @@ def untrusted_reason(known: Mapping[str, str], file: Mapping[str, str], machine:
 
 
 class OpenFiles:
-    """Detects that the files of an open database are deleted, moved or replaced.
+    """Detects when the files of an open database are deleted, moved or replaced.
 
     A process can keep writing to an unlinked file, but the data is lost when the process exits.
 

@@ -51,8 +51,8 @@ def fresh_disk_id() -> str:
 def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
     """Return ``meta`` with a new disk ID.
 
-    The database format is raised too, because a version at feature level 1 would ignore the change and vote as if this
-    were the old disk.
+    The database format number is also increased, so that old txvbcast versions (feature level 1) refuse to open it.
+    They would ignore the new ID and vote as if this were the old disk.
     """
     was = renamed(meta.was, meta.disk_id)
     raised = max(meta.format, FORMAT_WITH_MEMBERS)
@@ -60,10 +60,10 @@ def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
 
 
 def _distinct_from_backups(meta: Meta) -> Meta:
-    """Change the disk ID if a version at feature level 1 used the disk last, because backups from that time have the
-    same ID.
+    """Assign a new disk ID if an old txvbcast version (feature level 1) was the last to use this disk.
 
-    The node keeps its vote until the cluster has registered each member's current disk in the log.
+    Backups made under that version have the same ID as the disk, and could not be told apart from it. The node may
+    still vote until the cluster has registered each member's current disk in the log.
     """
     if meta.format >= FORMAT_WITH_MEMBERS or meta.begun == meta.incarnation:
         return meta

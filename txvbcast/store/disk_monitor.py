@@ -132,7 +132,7 @@ class DiskMonitor:
     def _announce_absence(self) -> None:
         """Announce or extend this node's absence because of a stalled disk.
 
-        The remaining time is estimated to equal the stall so far.
+        The stall is expected to continue for as long as it has already lasted.
         """
         absence, stalled_s = self._absence, self._stalled_s
         if absence is None:

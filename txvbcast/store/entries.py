@@ -40,8 +40,9 @@ def read_log(connection: apsw.Connection, path: Path, first: int, last: int, byt
 
 
 def read_pinned(connection: apsw.Connection, path: Path, first: int, last: int, bytes_max: int) -> tuple[bytes, ...]:
-    """Read log entries like :func:`read_log`, but leave them encoded, and include compacted entries that are kept for a
-    backup.
+    """Read log entries like :func:`read_log`, but without decoding them.
+
+    Compacted entries are included if they are still retained for a backup.
     """
 
     def read(meta: database.Meta) -> tuple[bytes, ...]:
@@ -54,8 +55,9 @@ def read_pinned(connection: apsw.Connection, path: Path, first: int, last: int, 
 def read_log_in_chunks(
     connection: apsw.Connection, path: Path, bytes_max: int, after: int = 0
 ) -> Iterator[tuple[Entry, ...]]:
-    """Yield the log after seq ``after`` in chunks, each read in its own transaction so that a slow reader blocks
-    nothing.
+    """Yield the log entries after seq ``after`` in chunks.
+
+    Each chunk is read in its own transaction, so that a slow reader does not block the database.
 
     :raises StoreError: an entry is corrupt or missing, or the disk cannot be read.
     """

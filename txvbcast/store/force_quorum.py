@@ -45,11 +45,10 @@ def inspect_survivor(config: Config) -> Survivor:
 
 
 def force_quorum(config: Config, reason: str) -> None:
-    """Rewrite a stopped node's data so that the node becomes the only member of the new cluster that ``config``
-    describes.
+    """Rewrite a stopped node's data to make it the only member of a new cluster, as described by ``config``.
 
-    Acknowledged writes may be lost, so the new cluster raises the key-value revision far ahead, to avoid reusing
-    revisions that clients have seen.
+    Acknowledged writes may be lost. The new cluster therefore increases the key-value revision by a large amount, to
+    avoid reusing revisions that clients have seen.
 
     :param reason: the operator's explanation, which is recorded permanently in the new cluster's log.
     :raises StoreError: the node is running, has no data, or has another node's data. Nothing is changed in that case.
@@ -61,7 +60,7 @@ def force_quorum(config: Config, reason: str) -> None:
         meta = database.with_end(database.read_meta(connection, path), path, segments.recover)
         seq = database.last_seq(connection, meta)
         if meta.node_id != own.id:
-            raise StoreError(f"{path} belongs to node {meta.node_id}, this node is configured as node {own.id}")
+            raise StoreError(f"{path} belongs to node {meta.node_id}, but this node is configured as node {own.id}")
         if not seq:
             raise StoreError(f"{path}: the log is empty, so there is nothing to recover; use another node")
         epoch = epochs.pair(epochs.number_of(max(meta.promised_epoch, meta.log_epoch)) + 1, own.id)

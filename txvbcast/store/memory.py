@@ -78,14 +78,14 @@ class Disk:
         )
 
     def copy(self, disk_id: str) -> Disk:
-        """Return a copy of this disk with a new disk ID, as if the store had detected at startup that it is a copy."""
+        """Return a copy of this disk with a new disk ID. This simulates a copy that is detected at startup."""
         untrusted_reason = "the disk was replaced since the last start"
         return attrs.evolve(
             self.backup(), disk_id=disk_id, was=renamed(self.was, self.disk_id), untrusted_reason=untrusted_reason
         )
 
     def backup(self) -> Disk:
-        """Return an exact copy of this disk, with the same disk ID, which a store cannot detect as a copy."""
+        """Return a copy of this disk with the same disk ID. This simulates a copy that cannot be detected."""
         return attrs.evolve(
             self,
             entries=list(self.entries),
@@ -214,7 +214,7 @@ class MemoryStore(BaseStore):
         :raises StoreError: another open store is using the disk.
         """
         if disk.held:
-            raise StoreError(f"disk {disk.disk_id}: in use by an open store; close it or let it crash first")
+            raise StoreError(f"disk {disk.disk_id} is in use by another store; call close() or crash() on it first")
         disk.held = True
         disk.incarnation += 1
         state, disk.untrusted_reason = disk.stored(), ""

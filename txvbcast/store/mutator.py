@@ -60,7 +60,7 @@ class WriteBatch(msgspec.Struct):
 
 
 class StoreMutator:
-    """The single writer of a data directory, for use by one thread. After an error, it may only be closed.
+    """Performs all writes to a data directory. Use it from one thread only, and close it after any error.
 
     :param connection: a connection to the database at ``path``. Every segment that the database lists must be closed.
     :param delete: called with each file that is no longer needed.
@@ -176,7 +176,7 @@ class StoreMutator:
 
     @property
     def _deletable_seq(self) -> int:
-        """The seq up to which entries may be deleted: they are compacted, and no backup in progress needs them."""
+        """The highest seq that may be deleted. Entries up to it are compacted and not needed by any backup."""
         return min([self._meta.begin, *self.pinned])
 
     def _transact(self, batch: WriteBatch, rows: Sequence[Entry] = ()) -> int:
@@ -217,7 +217,10 @@ class StoreMutator:
 
 
 def _between(closed: Iterable[Segment], after: int, before: int | None) -> Iterable[Segment]:
-    """Yield the segments that have entries after ``after`` and before ``before``, truncated at ``before``."""
+    """Yield the segments that hold entries between the seqs ``after`` and ``before``, both exclusive.
+
+    A segment that extends further is truncated to end just before ``before``.
+    """
     for segment in closed:
         assert segment.last is not None
         last = segment.last if before is None else min(segment.last, before - 1)

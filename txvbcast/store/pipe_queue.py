@@ -54,7 +54,7 @@ class PipeQueue(Generic[T]):
 
 
 class ReactorPipeQueue(PipeQueue[Callable[[], object]]):
-    """A queue of calls that the reactor runs in order, in the reactor turn in which it reads its sockets.
+    """A queue through which other threads schedule calls in the reactor thread. The calls run in order.
 
     :param reactor: an ``IReactorFDSet`` provider.
     """

@@ -32,10 +32,10 @@ _FIELDS = struct.Struct("!QQ")
 
 
 class Progress(NamedTuple):
-    """How far the store has durably advanced. Successive values only increase.
+    """The store's durable position, as recorded in the progress file. It never decreases.
 
-    :ivar transaction: the number of a database transaction.
-    :ivar seq: a seq that the log reached before the next database transaction.
+    :ivar transaction: the number of a committed database transaction.
+    :ivar seq: a seq up to which the log was durable after that transaction and before the next one.
     """
 
     transaction: int
@@ -66,7 +66,7 @@ def read_progress(data_dir: Path) -> Progress | None:
 
 
 class ProgressFile:
-    """The writer of the progress file, which it creates if there is no valid one.  Any thread may use it.
+    """Writes the progress file, and creates it if it is missing or invalid.  Any thread may use this object.
 
     :ivar recorded: the latest progress in the file.
     :ivar files: detects that the file is deleted or replaced.
@@ -108,8 +108,9 @@ class ProgressFile:
 
 
 class ProgressRecorder:
-    """A thread that writes the log's last seq to the progress file shortly after an append, so that no commit waits for
-    that write.
+    """A thread that records the log's last seq in the progress file shortly after each append.
+
+    Commits therefore never wait for the progress file.
 
     :param record: called in that thread to record the current progress.
     """
@@ -129,7 +130,7 @@ class ProgressRecorder:
             self._pending.set()
 
     def stop(self) -> None:
-        """Stop the thread, after waiting for any write to the progress file that is in progress."""
+        """Wait for the current write to the progress file, if any, and stop the thread."""
         self._stopping.set()
         self._pending.set()
         self._thread.join()

@@ -28,7 +28,7 @@ def quarantine(directory: Path, reason: str) -> None:
 
 
 def reject_quarantined(directory: Path) -> None:
-    """Raise StoreError if :func:`quarantine` has quarantined ``directory``."""
+    """Raise StoreError if ``directory`` is quarantined."""
     path = directory / QUARANTINE_NAME
     if path.exists():
         with store_errors(path):

@@ -102,7 +102,7 @@ def _write(contents: Iterator[Content], staging: Path, config: Config) -> Backup
     assert isinstance(header, BackupHeader)
     if header.cluster_id == config.cluster_id:
         raise StoreError(
-            f"the backup was taken from this same cluster, {config.cluster_name}; create a new one with "
+            f"the backup was taken from this same cluster, {config.cluster_name}; create a new cluster with "
             "'vbcast init' (a single node that has lost its disk needs no backup, only an empty data directory)"
         )
     connection, _ = database_open.open_for_writing(staging, config.node_id, config.cluster_id, {})

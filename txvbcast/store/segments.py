@@ -116,8 +116,8 @@ class OpenSegment:
     def extend(self) -> int:
         """Extend the segment file to its full size, and return that size.
 
-        From then on, a shorter file means truncation and not a torn write. Every write except the segment's last one
-        ends within that size.
+        If the file is later found to be shorter, it was truncated, and a torn write is ruled out. Only the segment's
+        last write may go beyond this size.
         """
         self._file.extend(SEGMENT_BYTES)
         return SEGMENT_BYTES
@@ -181,7 +181,7 @@ def last_record(data_dir: Path, segment: Segment) -> RecordHeader:
 
 
 def _last_write(data_dir: Path, segment: Segment) -> tuple[RecordHeader, RecordHeader]:
-    """Return the headers of the first and the last record of the last complete write."""
+    """Return the first and last record headers of the segment's last complete write."""
     found = None
     for header, _ in read(data_dir, segment, segment.first):
         if not header.index:
@@ -212,7 +212,7 @@ def recover(data_dir: Path, segment: Segment) -> RecordHeader:
 
 @lru_cache(16)
 def _recent_headers(mark: bytes) -> deque[RecordHeader]:
-    """Return a cache of the last record headers read from the segment identified by ``mark``.
+    """Return the cache of recently read record headers for the segment identified by ``mark``.
 
     It lets a sequential reader continue without searching the file.
     """
@@ -221,7 +221,7 @@ def _recent_headers(mark: bytes) -> deque[RecordHeader]:
 
 @attrs.frozen
 class _SegmentReader:
-    """A reader of one segment, to which a running node may be appending."""
+    """Reads one segment file. A running node may be appending to the file at the same time."""
 
     segment: Segment
     path: Path
@@ -241,9 +241,11 @@ class _SegmentReader:
             offset, seq = record[0].end, seq + 1
 
     def _reread(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
-        """Reread an invalid record, whose write may have been in progress. Return None if the segment ends before it.
+        """Reread a record that was invalid, in case it was still being written.
 
-        :raises CorruptStore: the record was once complete, because the database lists it or a later write follows it.
+        Return None if the segment ends before this record.
+
+        :raises CorruptStore: the record is still invalid, although the database lists it or a later write follows it.
         """
         later = (header.seq - header.index > seq for header in self._headers(offset, self.file.size))
         was_complete = self.segment.last is not None or any(later)

@@ -135,7 +135,10 @@ class SnapshotFiles:
 
 
 def _read_part(path: Path, offset: int, count: int) -> bytes:
-    """Read up to ``count`` bytes. If the data is lost, return empty bytes, which then fail the caller's checksum."""
+    """Read up to ``count`` bytes.
+
+    If the data is missing or unreadable, return empty bytes, so that the caller's checksum verification fails.
+    """
     try:
         with open(path, "rb", buffering=0) as file:
             return os.pread(file.fileno(), count, offset)
@@ -146,7 +149,7 @@ def _read_part(path: Path, offset: int, count: int) -> bytes:
 
 
 def _may_be_spare(path: Path) -> bool:
-    """Return whether a file is worth reusing, and is not hard-linked from a copy of the directory."""
+    """Return whether a file can be recycled: it is worth reusing, and has no other hard links."""
     with suppress(FileNotFoundError):
         found = path.lstat()
         return found.st_size in SPARE_BYTES and found.st_nlink == 1

@@ -162,7 +162,7 @@ class SqliteStore(BaseStore):
 
     @property
     def transactions(self) -> int:
-        """The number of transactions that this incarnation has written."""
+        """The number of transactions written since the store was opened."""
         return self._writer.transactions
 
     @property
@@ -190,7 +190,7 @@ class SqliteStore(BaseStore):
         return read_log_in_chunks(self._reading, self._path, bytes_max, after)
 
     def state(self) -> Iterator[tuple[str, Iterator[bytes]]]:
-        """Yield the name and the chunks of each file of the snapshot that was current when the store was opened.
+        """Yield the name and the chunks of each snapshot file, as of when the store was opened.
 
         This blocks the calling thread, and is meant for startup.
 

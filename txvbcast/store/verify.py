@@ -48,8 +48,9 @@ class Verified:
 
 
 def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rolled_back: bool = False) -> None:
-    """Check that a locked data directory is new, or still has every log entry and election promise that its node
-    acknowledged.
+    """Check that a data directory still has every log entry and election promise that its node acknowledged.
+
+    A new directory passes the check. The caller must hold the directory's lock.
 
     :param owner: the node ID and cluster ID that the directory must belong to.
     :param may_be_rolled_back: skip the rollback check against the progress file, because the directory is about to get
@@ -151,13 +152,11 @@ def _read_progress(connection: apsw.Connection, path: Path) -> Progress | None:
 
 
 def _check_log_end(connection: apsw.Connection, path: Path, meta: Meta, progress: Progress | None, seq: int) -> None:
-    """Check that neither the database nor the last segment was truncated or rolled back, and that the log reaches
-    ``seq``.
-    """
+    """Check that the log reaches ``seq``, and that its files were not truncated or rolled back."""
     if progress is not None and progress.transaction > meta.transaction:
         raise CorruptStore(
             f"{path} ends at transaction {meta.transaction}, but transaction {progress.transaction} was committed: "
-            f"it or {path.name}-wal was truncated, deleted or replaced by an older version; {REPAIR_HINT}"
+            f"this file or {path.name}-wal was truncated, deleted or replaced by an older version; {REPAIR_HINT}"
         )
     if meta.transaction and meta.last_row != database.last_row_checksum(connection, meta):
         raise CorruptStore(f"{path}: the last rows of the log are missing or outdated; {REPAIR_HINT}")
@@ -169,7 +168,7 @@ def _check_log_end(connection: apsw.Connection, path: Path, meta: Meta, progress
             raise CorruptStore(f"{file} was truncated to {size} bytes, from {meta.segment_bytes}; {REPAIR_HINT}")
     end = database.last_seq(connection, database.with_end(meta, path, segments.last_record))
     if end < seq:
-        raise CorruptStore(f"{path}: the log ends at entry {end}, but the snapshot is at {seq}; {REPAIR_HINT}")
+        raise CorruptStore(f"{path}: the log ends at entry {end}, but the snapshot is at entry {seq}; {REPAIR_HINT}")
     # A later transaction may have truncated the log on purpose.
     written = progress.seq if progress is not None and progress.transaction == meta.transaction else meta.log_end
     if end < written:
@@ -193,7 +192,7 @@ def _check_snapshot(connection: apsw.Connection, path: Path, thorough: bool) -> 
             raise type(error)(f"{error}; {REPAIR_HINT}") from error
         if meta.begin > seq and (meta.state or thorough):
             raise CorruptStore(
-                f"{path}: the log begins after entry {meta.begin}, but the snapshot is at {seq}; {REPAIR_HINT}"
+                f"{path}: the log begins after entry {meta.begin}, but the snapshot is at entry {seq}; {REPAIR_HINT}"
             )
         return meta, seq
 
@@ -219,7 +218,9 @@ def _read_snapshot(directory: Path, names: list[str]) -> int:
 
 
 def _skipped_at_start(meta: Meta, state_seq: int) -> int:
-    """Return the seq up to which startup does not verify the log.
+    """Return the seq of the last log entry that is not verified at startup.
+
+    The snapshot covers the entries up to that one, so they are not replayed.
 
     The snapshot covers those entries, so they are not replayed.
     """

@@ -1,8 +1,8 @@
 """Detect corruption in SQLite's write-ahead log (WAL) that SQLite would mistake for the end of the file.
 
 Each frame's checksum continues from the previous frame's. SQLite stops at the first mismatch, because a crash may have
-torn the last transaction. But a transaction that another one follows was durable, so a mismatch in it is corruption,
-and all later transactions would be lost silently. SQLite documents the format under "WAL-mode File Format".
+torn the last transaction. Every earlier transaction was durable, however. A mismatch in one of those is corruption, and
+SQLite would silently discard all later transactions. SQLite documents the format under "WAL-mode File Format".
 """
 
 from __future__ import annotations

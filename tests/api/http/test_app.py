@@ -306,8 +306,8 @@ class TransactionTests(HttpCase):
             (b'{"rm":"echo","payload":"\\ud800"}', "not UTF-8"),
             (b"[" * 50_000, "nested too deeply"),
             (b'{"rm":"echo","rm":"kv","payload":"x"}', "duplicate key 'rm'"),
-            (b'{"rm":"echo","payload":"x","timeout_ms":NaN}', "NaN is not a number"),
-            (b'{"rm":"echo","payload":"x","timeout_ms":-Infinity}', "-Infinity is not a number"),
+            (b'{"rm":"echo","payload":"x","timeout_ms":NaN}', "NaN is not a valid JSON number"),
+            (b'{"rm":"echo","payload":"x","timeout_ms":-Infinity}', "-Infinity is not a valid JSON number"),
             (b'{"rm":"echo","payload":"x","timeout_ms":1e999}', "the number 1e999 is too large"),
             (b'{"rm":"echo","payload":"x","timeout_ms":' + b"9" * 5000 + b"}", "digits"),
             (b'{"payload":"x"}', "missing required field `rm`"),
@@ -345,7 +345,7 @@ class TransactionTests(HttpCase):
 
     async def test_payload_over_the_limit_is_rejected(self) -> None:
         document = await self.refused(413, "too-large", "POST", "/v1/tx", {"rm": "echo", "payload": "x" * 4097})
-        self.assertIn("4097 bytes, the limit is 4096", document["detail"])
+        self.assertIn("4097 bytes, but the limit is 4096", document["detail"])
         self.assertEqual((await self.ask("POST", "/v1/tx", {"rm": "echo", "payload": "x" * 4096}))[0], 200)
 
 

@@ -435,7 +435,7 @@ class SubmitTests(ClientCase):
         for batch, (bad, reason) in enumerate(
             (
                 ({"rm": "nobody"}, "there is no resource manager 'nobody'"),
-                ({"timeout_ms": TIMEOUT_MS_MAX + 1}, f"600001 ms, it must be at most {TIMEOUT_MS_MAX}"),
+                ({"timeout_ms": TIMEOUT_MS_MAX + 1}, f"timeout must be at most {TIMEOUT_MS_MAX} ms, got 600001"),
                 ({"request_ids": ("",)}, "a request ID must be 1 to 128 characters"),
                 ({"request_ids": ("x" * 129,)}, "a request ID must be 1 to 128 characters"),
             ),
@@ -646,7 +646,7 @@ class QueryTests(ClientCase):
         )
         await self.failed(m.ListKeys(1, "nobody", "", "", 1, True, 9), bad, "no key-value store")
         await self.failed(m.GetKeys(1, "kv", ("a",) * 10_001, False, 9), bad, "has 10001 keys", "split the query")
-        await self.failed(m.GetKeys(1, "kv", (), True, TIMEOUT_MS_MAX + 1), bad, "the timeout is 600001 ms")
+        await self.failed(m.GetKeys(1, "kv", (), True, TIMEOUT_MS_MAX + 1), bad, "got 600001")
 
     async def test_response_size_is_limited_but_one_value_is_always_returned(self) -> None:
         large = b"v" * client_queries.RESPONSE_BYTES_MAX

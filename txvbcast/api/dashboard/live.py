@@ -39,7 +39,7 @@ def frame(kind: str, document: object) -> bytes:
 
 
 class LiveFeed:
-    """The recorder of a node's recent activity, which publishes updates to dashboard viewers.
+    """Records a node's recent activity and publishes updates to dashboard viewers.
 
     :param wall_s: returns the wall-clock time in seconds, for the table of absences.
     """
@@ -64,7 +64,7 @@ class LiveFeed:
         self._sampling.clock = clock
 
     def start(self) -> None:
-        """Start recording samples and standings."""
+        """Start recording throughput, latency and each member's standing."""
         self._unsubscribe = self._node.events.subscribe(self._on_event)
         self._observe()
         self._sampling.start(SAMPLE_S)
@@ -128,10 +128,10 @@ class LiveFeed:
         return now_ms, {"now_ms": now_ms, **_view(status), **self._absences()}
 
     def _absences(self) -> dict[str, Any]:
-        """Return the dashboard's data on absences: the completed ones, newest first, and the ongoing ones that this
-        node announced.
+        """Return the absences that the dashboard lists: completed ones, newest first, and ongoing ones.
 
-        This node's own completed absences come from its absence history on disk, which survives a restart.
+        Only the ongoing absences that this node announced are included. This node's own completed absences come from
+        its absence history on disk, which survives a restart.
         """
         own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
         others = [each for each in self._standings.absences if each["member"] != self._node_id]

@@ -180,19 +180,19 @@ class StandingTimeline:
             self.absences.append(absence)
 
     def take(self) -> list[StandingPeriod]:
-        """Return the periods that have begun, ended or changed since the previous call."""
+        """Return the timeline periods that have begun, ended or changed since the previous call."""
         changed, self._changed = self._changed, {}
         return list(changed.values())
 
     def all(self, now_ms: int) -> list[StandingPeriod]:
-        """Return all periods within the displayed time window."""
+        """Return all timeline periods within the displayed time window."""
         since_ms = now_ms - PAST_S * 1000
         past = [period for period in self._periods if period.until_ms is not None and period.until_ms > since_ms]
         return [*past, *self._now.values()]
 
 
 def _has_moved(due_ms: int | None, before_ms: int | None) -> bool:
-    """Return whether an absence's expected end has moved by more than clock jitter."""
+    """Return whether the expected end of an absence has changed, ignoring clock jitter."""
     if due_ms is None or before_ms is None:
         return due_ms is not before_ms
     return abs(due_ms - before_ms) > 50

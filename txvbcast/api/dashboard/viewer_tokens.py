@@ -24,7 +24,7 @@ def _no_others() -> Mapping[int, tuple[str, str]]:
 
 @attrs.frozen
 class ViewerTokens:
-    """The issuer and verifier of viewer tokens.
+    """Issues and verifies the tokens that let a dashboard viewer fail over to another node.
 
     :ivar own_key: the key that verifies tokens for this node.  If it is empty, no tokens are issued for this node.
     :ivar others: returns each other node's dashboard address and key, by node ID.
@@ -62,6 +62,9 @@ class ViewerTokens:
         return AuthContext(Trust.NAMED, user) if user and not auth.has_all_permissions else auth
 
     def sources(self) -> str:
-        """Return the other nodes' addresses for the Content-Security-Policy, which cannot express IPv6 addresses."""
+        """Return the other nodes' addresses for the Content-Security-Policy header.
+
+        IPv6 addresses are omitted, because that header cannot express them.
+        """
         known = (parse_address(address) for address, _ in self.others().values() if address)
         return " ".join(str(address) for address in known if ":" not in address.host)

@@ -119,7 +119,7 @@ class AuthService:
 
     @property
     def _admin(self) -> UserAdmin:
-        """The node's user administration.
+        """The object that manages this node's users and roles.
 
         :raises CallError: if the node has no user management.
         """

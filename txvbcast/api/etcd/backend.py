@@ -1,4 +1,4 @@
-"""The etcd services' view of their node: interfaces, shared errors and the response header."""
+"""The node interfaces, errors and response header that all etcd services share."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class LessorView(Protocol):
 
 
 class BackendHost(BatchSubmitter, Protocol):
-    """The node's driver, as the etcd services use it."""
+    """The part of the node's driver that the etcd services use."""
 
     @property
     def replica(self) -> Any:
@@ -121,7 +121,7 @@ class BackendHost(BatchSubmitter, Protocol):
 
 @attrs.frozen(kw_only=True)
 class Backend:
-    """The node, as seen by all etcd services.
+    """Gives the etcd services access to their node and its key-value store.
 
     :ivar cluster_id: the cluster ID in response headers.
     :ivar node_id: the member ID in response headers.

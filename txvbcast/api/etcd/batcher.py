@@ -15,7 +15,7 @@ from txvbcast.wire.messages import Label, Mode
 
 @attrs.frozen
 class BatchSink:
-    """The receiver of the outcomes of a batch of commands, which fires each command's Deferred.
+    """Receives the outcomes of a batch of commands, and fires each command's Deferred.
 
     Implements :class:`txvbcast.node.submissions.OutcomeSink`.
     """

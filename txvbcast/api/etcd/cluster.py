@@ -130,7 +130,10 @@ class ClusterService:
         return HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
 
     async def _checksum(self, revision: int) -> tuple[Any, int]:
-        """Checksum all keys at a revision. Return the header from the start of the scan, and the checksum."""
+        """Compute a checksum of all keys at a revision.
+
+        Return the response header as of the start of the scan, and the checksum.
+        """
         for _ in self._node.kv.sort_keys():
             await deferLater(self._clock, 0.0)
         rows = self._node.store.between(b"", None, self._node.position_at(revision))

@@ -141,7 +141,7 @@ class KeepAlive:
         self._is_ending = False
 
     def received(self, message: Any) -> None:
-        """Renew the lease that a keep-alive request names."""
+        """Renew the lease specified in a keep-alive request."""
         if len(self._waiting) >= WAITING_MAX:
             raise TOO_MANY
         auth = self._stream.caller.auth

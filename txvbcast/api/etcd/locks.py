@@ -130,8 +130,9 @@ class LockService:
     # --- waiting ------------------------------------------------------------------------------------
 
     async def _queue(self, request: Any, value: bytes | None) -> QueuePosition:
-        """Queue for the lock or election in ``request``: create a key under its name, and wait until that key is the
-        oldest.
+        """Join the queue for a lock or election, and wait until the caller is first in it.
+
+        The caller's place in the queue is a key under the lock's or election's name.
 
         If the client cancels, its key is removed so that it does not block other clients. If it cancels before the
         key's write has completed, and supplied its own lease, the key may remain until that lease ends.
@@ -209,8 +210,9 @@ class LockService:
         return lease
 
     def _renew(self, lease: int) -> None:
-        """Periodically renew a lease that the node granted for a client that supplied none, until it has no keys or a
-        renewal fails.
+        """Keep renewing a lease that the node granted on a client's behalf.
+
+        Stop when the lease has no keys or a renewal fails.
         """
         if self._node.store.held.get(lease):
             renewed = self._node.leases.keep(lease)
@@ -231,7 +233,7 @@ class LockService:
 
 @contextmanager
 def _failing_as_client() -> Iterator[None]:
-    """Convert every CallError in the block to code UNKNOWN.
+    """Change the status code of any CallError raised in the block to UNKNOWN.
 
     This matches etcd, whose lock and election services call the KV service as a client and lose its status codes.
     """
@@ -254,7 +256,7 @@ def leader_of(node: Backend, name: bytes) -> Any:
 
 
 class Observer:
-    """The server side of an Observe stream, which reports each new leader and each new value of the leader."""
+    """The server side of an Observe stream. It reports each change of an election's leader or the leader's value."""
 
     def __init__(self, node: Backend, stream: CallStream) -> None:
         self._node = node
@@ -266,7 +268,7 @@ class Observer:
         self._release_permission: Callable[[], None] = lambda: None
 
     def received(self, message: Any) -> None:
-        """Start observing the election that the request names."""
+        """Start observing the election specified in the request."""
         self._unsubscribe()
         self._release_permission()
         auth = self._stream.caller.auth

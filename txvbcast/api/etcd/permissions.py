@@ -34,14 +34,14 @@ _VALIDATORS: Final[Mapping[str, Callable[[Any], None]]] = {
 def denial(auth: AuthContext, path: str = "") -> CallError:
     """Return etcd's error for a call that is denied permission.
 
-    The code is UNKNOWN if ``path`` belongs to the Lock or Election service, because etcd reports all their failures so.
+    As in etcd, the code is UNKNOWN if ``path`` belongs to the Lock or Election service.
     """
     error = DENIED if auth.user else NO_USER_NAME
     return CallError(Code.UNKNOWN, error.message) if path.startswith("/v3") else error
 
 
 def cancel_reason(auth: AuthContext) -> str:
-    """Return etcd's ``cancel_reason`` for a watch that the caller is not permitted to have."""
+    """Return etcd's ``cancel_reason`` for a watch that is denied permission."""
     error = denial(auth)
     return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
 

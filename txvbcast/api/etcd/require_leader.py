@@ -27,7 +27,7 @@ def _requires_leader(caller: CallInfo) -> bool:
 
 @attrs.define(eq=False)
 class _Guarded:
-    """A receiver wrapper that tracks a "require leader" stream until it ends."""
+    """Wraps the receiver of a "require leader" stream, and tracks the stream until it ends."""
 
     stream: CallStream
     receiver: StreamReceiver
@@ -48,10 +48,10 @@ class _Guarded:
 
 
 class LeaderGuard:
-    """The enforcer of etcd's "require leader" option.
+    """Enforces etcd's "require leader" option.
 
-    It rejects such calls while there is no master, and ends such streams once there has been no master for several
-    seconds.
+    Calls with this option are rejected while there is no master. Open streams are ended once there has been no master
+    for several seconds.
     """
 
     def __init__(self, node: Backend, clock: Clock) -> None:

@@ -159,9 +159,7 @@ class WatchService:
         self.watches.remove(watch.key_range, watch)
 
     def _on_applied(self) -> None:
-        """Send watches the key events of the log entry just applied, or of all entries covered by a snapshot just
-        installed.
-        """
+        """Send new key events to the watches after a log entry is applied or a snapshot is installed."""
         store = self.node.store
         position, self._position = self._position, store.history.end
         revision, self._revision = self._revision, store.revision
@@ -219,7 +217,7 @@ class WatchStream:
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the stream's send buffer is full."""
         return self._stream.is_full
 
     def received(self, message: Any) -> None:
@@ -298,8 +296,8 @@ class WatchStream:
     def _send_progress(self) -> None:
         """Answer a pending progress request once no watch on this stream is lagging.
 
-        The client takes the response to mean that it has every event up to that revision. As in etcd, the request is
-        dropped if a watch has a start revision in the future.
+        The response tells the client that it has received every event up to the current revision. As in etcd, the
+        request is dropped if a watch has a start revision in the future.
         """
         if self._progress_requested and not any(watch.is_behind for watch in self._watches.values()):
             self._progress_requested = False
@@ -309,8 +307,8 @@ class WatchStream:
     def _has_started(self, watch: EtcdWatch) -> bool:
         """Return whether the store has reached the watch's start revision.
 
-        No progress notification may be sent before then. A client resumes after the revision of the last notification,
-        so it would receive events from before its start revision.
+        No progress notification may be sent before then. A client that reconnects resumes from the last notification,
+        and would otherwise receive events from before its start revision.
         """
         revision: int = self._node.store.revision
         return watch.start_revision <= revision
@@ -359,7 +357,7 @@ class WatchStream:
             self._catch_up(watch)
 
     def cancel_compacted(self, watch: EtcdWatch) -> None:
-        """Cancel a watch that needs compacted revisions."""
+        """Cancel a watch because its next revision has been compacted."""
         self._remove(watch)
         self._send(watch.id, canceled=True, compact_revision=self._node.store.watched_from)
         self._send_progress()

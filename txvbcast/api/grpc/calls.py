@@ -76,13 +76,13 @@ class CallStream(Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data. If so, hold messages back until :meth:`StreamReceiver.ready`."""
+        """Whether the send buffer is full. If so, stop sending until :meth:`StreamReceiver.ready` is called."""
 
     def send(self, message: Any, /) -> None:
         """Serialize a message immediately and send it. Do nothing if the stream has ended."""
 
     def end(self, error: CallError | None = None, /) -> None:
-        """End the stream after all sent messages, with status OK or ``error``. Calls :meth:`StreamReceiver.lost`."""
+        """End the stream with status OK or ``error``, after any pending messages. Calls :meth:`StreamReceiver.lost`."""
 
 
 class StreamReceiver(Protocol):
@@ -95,10 +95,10 @@ class StreamReceiver(Protocol):
         """Handle the end of the client's messages. The client may still be reading responses."""
 
     def ready(self) -> None:
-        """Resume sending, because the stream is no longer full."""
+        """Resume sending, because the send buffer has drained."""
 
     def lost(self) -> None:
-        """Clean up after either side has ended the stream. This is called exactly once, and last."""
+        """Clean up after either side has ended the stream. This is called exactly once, and no other call follows."""
 
 
 #: The handler of a streaming method. It returns the receiver for the stream's events, or raises :class:`CallError` to

@@ -36,11 +36,11 @@ class Responder(Protocol):
 
 
 class StreamSink(Protocol):
-    """The transport's output for a streaming call."""
+    """The interface through which a streaming call writes to its transport."""
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the send buffer is full."""
 
     def send(self, message: Any, /) -> None:
         """Send a message."""
@@ -118,7 +118,7 @@ class ServedStream:
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the send buffer is full."""
         is_full = self._sink.is_full
         self._was_full |= is_full
         return is_full
@@ -129,7 +129,7 @@ class ServedStream:
             self._sink.send(message)
 
     def end(self, error: CallError | None = None) -> None:
-        """End the stream after all sent messages."""
+        """End the stream after any pending messages."""
         if not self._is_over:
             self._sink.end(error)
             self.lost()
@@ -158,7 +158,7 @@ class ServedStream:
             self._notify(self._receiver.half_closed)
 
     def ready(self) -> None:
-        """Notify the service that the send buffer has drained, if it was waiting for that."""
+        """Notify the service that the send buffer has drained, if the service is waiting to send."""
         if self._was_full and not self._is_over:
             self._was_full = False
             self._notify(self._receiver.ready)

@@ -71,11 +71,11 @@ class WebRequest:
 
 
 class WebResponse(Protocol):
-    """The writer of an HTTP response, which is either sent whole or streamed."""
+    """Writes an HTTP response, either all at once or as a stream."""
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the send buffer is full."""
 
     def respond(self, status: int, content_type: str, body: bytes, /) -> None:
         """Send a complete response."""
@@ -91,7 +91,7 @@ class WebResponse(Protocol):
 
 
 class PendingResponse(Protocol):
-    """A response that has not started or not finished yet."""
+    """An HTTP response that is not complete yet."""
 
     def ready(self) -> None:
         """Resume sending, because the send buffer has drained."""
@@ -104,7 +104,7 @@ class PendingResponse(Protocol):
 
 
 class Gateway:
-    """The handler for all HTTP requests on the port that are not gRPC.
+    """Handles all non-gRPC requests on the etcd API port.
 
     :param documents: the GET handlers, by path.
     :param message_bytes_max: the maximum size of a request message.
@@ -281,7 +281,7 @@ class StreamResponse:
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the send buffer is full."""
         return self._to.is_full
 
     def send(self, message: Any) -> None:

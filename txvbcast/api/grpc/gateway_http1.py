@@ -52,7 +52,7 @@ class JsonRequest(BoundedRequest):
 
 @implementer(IPushProducer)
 class Http1Response:
-    """The writer of an HTTP/1.1 response. Implements :class:`~txvbcast.api.grpc.gateway.WebResponse`.
+    """Writes an HTTP/1.1 response. Implements :class:`~txvbcast.api.grpc.gateway.WebResponse`.
 
     For a streamed response, it registers as a push producer to learn when the client stops reading.
     """
@@ -113,7 +113,7 @@ class Http1Response:
     # --- connection events ---
 
     def pauseProducing(self) -> None:
-        """Mark the response as full, because the client is reading too slowly."""
+        """Record that the send buffer is full, because the client is reading too slowly."""
         self.is_full = True
 
     def resumeProducing(self) -> None:

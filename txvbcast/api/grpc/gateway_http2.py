@@ -40,9 +40,9 @@ class WebStream:
             self._stream.expect(self._expected_bytes() - len(self._body))
 
     def _expected_bytes(self) -> int:
-        """Return the expected size of the request body: its Content-Length, capped at one byte over the size limit.
+        """Return the expected size of the request body, from its Content-Length header.
 
-        Without a Content-Length, the result is that cap.
+        If the header is missing or exceeds the size limit, return the limit plus one.
         """
         length = self._headers.fields.get("content-length", "")
         return min(int(length), self._body_bytes_max + 1) if length.isdecimal() else self._body_bytes_max + 1
@@ -68,7 +68,7 @@ class WebStream:
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the send buffer is full."""
         return self._stream.is_full
 
     def respond(self, status: int, content_type: str, body: bytes) -> None:

@@ -83,7 +83,7 @@ def _rejecting(error: CallError) -> Method:
 
 
 def _trailers(stream: Http2Stream, block: bytes) -> bytes:
-    """Return the HEADERS frame that ends ``stream`` with the given field block."""
+    """Return the HEADERS frame that carries the trailers and ends ``stream``."""
     return frame(HEADERS, END_HEADERS | END_STREAM, stream.stream_id, block)
 
 
@@ -259,7 +259,7 @@ class StreamCall:
             self._request_more()
 
     def _request_more(self) -> None:
-        """Let the client send more, unless it has too much unread response data."""
+        """Allow the client to send more data, unless the send buffer is full."""
         if not self._stream.is_full:
             self._stream.expect(self._reader.missing_bytes)
 
@@ -267,7 +267,7 @@ class StreamCall:
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the send buffer is full."""
         return self._stream.is_full
 
     def send(self, message: Any) -> None:
@@ -293,7 +293,7 @@ class StreamCall:
             self._stream.begin(_RESPONSE_HEADERS)
 
     def ready(self) -> None:
-        """Resume the service and the client's requests, because the send buffer has drained."""
+        """Resume sending responses and reading requests, because the send buffer has drained."""
         self._served.ready()
         if not self._is_over:
             self._request_more()

@@ -49,7 +49,7 @@ class AbsenceRequests:
         return respond(request, {**document, **({"unsafe": clearance.unsafe} if clearance.unsafe else {})})
 
     def history(self, request: Request) -> bytes:
-        """List past absences, including those of earlier incarnations, with the accuracy of their estimates."""
+        """List past absences, including those before a restart, with the accuracy of their duration estimates."""
         read_query(request.uri)
         return respond(request, self._node.history())
 

@@ -193,7 +193,10 @@ class HttpApi:
 
     @route("GET", "/readyz", NOTHING)
     def get_readiness(self, request: Request) -> bytes:
-        """Report whether the node is normal and has a master and a quorum.  If not, respond with 503 and the reason."""
+        """Report whether the node is ready: its standing is ``normal``, and it has a master and a quorum.
+
+        If it is not ready, respond with 503 and the reason.
+        """
         read_query(request.uri)
         reason = self._leaving or _why_not_ready(self._node.status())
         return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
@@ -228,7 +231,7 @@ class HttpApi:
             raise Problem(
                 "not-found",
                 "this node knows of no committed transaction with that request_id; the transaction may still be "
-                "in progress, or may be too old to be remembered",
+                "in progress, or its result may have been discarded",
                 {"request_id": request_id},
             )
         return respond(request, {"request_id": request_id, "outcome": "committed", **_committed(committed)})
@@ -252,7 +255,7 @@ class HttpApi:
 
     @route("PUT", "/v1/kv/<anything:key>", WRITE_KEYS)
     async def put_kv(self, request: Request, key: str) -> bytes:
-        """Set ``key`` to the body."""
+        """Set ``key`` to the request body."""
         return await self._keys.put(request, key)
 
     @route("DELETE", "/v1/kv/<anything:key>", WRITE_KEYS)
@@ -301,7 +304,7 @@ class HttpApi:
 
     @route("GET", "/v1/inactive/history", ANY)
     def get_history(self, request: Request) -> bytes:
-        """List past absences, including those of earlier incarnations, with the accuracy of their estimates."""
+        """List past absences, including those before a restart, with the accuracy of their duration estimates."""
         return self._absences.history(request)
 
     @route("PATCH", "/v1/inactive/<int:change_id>", OPERATE)
@@ -341,7 +344,7 @@ class HttpApi:
 
     @route("GET", "/v1/support", ADMIN)
     async def get_support(self, request: Request) -> bytes:
-        """Return this node's part of a diagnostic bundle."""
+        """Return this node's data for a diagnostic bundle."""
         read_query(request.uri)
         if self._support is None:
             raise Problem("not-found", "this node has no configuration to include in a diagnostic bundle")
@@ -386,7 +389,7 @@ class HttpApi:
         """Stream a backup of everything that this node has applied."""
         read_query(request.uri)
         if self._backups is None:
-            raise Problem("not-found", "this node has no disk to make backups from")
+            raise Problem("not-found", "cannot back up: this node has no data directory")
         try:
             await self._node.read_barrier(self._limits.backup_quorum_s)
         except NoQuorum:
@@ -522,7 +525,7 @@ class HttpApi:
 
     @app.handle_errors(Problem)
     def on_problem(self, request: Any, failure: Failure) -> bytes:
-        """Respond with the problem that a handler raised."""
+        """Respond with the problem document for an error that a handler raised."""
         problem = failure.value
         assert isinstance(problem, Problem)
         return problem_body(request, problem)

@@ -24,7 +24,7 @@ TOKEN_RENEWAL_S: Final = 600.0
 class Viewer(ServerSentEvents):
     """A stream of incremental dashboard updates to one browser.
 
-    A viewer that reads too slowly skips the updates, and receives the full state when it reads again.
+    If the browser reads too slowly, updates are skipped, and the full state is sent once it resumes reading.
 
     :param may_operate: returns whether the viewer currently has the operate permission.
     """
@@ -53,7 +53,7 @@ class Viewer(ServerSentEvents):
         self._greet()
 
     def _greet(self) -> None:
-        """Send the browser the other nodes' addresses, viewer tokens for them, and the viewer's permissions.
+        """Send the other nodes' addresses, their viewer tokens and the viewer's permissions to the browser.
 
         Nothing is sent unless the addresses or permissions have changed, or the tokens are due for renewal.
         """

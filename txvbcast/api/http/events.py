@@ -22,9 +22,9 @@ def frame(event: Event) -> bytes:
 
 
 class EventStream(ServerSentEvents):
-    """A stream of the node's events after ``last_id`` to one client.
+    """Streams the node's events after ``last_id`` to one client.
 
-    A slow client is served from the event log when it reads again.  It is disconnected if its unread events exceed
+    A slow client catches up from the event log when it resumes reading. It is disconnected if its unread events exceed
     ``event_backlog_bytes_max``.
     """
 

@@ -102,8 +102,9 @@ class KeyRequests:
         return found
 
     async def wait_until_current(self, query: dict[str, str]) -> None:
-        """Wait until a read on this node is linearizable, unless the client asked for a local read and the node can
-        serve one.
+        """Wait until a read on this node is linearizable.
+
+        Do not wait if the client asked for a local read and the node can serve one.
         """
         consistency = parsing.choice("consistency", query.get("consistency", "linearizable"), CONSISTENCIES)
         timeout_s = parsing.timeout_s(query)
@@ -218,7 +219,10 @@ class KeyRequests:
         return await self._write(request, kv, key, kv.delete_payload(key, _if_version(query)), query)
 
     async def _put_with_lease(self, request: Request, key: str, query: dict[str, str]) -> bytes:
-        """Set a key and attach it to a lease.  In every mode, ``if_version`` is checked when the entry is applied."""
+        """Set a key and attach it to a lease.
+
+        ``if_version`` is checked when the log entry is applied, regardless of the commit mode.
+        """
         lease = parsing.number(query, "lease", 1, NUMBER_MAX)
         wanted = parsing.number(query, "if_version", 0, NUMBER_MAX)
         kv = self.store_with_revisions("leases")
@@ -246,7 +250,9 @@ class KeyRequests:
         try:
             result = kv.decode_result(committed.result)
         except ValueError as error:
-            raise bad_field("request_id", "already used for a transaction that is not a key write") from error
+            raise bad_field(
+                "request_id", "this ID was already used for a transaction that is not a key write"
+            ) from error
         if not result.ok:
             raise _aborted(key, result.reason, result.found_version, committed.seq)
         if request.method == b"DELETE" and not result.found_version:
@@ -271,7 +277,7 @@ class KeyRequests:
 
 
 def check_key(kv: KeyValueManager, key: str) -> None:
-    """Validate a key by the store's own rules.
+    """Check that the key-value store accepts ``key``.
 
     :raises Problem: if the key is invalid.
     """

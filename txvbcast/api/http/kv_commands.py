@@ -26,7 +26,7 @@ PARAMETERS: Final = ("mode", "timeout_ms", "request_id")
 
 
 def no_such_lease(lease: int) -> Problem:
-    """Return the not-found problem for a lease."""
+    """Return the not-found error for a lease that does not exist."""
     return Problem(
         "not-found", f"lease {lease} not found: it has expired, was revoked, or never existed", {"lease": lease}
     )
@@ -47,7 +47,7 @@ async def submit_command(
     try:
         result = decode_outcome(committed.result)
     except ValueError as error:
-        raise bad_field("request_id", "already used for a different kind of transaction") from error
+        raise bad_field("request_id", "this ID was already used for a different kind of transaction") from error
     if result.failure is CommandFailure.NO_SUCH_LEASE and isinstance(command, RevokeLease):
         raise no_such_lease(command.lease)
     if result.failure:

@@ -23,9 +23,10 @@ RETRY_S: Final = 0.25
 
 
 def frame(part: EntryPart) -> bytes:
-    """Encode the changes of a log entry, or of a part of one, as a server-sent event.
+    """Encode some or all of a log entry's key changes as a server-sent event.
 
-    Only the last part has an event ID, so a client that reconnects earlier receives the whole entry again.
+    Only an entry's last event has an ID. A client that reconnects in the middle of an entry therefore receives the
+    whole entry again.
     """
     document = {"kind": "change", "seq": part.seq, "changes": [key_event_json(change) for change in part.changes]}
     if part.is_last:
@@ -68,7 +69,7 @@ class KeyWatch(ServerSentEvents):
             self._seek_after(first - 1 if first else kv.store.watched_after)
 
     def _begin(self) -> None:
-        """Send the starting position, so that the client can resume even before the first change."""
+        """Send the watch's starting position, so that the client can resume even if no change has arrived yet."""
         self._send_position()
         if self._seen > self._node.applied:
             self._check = Deferred.fromCoroutine(self._check_start())
@@ -95,7 +96,7 @@ class KeyWatch(ServerSentEvents):
         return self._kv.subscribe(self._wake)
 
     def _wake(self) -> None:
-        """Continue in a later reactor turn, when any entry that is being applied is complete."""
+        """Resume the watch in a later reactor turn, so that it never sees a partially applied log entry."""
         if self._call is None and self._may_write():
             self._call = self._clock.callLater(0.0, self._resume)
 

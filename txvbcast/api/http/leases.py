@@ -137,9 +137,9 @@ def _lease_json(lease: int, time: LeaseTime) -> dict[str, Any]:
 
 
 def _check_id(lease: int) -> None:
-    """Raise a not-found problem if a lease ID is too large to exist.
+    """Raise a not-found error if a lease ID is out of range.
 
-    The master could not decode a request for such an ID.
+    Such an ID must not be forwarded, because the master could not decode the request.
     """
     if lease > NUMBER_MAX:
         raise no_such_lease(lease)

@@ -39,7 +39,7 @@ class NoBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class MemberRequests:
-    """The handlers that list and change the members, and move the master."""
+    """The handlers that list and change the members, and hand over mastership."""
 
     def __init__(self, node: ApiHost) -> None:
         self._node = node
@@ -141,7 +141,7 @@ def _address(text: str) -> str:
 
 
 def listed(status: dict[str, Any]) -> dict[str, Any]:
-    """Extract the members and the settings that a joining node needs from a node's status."""
+    """Extract the member list and the settings for joining the cluster from a node's status."""
     facts = ("node_id", "name", "peer", "role", "has_joined")
     members = [{name: member[name] for name in facts} for member in status["members"]]
     return {"cluster": status["cluster"], "cluster_id": status["cluster_id"], "members": members} | {

@@ -121,7 +121,7 @@ def _one(name: str, help: str, read: Callable[[MetricsSample], Any]) -> MetricSp
 
 
 def _of_members(name: str, help: str, key: str, per: float = 1) -> MetricSpec:
-    """Define a metric with one sample for each member whose status field ``key`` is known."""
+    """Define a per-member metric from the status field ``key``. Members without a value are omitted."""
 
     def read(sample: MetricsSample) -> Iterator[Sample]:
         for member in sample.status["members"]:

@@ -120,7 +120,7 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _no_number(text: str) -> NoReturn:
-    raise Problem("bad-request", f"invalid body: {text} is not a number in JSON")
+    raise Problem("bad-request", f"invalid body: {text} is not a valid JSON number")
 
 
 def _finite(text: str) -> float:

@@ -66,7 +66,7 @@ def bad_field(field: str, detail: str) -> Problem:
 
 
 def problem_from(error: errors.SubmissionError) -> Problem:
-    """Convert the error of a failed submission to a problem."""
+    """Convert a submission error to an HTTP :class:`Problem`."""
     kind = {
         errors.Aborted: "aborted",
         errors.Forbidden: "forbidden",

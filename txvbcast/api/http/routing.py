@@ -26,7 +26,7 @@ class Routes:
         self.needs: dict[tuple[str, str], Requirement] = {}
 
     def __call__(self, method: str, path: str, need: Requirement) -> Callable[[Handler], Handler]:
-        """Return a decorator that routes ``method`` and ``path`` to a handler, for callers that satisfy ``need``."""
+        """Return a decorator that routes ``method`` and ``path`` to a handler and requires the permission ``need``."""
 
         def declare(handler: Handler) -> Handler:
             @functools.wraps(handler)

@@ -1,6 +1,4 @@
-"""The HTTP server that handles each request before it is routed: body size limits, authentication, cross-site
-protection and response helpers.
-"""
+"""The HTTP server, with body size limits, authentication, cross-site protection and response helpers."""
 
 from __future__ import annotations
 
@@ -189,7 +187,7 @@ class ApiSite(Site):
         self.is_own_name = is_own_name
 
     def stopFactory(self) -> None:
-        """Close all connections.  The process may keep running, and clients must not reach the stopped node."""
+        """Close all connections, so that clients cannot reach the stopped node even if the process keeps running."""
         super().stopFactory()
         self.limiter.close()
 
@@ -267,7 +265,7 @@ def problem_body(request: Request, problem: Problem) -> bytes:
 
 
 def _authentication_problem(error: Unauthenticated | Overloaded) -> Problem:
-    """Convert an authentication failure to a problem."""
+    """Convert an authentication failure to an HTTP :class:`Problem`."""
     if isinstance(error, Overloaded):
         return Problem("overloaded", str(error))
     if isinstance(error, Paused):

@@ -1,4 +1,4 @@
-"""The base of all server-sent event streams, with back-pressure and keep-alive messages."""
+"""The base class for server-sent event streams, with back-pressure and keep-alive messages."""
 
 from __future__ import annotations
 

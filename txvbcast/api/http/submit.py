@@ -1,4 +1,4 @@
-"""Submit HTTP clients' transactions to the node, and convert failures to problems."""
+"""Submit HTTP clients' transactions to the node, and convert failures to HTTP errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from txvbcast.wire.messages import Mode
 
 @attrs.frozen
 class Submitter:
-    """A wrapper around a node's ``submit`` that limits the payload size and raises HTTP problems."""
+    """Wraps a node's ``submit`` method to limit the payload size and report failures as HTTP errors."""
 
     node: ApiHost
     payload_bytes_max: int
@@ -27,7 +27,7 @@ class Submitter:
         """
         if len(payload) > self.payload_bytes_max:
             limit = self.payload_bytes_max
-            raise Problem("too-large", f"{field}: the payload is {len(payload)} bytes, the limit is {limit}")
+            raise Problem("too-large", f"{field}: the payload is {len(payload)} bytes, but the limit is {limit}")
         try:
             return await self.node.submit(rm, payload, mode, timeout_s, request_id)
         except SubmissionError as error:

@@ -1,4 +1,4 @@
-"""``GET /v1/support``: a node's part of a diagnostic bundle, without user data or secrets."""
+"""``GET /v1/support``: a node's data for a diagnostic bundle, without user data or secrets."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ _COMMANDS: Final = ("argv", "command")
 
 
 class Support:
-    """The collector of a node's data for a diagnostic bundle.
+    """Collects a node's data for a diagnostic bundle.
 
     :param config: returns the current configuration.
     :param recent_log: returns the last lines of the process log.
-    :param built_in: the names of the plugins whose options are known to hold no secrets, except in command lines.
+    :param built_in: the names of the plugins whose options are not redacted. These options hold no secrets, except in
+        command lines.
     """
 
     def __init__(

@@ -130,7 +130,10 @@ class UserRequests:
 
     @property
     def _admin(self) -> UserAdmin:
-        """The node's user administration.  Raises a not-found problem if the node stores no users."""
+        """The object that manages this node's users and roles.
+
+        :raises Problem: if the node stores no users.
+        """
         if self._optional_admin is None:
             raise Problem("not-found", "this node stores no users or roles; use another node")
         return self._optional_admin
@@ -142,7 +145,7 @@ class UserRequests:
         return admin
 
     async def _submit(self, request: Request, command: Command) -> None:
-        """Submit a change to users or roles, and raise a problem if it is rejected."""
+        """Submit a change to users or roles, and raise :class:`Problem` if it is rejected."""
         timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
         try:
             await self._admin.execute(command, timeout_s)

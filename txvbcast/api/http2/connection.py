@@ -115,7 +115,7 @@ class Http2Connection(Protocol):
         self._tcp.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """Resume sending now that the transport has drained, and resume reading unless it fills up again."""
+        """Resume sending now that the send buffer has drained. Resume reading too, unless the buffer fills up again."""
         self._writer.on_writable()
         if not self._writer.is_full:
             self._tcp.resumeProducing()
@@ -126,7 +126,7 @@ class Http2Connection(Protocol):
     # --- shutdown ---
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Cancel all streams, and release the connection's slot."""
+        """Cancel all streams, and stop counting this connection towards the port's limit."""
         self._is_closing = True
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()

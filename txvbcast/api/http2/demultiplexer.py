@@ -128,7 +128,7 @@ class Demultiplexer:
 
     def _on_stream_error(self, stream_id: int, code: ErrorCode) -> None:
         if not stream_id:
-            raise H2ConnectionError(code, "stream error in a frame without a stream ID")
+            raise H2ConnectionError(code, "received an invalid frame on stream 0")
         self._control_frames.add()
         stream = self._streams.get(stream_id)
         if stream is None:
@@ -154,7 +154,7 @@ class Demultiplexer:
         stream.handler.received(frames.unpadded(flags, body) if flags & frames.PADDED else body, has_ended)
 
     def _check_was_open(self, stream_id: int) -> None:
-        """Ignore a late frame for a closed stream, but treat a frame for an idle stream as a connection error."""
+        """Ignore a late frame for a closed stream, but raise a connection error if the stream was never opened."""
         self._control_frames.add()
         if stream_id > self.last_id or stream_id % 2 == 0:
             raise H2ConnectionError(

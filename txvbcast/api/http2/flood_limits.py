@@ -19,9 +19,9 @@ CONTROL_FRAMES_PER_S: Final = 1_000
 
 
 class ControlFrameLimiter:
-    """The rate limiter for one connection's HTTP/2 control frames, such as pings, settings and resets.
+    """Limits the rate of HTTP/2 control frames, such as pings, settings and resets, on one connection.
 
-    :ivar count: the control frames received since the last completed response, minus the time-based allowance.
+    :ivar count: the number of control frames since the last completed response. It decays over time.
     """
 
     __slots__ = ("_clock", "_counted_s", "count")

@@ -94,7 +94,10 @@ class HeaderDecoder:
             raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, f"cannot decode the header block: {error}") from None
 
     def _decode(self, block: bytes) -> tuple[Fields, bool]:
-        """Look up the leading indexed fields directly, and let the ``hpack`` library decode the rest."""
+        """Decode an HPACK header block.
+
+        Leading indexed fields are looked up directly, and ``hpack`` decodes the rest.
+        """
         table = self._decoder.header_table
         fields = []
         for byte in block:
@@ -111,7 +114,7 @@ class HeaderDecoder:
         return tuple(fields), is_same
 
     def _headers_for(self, fields: Fields) -> RequestHeaders:
-        """Return the request headers for these fields, reusing a cached request that differs only in its timeout."""
+        """Return the request headers for these fields. Cached headers are reused if only the timeout differs."""
         timeout = b"".join(value for name, value in fields if name == _TIMEOUT_NAME)
         if timeout:
             fields = tuple(field for field in fields if field[0] != _TIMEOUT_NAME)

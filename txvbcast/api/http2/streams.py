@@ -79,11 +79,14 @@ class Http2Stream(OutStream):
 
     @property
     def is_full(self) -> bool:
-        """Whether the client has too much unread data to be sent more."""
+        """Whether the stream's send buffer is full."""
         return self.unsent_bytes >= FULL_BYTES
 
     def respond(self, headers: bytes, data: bytes, last: bytes) -> None:
-        """Send a complete response: its field block, its data, and the frame ``last`` that ends the stream."""
+        """Send a complete response: headers, data and a final frame.
+
+        :param last: the serialized frame that ends the stream.
+        """
         self._owner.writer.respond(self, headers, data, last)
 
     def begin(self, headers: bytes) -> None:
@@ -91,7 +94,10 @@ class Http2Stream(OutStream):
         self._owner.writer.write(frame(HEADERS, END_HEADERS, self.stream_id, headers))
 
     def send(self, data: bytes, last: bytes = b"") -> None:
-        """Send response data, followed by the frame ``last`` that ends the stream, if given."""
+        """Send response data.
+
+        :param last: if given, a serialized frame that follows the data and ends the stream.
+        """
         self._owner.writer.send(self, data, last)
 
     def on_sent(self) -> None:
@@ -108,8 +114,9 @@ class Http2Stream(OutStream):
     # --- the request ---
 
     def expect(self, size_bytes: int) -> None:
-        """Open the receive window for more request data. A large message first has to reserve memory from the port's
-        receive budget.
+        """Open the receive window for more request data.
+
+        For a large message, memory is first reserved from the port's receive budget.
 
         :param size_bytes: the bytes missing from a partially received message, or 0 if there is none.
         """
@@ -139,13 +146,11 @@ class Http2Stream(OutStream):
         self._grant(self._wanted_bytes)
 
     def on_stalled(self) -> None:
-        """Reset the stream, because its partially received message has stalled while other requests are waiting for
-        memory.
-        """
+        """Reset the stream, because its request has stalled while other requests are waiting for memory."""
         self._owner.reset(self, ErrorCode.ENHANCE_YOUR_CALM)
 
     def release_budget(self) -> None:
-        """Release the memory that this stream has reserved for a large message, or cancel its wait for that memory."""
+        """Release the memory that this stream has reserved for a large message, or cancel a pending reservation."""
         if self._uses_budget:
             self._uses_budget = False
             self._owner.budget.leave(self)

@@ -46,13 +46,11 @@ class OutStream:
         self.last = b""
 
     def on_sent(self) -> None:
-        """Called when all of the stream's buffered data has been sent, including the closing frame ``last`` if it is
-        set.
-        """
+        """Called when all of the stream's buffered data has been sent, including its final frame, if any."""
 
 
 class FrameWriter:
-    """The writer for all streams of one connection.
+    """Writes the frames of all streams on one connection.
 
     :ivar is_full: whether the transport is paused. If so, only frames that are exempt from flow control are sent.
     :ivar window_bytes: the connection's send window.
@@ -90,7 +88,10 @@ class FrameWriter:
     # --- streams ---
 
     def respond(self, stream: OutStream, headers: bytes, data: bytes, last: bytes) -> None:
-        """Send a complete response: its field block, its data, and the frame ``last`` that ends the stream."""
+        """Send a complete response: headers, data and a final frame.
+
+        :param last: the serialized frame that ends the stream.
+        """
         stream_id = stream.stream_id
         if self._try_reserve(stream, len(data)):
             stream.last = last
@@ -101,7 +102,10 @@ class FrameWriter:
         self.send(stream, data, last)
 
     def send(self, stream: OutStream, data: bytes, last: bytes = b"") -> None:
-        """Send data as flow control allows, followed by the frame ``last`` that ends the stream, if given."""
+        """Send data as flow control allows.
+
+        :param last: if given, a serialized frame that follows the data and ends the stream.
+        """
         if data and not last and self._try_reserve(stream, len(data)):
             self.write(frame(DATA, 0, stream.stream_id, data))
             return

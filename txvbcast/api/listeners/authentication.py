@@ -100,7 +100,7 @@ def _network(address: str) -> str:
 
 
 class Authenticator:
-    """A node's rate-limited checker of tokens and passwords.
+    """Verifies tokens and passwords, and rate-limits failed attempts.
 
     :param access: verifies the credentials against the stored users.
     """

@@ -1,4 +1,4 @@
-"""The identity and metadata of the client that makes a call."""
+"""The identity and metadata of a call's client."""
 
 from __future__ import annotations
 

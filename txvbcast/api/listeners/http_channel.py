@@ -56,7 +56,7 @@ class ApiChannel(HTTPChannel):
         self.transport.resumeProducing()
 
     def on_stalled(self) -> None:
-        """Time the request out, because its body has stalled while other requests are waiting for memory."""
+        """Time out the request, because its body has stalled while other requests are waiting for memory."""
         self.site.budget.leave(self)
         self.timeoutConnection()
 
@@ -102,7 +102,7 @@ class LimitedConnection(Protocol):
 
 
 class ConnectionLimiter:
-    """A limit on a port's connections, enforced by evicting the least recently active idle one.
+    """Limits the number of connections to a port by evicting the one that has been idle longest.
 
     :param requests_max: the maximum number of outstanding client requests.
     """
@@ -155,7 +155,7 @@ class ConnectionLimiter:
         self._waiting.discard(channel)
 
     def close(self) -> None:
-        """Close idle and future connections.  Busy ones close themselves after their response."""
+        """Close idle connections and reject new ones. Busy connections close after their response is sent."""
         self.is_closed = True
         for channel in tuple(self._idle):
             channel.timeoutConnection()

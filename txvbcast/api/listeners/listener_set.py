@@ -1,4 +1,4 @@
-"""The listeners in front of a node's client-facing ports: TLS, plaintext or both, and the local socket."""
+"""The listeners for a node's client-facing ports (TLS, plaintext or both) and for its local socket."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _NO_TLS: Final = (
 
 
 class ListenerSet:
-    """The TLS and plaintext policy of a node's client-facing ports, and the factory of their listeners.
+    """Creates the listeners for a node's client-facing ports, and decides whether they accept TLS or plaintext.
 
     :param reactor: provides IReactorTime.
     :param credentials: the node's TLS credentials, or None if TLS is not configured.
@@ -135,8 +135,9 @@ class ListenerSet:
             del self._plaintext_seen[next(iter(self._plaintext_seen))]
 
     def _report_rejected(self, address: str, port: str) -> None:
-        """Emit a rate-limited event for a rejected plaintext client, so that operators can find clients not yet
-        configured for TLS.
+        """Emit a rate-limited event for a rejected plaintext client.
+
+        Operators use these events to find clients that are not yet configured for TLS.
         """
         if self._is_new((address, port)):
             reason = f"rejected a plaintext client at {address}, because listen.{port} requires TLS; {_ADVICE[port]}"
@@ -151,7 +152,7 @@ class ListenerSet:
         ]
 
     def connected_plain(self) -> list[str]:
-        """Return the origins of the plaintext connections that are open although TLS is configured."""
+        """Describe each client that is still connected in plaintext although TLS is configured."""
         return sorted({origin for transport, origin in self._from.items() if transport.connected})
 
     def accept_plaintext(self, is_open: bool) -> None:

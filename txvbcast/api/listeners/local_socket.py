@@ -36,7 +36,7 @@ def name_of(listen: Address) -> str:
     """Return the socket name of a node whose ``listen.http`` is ``listen``.
 
     The name includes the host only for loopback addresses, because several nodes on one machine may use the same port
-    on different ones.
+    on different loopback addresses.
     """
     host = _loopback(listen.host)
     return f"{_PREFIX}{Address(host, listen.port) if host else listen.port}"

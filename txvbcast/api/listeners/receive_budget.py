@@ -26,9 +26,7 @@ class BudgetWaiter(Protocol):
         """Resume reading the request, because memory has now been reserved for it."""
 
     def on_stalled(self) -> None:
-        """Abandon the request and release its memory, because it has stalled while other requests are waiting for
-        memory.
-        """
+        """Abandon a stalled request and release its memory, because other requests are waiting for that memory."""
 
 
 class ReceiveBudget:

@@ -44,7 +44,7 @@ HANDSHAKES_MAX: Final = 512
 
 
 class TlsSniffer(Factory):
-    """A factory that wraps a port's own factory and detects whether each connection uses TLS.
+    """Wraps a port's protocol factory, and detects whether each connection uses TLS.
 
     :param inner: the port's own factory.  Each of its protocols has a method ``set_auth``, which receives the
         :class:`AuthContext` before any data.  When TLS starts, ``makeConnection`` is called again with the TLS
@@ -94,7 +94,7 @@ class TlsSniffer(Factory):
     # --- called by the connections ---
 
     def begin_handshake(self, host: str, timeout: Callable[[], None]) -> IDelayedCall | None:
-        """Count a new TLS handshake from ``host``, and schedule ``timeout`` for when it has taken too long.
+        """Count a new TLS handshake from ``host``, and call ``timeout`` if it takes too long.
 
         :return: the delayed call, or None if ``host`` has too many handshakes in progress.
         """
@@ -111,7 +111,7 @@ class TlsSniffer(Factory):
             del self._handshakes[host]
 
     def log_failure(self, host: str, reason: str) -> None:
-        """Log a failed handshake, without repeating the same host and reason."""
+        """Log a failed handshake. Repeated failures with the same host and reason are suppressed."""
         if self._is_new((host, reason)):
             log.warn("TLS handshake with the client at {host} failed: {reason}", host=host, reason=reason)
 
@@ -160,7 +160,7 @@ class _SniffingProtocol(Protocol):
         self._own.makeConnection(self.transport)
 
     def dataReceived(self, data: bytes) -> None:
-        """Inspect the first byte, and either start TLS or hand the connection to the port's own protocol."""
+        """Inspect the first byte, and either start TLS or hand the connection to the wrapped protocol."""
         sniffer = self._sniffer
         if data[0] != HANDSHAKE or not (sniffer.tls or sniffer.no_tls):
             self.transport.protocol = self._own
@@ -187,7 +187,7 @@ class _SniffingProtocol(Protocol):
         self.transport.dataReceived(data)
 
     def handshakeCompleted(self) -> None:
-        """Identify the client, and hand the connection to the port's own protocol."""
+        """Identify the client, and hand the connection to the wrapped protocol."""
         self._end_handshake()
         self.transport.transport = self._below
         self.transport.wrappedProtocol = self._own

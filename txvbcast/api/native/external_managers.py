@@ -1,5 +1,6 @@
-"""Answer the long polls with which external resource managers fetch transactions and vote requests over the native
-port.
+"""Answer the long polls of external resource managers on the native port.
+
+The managers use these polls to fetch transactions and vote requests.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from txvbcast.wire import client_messages as m
 
 
 class ExternalManagerHost:
-    """An external resource manager on this node, with the clients' long polls that are waiting for new transactions.
+    """Wraps an external resource manager, and wakes its clients' long polls when new transactions arrive.
 
     :param later: calls a function at the end of the current reactor turn, when no entry is partially applied.
     """
@@ -88,8 +89,9 @@ class ExternalManagerQueries:
         self._ready(query)
 
     def forget(self, query: int) -> None:
-        """Cancel a long poll and detach its client from the resource manager, because the client stopped or moved to
-        another node.
+        """Cancel a long poll, and detach its client from the resource manager.
+
+        Called when the client has stopped or moved to another node.
         """
         registration = self._outstanding.pop(query, None)
         if registration is not None:

@@ -29,7 +29,7 @@ WATCHES_MAX: Final = 1024
 
 
 class WatchedKv:
-    """A key-value store that clients can read, with the watches that are waiting for its changes.
+    """Wraps a key-value store for native clients, and tracks the watches that are waiting for changes.
 
     :ivar leases: the lessor that tracks the expiry of this store's leases, or None if the store does not support
         leases.
@@ -95,9 +95,8 @@ class KeyQueries:
     def ask_changes(self, store: WatchedKv, query: m.AskChanges, applied: int) -> ToClient | None:
         """Return the key changes that a watch query asks for, or None if it has to wait for a change.
 
-        :param applied: the seq of the last entry that this node has applied. If the query starts after it, the caller
-            must have completed a read barrier first, because the query is then treated as starting beyond the end of
-            the cluster's log.
+        :param applied: the seq of the last entry that this node has applied. A query that starts after this entry is
+            treated as starting beyond the end of the cluster's log, so the caller must complete a read barrier first.
         """
         state: Any = store.kv.store
         if not state.revision:
@@ -158,7 +157,10 @@ def state_of(name: str, value: StoredValue) -> m.KeyState:
 
 
 def read_spans(store: WatchedKv, query: m.ReadSpans, applied: int) -> ToClient:
-    """Read as many of the query's key ranges as fit in one response, and evaluate its read-only transaction, if any."""
+    """Read as many of the query's key ranges as fit in one response.
+
+    If the query includes a read-only transaction, evaluate it too.
+    """
     if not store.kv.store.revision:
         return m.QueryFailed(query.query, FailureKind.ABORTED, not_yet("transactions on several keys"))
     if len(query.spans) > OPERATIONS_MAX:
@@ -189,7 +191,10 @@ def _read(store: WatchedKv, key_range: m.KeySpan) -> m.SpanRead:
 
 
 def ask_lease(store: WatchedKv, query: m.AskLease) -> Deferred[LeaseTime] | m.QueryFailed:
-    """Renew or look up a lease.  Return a Deferred for the master's response, or the failure to send."""
+    """Renew or look up a lease.
+
+    Return a Deferred that fires with the master's response, or a QueryFailed message if leases are not available.
+    """
     if store.leases is None:
         reason = f"store {store.kv.name} does not support leases; use the node's first key-value store"
         return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)

@@ -59,8 +59,7 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
 
 
 def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:
-    """Return the permission that the caller must keep while a long poll or subscription is open, as an action and a key
-    range.
+    """Return the action and key range for which a long poll or subscription needs permission while it is open.
 
     Return None for other queries, whose permissions are checked only once.
     """

@@ -190,7 +190,7 @@ class ClientProtocol(TwistedProtocol):
             self._on_partial_frame()
 
     def _on_partial_frame(self) -> None:
-        """Reserve memory for a partially received frame, and start the timeout within which the rest must arrive."""
+        """Reserve memory for a partially received frame, and start a timeout for the rest of the frame."""
         if not self._port.budget.enter(self, self._decoder.begun_bytes):
             self._awaits_budget, self._partial = True, False
             self._clear_deadline()
@@ -207,9 +207,7 @@ class ClientProtocol(TwistedProtocol):
             self._tcp.resumeProducing()
 
     def on_stalled(self) -> None:
-        """Reject the client, because its partially received frame has stalled while other clients are waiting for
-        memory.
-        """
+        """Disconnect the client, because its partial frame has stalled while other clients are waiting for memory."""
         if not self._full:  # otherwise the stall is due to this node having paused reading
             self._connection.refuse(
                 "a partial message stalled while other clients were waiting for memory; send smaller messages"
@@ -374,10 +372,10 @@ class ClientPort(Factory):
             next(iter(self._closing)).abort()
 
     def _evict_one(self) -> None:
-        """Close the least valuable connection to make room for a new one.
+        """Close one connection to make room for a new one.
 
-        That is a connection that a client keeps open only for failover or, if there is none, the oldest connection that
-        has not sent ClientHello.
+        A standby connection, which a client keeps open only for failover, is closed first. If there is none, the oldest
+        connection that has not sent ClientHello is closed.
         """
         if not self.connections.evict_standby():
             next(iter(self._awaiting_hello)).reject(

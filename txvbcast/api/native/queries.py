@@ -80,9 +80,7 @@ class QueryNode(Protocol):
 
     @property
     def serves_local_reads(self) -> bool:
-        """Whether this node may serve a local read from its own data, without first confirming that it is up to
-        date.
-        """
+        """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
@@ -112,7 +110,7 @@ class _Subscriber:
 
 
 class QueryHandler:
-    """The handler of one connection's queries.
+    """Handles the queries on one client connection.
 
     :param send: sends a response.  It may call :meth:`pause` before it returns.
     :param incarnation: identifies this node's current sequence of event IDs.
@@ -165,7 +163,7 @@ class QueryHandler:
             reason = f"too many outstanding queries on this connection; the limit is {QUERIES_MAX}"
             self._send_message(m.QueryFailed(query.query, FailureKind.OVERLOADED, reason))
         elif isinstance(query, _TIMED) and query.timeout_ms > TIMEOUT_MS_MAX:
-            reason = f"the timeout is {query.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}"
+            reason = f"timeout must be at most {TIMEOUT_MS_MAX} ms, got {query.timeout_ms}"
             self._send_message(m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason))
         elif isinstance(query, m.ListKeys | m.ReadSpans):
             is_linearizable = isinstance(query, m.ReadSpans) or self._needs_barrier(query)
@@ -214,7 +212,7 @@ class QueryHandler:
     # --- scheduling responses ---
 
     def _wait(self, query: Any, barrier: Deferred[Any]) -> None:
-        """Answer ``query`` after ``barrier`` fires, which is usually a read barrier."""
+        """Answer ``query`` once the Deferred ``barrier`` fires. It is usually a read barrier."""
         self._barriers[query.query] = barrier
         barrier.addCallbacks(self._passed, self._not_passed, (query,), errbackArgs=(query,))
 
@@ -270,7 +268,7 @@ class QueryHandler:
     # --- permissions ---
 
     def _answer_checked(self, query: Any, auth: AuthContext) -> None:
-        """Answer a query from a caller whose permissions have to be checked."""
+        """Check the caller's permissions, and then answer the query."""
         self._release(query.query)
         try:
             check_query(self._access, auth, query, self._key_values)
@@ -393,7 +391,7 @@ class QueryHandler:
     def _begin(self, query: m.Follow) -> _Subscriber:
         """Determine the event at which a subscription starts.
 
-        If the query has a resume position, confirm the start to the client.
+        If the query includes a position to resume from, tell the client where the stream starts.
         """
         log, position = self._node.events, query.place
         subscriber = _Subscriber(log.newest_id if query.after is None else max(0, query.after))
@@ -422,7 +420,7 @@ class QueryHandler:
         return query.linearizable or not self._node.serves_local_reads
 
     def _is_behind(self, query: Any) -> bool:
-        """Return whether this node has yet to apply entries that the client has seen through another node."""
+        """Return whether the client has seen log entries on another node that this node has not applied yet."""
         if isinstance(query, m.AskWork):
             return query.applied > self._node.applied
         if isinstance(query, m.AskChanges):
@@ -444,7 +442,10 @@ class QueryHandler:
         self._external.forget(query)
 
     def _send_events(self, query: int, latest: interfaces.Event | None = None) -> None:
-        """Send a subscriber the events that it has not received.  Passing ``latest`` avoids searching the log."""
+        """Send a subscriber the events that it has not received yet.
+
+        :param latest: the newest event, if known. Passing it can avoid a search of the event log.
+        """
         log, subscriber = self._node.events, self._subscribers[query]
         while subscriber.due and self._can_receive(query):
             self._send_message(_message(query, subscriber.due.popleft()))
@@ -465,7 +466,7 @@ class QueryHandler:
             missed = 0
 
     def _can_receive(self, query: int) -> bool:
-        """Return whether events can be sent to a subscriber.  Sending any event can change this."""
+        """Return whether events can be sent to a subscriber. Check again after each event that is sent."""
         return not self._paused and query in self._subscribers
 
 
@@ -480,8 +481,8 @@ def _message(query: int, event: interfaces.Event, missed: int = 0) -> m.Event:
 def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interfaces.Event]:
     """Return the retained cluster-wide events that come after a subscriber's ``position``.
 
-    An absence can be announced before the log records it. Such an event has no seq, so it counts as new if the next
-    event about that member is new, or if there is no later event about that member.
+    An absence can be announced before the log records it. The announcement event then has no seq to compare. It is
+    included unless the subscriber has already seen the next event about the same member.
     """
     found = []
     is_next_new: dict[int, bool] = {}
@@ -501,7 +502,7 @@ def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interf
 
 
 def _without_duplicates(events: Iterable[interfaces.Event], inactive: set[int]) -> list[interfaces.Event]:
-    """Drop the events that report a member as inactive when the subscriber has already been told so."""
+    """Drop the ``inactive`` events for members that the subscriber already knows to be inactive."""
     found = []
     for event in events:
         if event.get("standing") == "inactive" and event["node_id"] in inactive:

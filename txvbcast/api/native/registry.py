@@ -102,9 +102,7 @@ class ClientConnections:
         )
 
     def set_standby(self, connection: ClientConnection, standby: bool) -> None:
-        """Record whether the client keeps ``connection`` open only for failover, as opposed to sending requests over
-        it.
-        """
+        """Record whether ``connection`` is a standby, which the client keeps open only for failover."""
         if standby:
             self._standbys[connection] = None
             connection.queries.on_standby()
@@ -129,10 +127,10 @@ class ClientConnections:
         self._standbys.pop(connection, None)
 
     def usable(self) -> tuple[bool, bool]:
-        """Return two flags for the Welcome message: whether this node processes transactions itself, and whether it
-        forwards them.
+        """Return whether this node processes transactions itself, and whether it forwards them to another node.
 
-        It forwards them while it is absent or catching up. Both flags are false if it has no master or no quorum.
+        Both flags are sent in the Welcome message. A node forwards transactions while it is absent or catching up. Both
+        flags are false if it has no master or no quorum.
         """
         status = self.node.status()
         has_master = status["master"] is not None and status["quorum"]["ok"]
@@ -147,7 +145,7 @@ class ClientConnections:
             connection.queries.on_event(event)
 
     def _expected_ms(self) -> int:
-        """Return the longest expected duration of this node's absences in progress."""
+        """Return the longest expected duration among this node's ongoing absences."""
         in_progress = (
             each["expected_ms"]
             for each in self.node.absences.documents()

@@ -116,26 +116,21 @@ class ConnectionRegistry(Protocol):
         """Admit a client.  Return the reason for rejecting it, or an empty string."""
 
     def set_standby(self, connection: ClientConnection, standby: bool) -> None:
-        """Record whether the client keeps ``connection`` open only for failover, as opposed to sending requests over
-        it.
-        """
+        """Record whether ``connection`` is a standby, which the client keeps open only for failover."""
 
     def gone(self, connection: ClientConnection) -> None:
         """Remove a closed connection."""
 
     def usable(self) -> tuple[bool, bool]:
-        """Return two flags: whether this node processes transactions itself, and whether it forwards them to another
-        node.
-        """
+        """Return whether this node processes transactions itself, and whether it forwards them to another node."""
 
 
 class SubmitSink:
-    """The receiver of the outcomes of one ``Submit`` message's transactions, or of a slice of them, which it sends to
-    the client.
+    """Sends transaction outcomes to the client, for one ``Submit`` message or a slice of it.
 
     :param begin: the offset of the first transaction in that message.
     :ivar left: the number of transactions that have no result yet.
-    :ivar ticket: the ID that the driver assigned to the submission, or 0 until it has returned one.
+    :ivar ticket: the ID that the driver assigned to the submission, or 0 until it is assigned.
     """
 
     __slots__ = ("_begin", "_connection", "_number", "left", "ticket")
@@ -148,11 +143,11 @@ class SubmitSink:
         self.ticket = 0
 
     def committed(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """Send the client the results of consecutive committed transactions.
+        """Send the results of consecutive committed transactions to the client.
 
-        :param offset: the position of the first of them in the submission.
-        :param seq: the log entry that contains them.
-        :param index: the position of the first of them in that entry.
+        :param offset: the position of the first transaction in the submission.
+        :param seq: the log entry that contains the transactions.
+        :param index: the position of the first transaction in that entry.
         """
         if len(results) > 1 and sum(map(len, results)) > RESULTS_BYTES_MAX:
             half = len(results) // 2
@@ -249,14 +244,14 @@ class ClientConnection:
         self._end(Refused(reason), reason)
 
     def reject(self, reason: str, should_log: bool = True) -> None:
-        """Reject a client that another node may accept, and send it the list of nodes.
+        """Reject the client, and send it the list of nodes so that it can try another one.
 
         :param should_log: whether to log the rejection.
         """
         self._end(Refused(reason, self._connections.facts.nodes(self._host)), reason if should_log else "")
 
     def leave(self, reason: str) -> None:
-        """Send Leaving to a client that keeps this connection open only for failover, and close the connection."""
+        """Send a Leaving message on a standby connection, and close the connection."""
         self._end(Leaving(reason), "")
 
     def send_node_list(self) -> None:
@@ -395,9 +390,9 @@ class ClientConnection:
             self._submit_validated(part, begin)
 
     def _allowed(self, message: Submit) -> Iterator[tuple[int, Submit]]:
-        """Split ``message`` into slices of consecutive permitted transactions, and yield each slice with its offset.
+        """Yield each slice of consecutive permitted transactions in ``message``, with its offset.
 
-        Transactions that the caller lacks the permission for are reported to the client as forbidden.
+        The other transactions are reported to the client as forbidden.
         """
         access, auth, store = self._connections.access, self.auth, self._connections.key_values.get(message.rm)
         found = []
@@ -430,7 +425,7 @@ class ClientConnection:
 
     def _submit(self, message: Submit, batch: SubmitSink) -> int:
         if message.timeout_ms > TIMEOUT_MS_MAX:
-            raise ValueError(f"the timeout is {message.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}")
+            raise ValueError(f"timeout must be at most {TIMEOUT_MS_MAX} ms, got {message.timeout_ms}")
         if not message.payloads:
             raise ValueError("no transactions to submit: the list of payloads is empty")
         check_manager(message.rm)

@@ -21,7 +21,7 @@ _seq_of = attrgetter("seq")
 
 
 class ExternalBacklog:
-    """The committed transactions that the clients of one external resource manager may still have to apply.
+    """The committed transactions that an external resource manager's clients may not have applied yet.
 
     Its content depends only on the log, so it is the same on every node.
     """
@@ -55,7 +55,7 @@ class ExternalBacklog:
         return self._kept[-1].seq if self._kept else 0
 
     def reaches(self, seq: int) -> bool:
-        """Return whether the backlog certainly holds every transaction after entry ``seq``."""
+        """Return whether the backlog is known to hold every transaction after log entry ``seq``."""
         return self._first < len(self._kept) and bool(self._kept[self._first].seq <= seq)
 
     def bytes_after(self, seq: int) -> int:

@@ -37,7 +37,7 @@ KEEP_BYTES_MIN: Final = 1 << 20
 
 @implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows)
 class ExternalManager:
-    """The node-side resource manager that stores transactions for the client processes that apply them.
+    """Represents an external resource manager on a node, and stores its transactions until clients apply them.
 
     :param keep_bytes: the backlog size above which a client is asked to upload a snapshot.
     :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
@@ -79,7 +79,7 @@ class ExternalManager:
         return snapshot_for(registration, query, self.state)
 
     def cast(self, registration_id: str, votes: Iterable[ProgramVote]) -> None:
-        """Count the votes of the client whose registration has this ID."""
+        """Record a client's votes. ``life`` is the client's registration ID."""
         for vote in votes:
             self._votes.cast(registration_id, (vote.flight, vote.index), vote.refusal)
 
@@ -98,7 +98,7 @@ class ExternalManager:
 
     @property
     def objection(self) -> str:
-        """The reason why no more transactions are accepted, or an empty string if they are."""
+        """The reason why new transactions are rejected, or an empty string if they are accepted."""
         if not self.state.is_full:
             return ""
         return (
@@ -126,11 +126,11 @@ class ExternalManager:
 
     def snapshot(self) -> bytes:
         """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""
-        raise NotImplementedError(f"{self.name} is snapshotted as rows; use changed_rows()")
+        raise NotImplementedError(f"{self.name} does not support snapshot(); use changed_rows()")
 
     def restore(self, state: bytes, seq: int) -> None:
         """Raise NotImplementedError: nodes call :meth:`restore_rows` instead."""
-        raise NotImplementedError(f"{self.name} is snapshotted as rows; use restore_rows()")
+        raise NotImplementedError(f"{self.name} does not support restore(); use restore_rows()")
 
     # --- IIncrementalResourceManager ---
 
@@ -143,7 +143,7 @@ class ExternalManager:
         return self._backlog.all_rows()
 
     def restore_rows(self, rows: dict[str, ExternalTx], seq: int) -> None:
-        """Replace the backlog by ``rows``."""
+        """Replace the backlog with ``rows``."""
         self._backlog.restore_rows(rows)
         self.applied_seq = seq
         self._notify()
@@ -162,10 +162,10 @@ class ExternalManagerFactory:
         """
         unknown = sorted(options.keys() - {"away", "keep"})
         if unknown:
-            raise ValueError(f"expected away or keep, got {', '.join(unknown)}")
+            raise ValueError(f"unknown option {', '.join(unknown)}; the options are 'away' and 'keep'")
         away = options.get("away", "refuse")
         if away not in ("refuse", "wait"):
-            raise ValueError(f"away: expected refuse or wait, got {away!r}")
+            raise ValueError(f"away: expected 'refuse' or 'wait', got {away!r}")
         keep_bytes = _size(options["keep"]) if "keep" in options else KEEP_BYTES
         manager: IResourceManager = ExternalManager(name, keep_bytes, waits=away == "wait")
         return manager

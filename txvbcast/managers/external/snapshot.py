@@ -23,11 +23,11 @@ _UPLOADER_KEY: Final = "giver"
 
 
 class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A row in the node's own snapshot that stores data uploaded by an external resource manager.
+    """One row of an external resource manager's uploaded snapshot, as stored in the node's snapshot.
 
-    For a chunk, ``data`` is its content and ``number`` is the last log entry that the uploaded snapshot covers. For the
-    record of an upload in progress, ``data`` is the uploader's ID and ``number`` is the backlog size when the upload
-    began.
+    A row holds either a chunk or the state of an upload in progress. For a chunk, ``data`` is the content and
+    ``number`` is the last seq that the uploaded snapshot covers. For an upload in progress, ``data`` is the uploader's
+    ID and ``number`` is the backlog size when the upload began.
     """
 
     number: int
@@ -36,8 +36,7 @@ class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @implementer(IIncrementalResourceManager, IScannableRows)
 class ExternalSnapshot:
-    """A resource manager through which clients upload an external resource manager's snapshot, one chunk per
-    transaction.
+    """Stores the snapshot that an external resource manager's client uploads, one chunk per transaction.
 
     Once a snapshot is complete, the transactions that it covers can be dropped from the backlog.
 
@@ -63,7 +62,7 @@ class ExternalSnapshot:
 
     @property
     def kept_bytes(self) -> int:
-        """The size of the backlog that the snapshot does not cover."""
+        """The total size of the backlog's transactions that are newer than the snapshot."""
         return self._backlog.bytes_after(self.seq)
 
     def is_wanted(self, keep_bytes: int) -> bool:
@@ -74,9 +73,9 @@ class ExternalSnapshot:
 
     @property
     def round(self) -> object:
-        """A value that changes whenever an upload begins or completes.
+        """An identifier that changes whenever a snapshot upload begins or completes.
 
-        A client is asked for a snapshot only once per value.
+        It is used to avoid asking a client for a snapshot again when nothing has changed.
         """
         return self.seq, self._uploader
 
@@ -114,7 +113,7 @@ class ExternalSnapshot:
         return _ACCEPTED
 
     def _fits(self, chunk: Chunk) -> bool:
-        """Return whether ``chunk`` is the next one of the upload in progress."""
+        """Return whether ``chunk`` is the next expected chunk of the current upload."""
         is_next = chunk.giver == self._uploader != "" and chunk.place == len(self._incoming)
         is_same_snapshot = chunk.seq > self.seq if not self._incoming else chunk.seq == self._incoming_seq
         return is_next and is_same_snapshot and sum(map(len, self._incoming)) + len(chunk.data) <= STATE_BYTES_MAX
@@ -140,11 +139,11 @@ class ExternalSnapshot:
 
     def snapshot(self) -> bytes:
         """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""
-        raise NotImplementedError(f"{self.name} is snapshotted as rows; use changed_rows()")
+        raise NotImplementedError(f"{self.name} does not support snapshot(); use changed_rows()")
 
     def restore(self, state: bytes, seq: int) -> None:
         """Raise NotImplementedError: nodes call :meth:`restore_rows` instead."""
-        raise NotImplementedError(f"{self.name} is snapshotted as rows; use restore_rows()")
+        raise NotImplementedError(f"{self.name} does not support restore(); use restore_rows()")
 
     # --- IIncrementalResourceManager ---
 

@@ -60,7 +60,7 @@ def _new_id() -> str:
 
 @attrs.define(eq=False)
 class Registration:
-    """The node's record of a client that serves an external resource manager. It outlives the client's connection.
+    """A client's registration as an external resource manager. It is kept when the client disconnects.
 
     :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
     :ivar holder: the connection to the client, or None while it is disconnected.
@@ -91,8 +91,9 @@ class Registration:
 
     @property
     def instructions(self) -> list[Instruction]:
-        """The instructions that the client has not acknowledged, except requests to vote on transactions that are
-        already decided.
+        """The instructions that the client has not acknowledged.
+
+        Vote requests are omitted if their transaction is already decided.
         """
         return [
             instruction for instruction in self._instructions if instruction.is_aborted or not instruction.vote.is_over
@@ -121,7 +122,11 @@ class ExternalVotes:
         return [registration for registration in self._registrations.values() if registration.holder is not None]
 
     def register(self, life: str, holder: object) -> Registration:
-        """Attach the connection ``holder`` to the registration with ID ``life``, or to a new one if that is unknown."""
+        """Register a client, or resume its earlier registration.
+
+        :param holder: the client's connection.
+        :param life: the ID of the registration to resume. If it is unknown, a new registration is created.
+        """
         registration = self._registrations.pop(life, None) or Registration()
         self._registrations[registration.life] = registration
         if registration.holder is not holder:
@@ -142,7 +147,7 @@ class ExternalVotes:
                 self._request_vote(vote, registration)
 
     def leave(self, registration: Registration, holder: object) -> None:
-        """Detach the connection ``holder``, unless another has replaced it. The client may reconnect later."""
+        """Record that the connection ``holder`` has closed, unless the client has already reconnected."""
         if registration.holder is not holder:
             return
         registration.holder = None
@@ -175,7 +180,7 @@ class ExternalVotes:
         return vote.answer
 
     def cast(self, life: str, key: _Key, refusal: str | None) -> None:
-        """Count the vote of the client with registration ID ``life``. A ``refusal`` of None is a yes."""
+        """Record a client's vote. ``life`` is its registration ID, and ``refusal`` is None for a yes vote."""
         vote, registration = self._open.get(key), self._registrations.get(life)
         if vote is None or registration not in vote.due:
             return  # the vote was decided without this client

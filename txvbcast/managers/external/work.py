@@ -14,7 +14,7 @@ WORK_BYTES: Final = 4 << 20
 
 
 def snapshot_for(registration: Registration, query: AskWork, snapshot: ExternalSnapshot) -> Work:
-    """Return the next snapshot chunks for a client that needs transactions no longer in the backlog."""
+    """Return the next snapshot chunks for a client that is too far behind to catch up from the backlog."""
     begin = end = _begin(query, snapshot)
     size_bytes = 0
     while end < len(snapshot.chunks) and size_bytes < WORK_BYTES:
