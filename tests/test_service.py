@@ -21,8 +21,8 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests import ROOT
-from tests.cluster.running import set_long_heartbeat_timeout
 from tests.api.native.test_protocol import Client
+from tests.cluster.running import set_long_heartbeat_timeout
 from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.local_cluster import claim_base_port
@@ -303,7 +303,7 @@ class EmbeddingApiTests(EmbeddedCase):
             try:
                 self.services[0].submit("register", b"1")
             except RuntimeError as error:
-                os._exit(0 if "use a client here" in str(error) else 2)
+                os._exit(0 if "after a fork" in str(error) else 2)
             finally:
                 os._exit(1)
         self.assertEqual(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), 0)

@@ -50,12 +50,14 @@ class TwistdTests(unittest.TestCase):
 
     async def test_missing_config_option_is_a_usage_error(self) -> None:
         stdout, _, status = await self.twistd("-n", "vbcast")
-        self.assertIn("--config is missing: give this node's YAML file", stdout.splitlines()[-1])
+        self.assertIn("--config is missing: specify this node's YAML file", stdout.splitlines()[-1])
         self.assertEqual(status, 1)
 
     async def test_positional_argument_is_a_usage_error(self) -> None:
         stdout, _, status = await self.twistd("-n", "vbcast", "node1.yaml")
-        self.assertIn("unexpected argument 'node1.yaml': give the configuration with --config", stdout.splitlines()[-1])
+        self.assertIn(
+            "unexpected argument 'node1.yaml': specify the configuration with --config", stdout.splitlines()[-1]
+        )
         self.assertEqual(status, 1)
 
     async def test_invalid_config_is_reported_in_one_line(self) -> None:

@@ -121,12 +121,12 @@ class IResourceManager(Interface):
 
 @attrs.frozen
 class Run:
-    """A run: consecutive transactions for one resource manager in one flight (a batch ordered as one log entry).
+    """Consecutive transactions for one resource manager, all from the same flight (a batch in one log entry).
 
     It is the argument of the :class:`IBatchResourceManager` methods.
 
-    Iterating yields a :class:`Tx` for each, including its request ID. Reading ``payloads`` directly avoids the cost of
-    creating those objects.
+    Iterating yields a :class:`Tx` for each transaction, including its request ID. Reading ``payloads`` directly avoids
+    the cost of creating those objects.
 
     :ivar rm: the name of the resource manager.
     :ivar mode: the commit protocol.
@@ -200,7 +200,7 @@ class IIncrementalResourceManager(IResourceManager):
 
         A deleted row is reported as None. The node takes ownership of a returned dictionary. An iterator must yield
         each row once, as it was at the time of this call, because the node applies further transactions while reading
-        it. An iterator that needs a long time for the next row yields None in between.
+        it. If finding the next row is slow, the iterator should yield None to let the node do other work.
         """
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:
@@ -239,7 +239,7 @@ class IScannableRows(Interface):
         """Return every row once, in any order, as it is at the time of this call.
 
         The call must be quick. The node reads the iterator while it applies further transactions, and may abandon it.
-        An iterator that needs a long time for the next row yields None in between.
+        If finding the next row is slow, the iterator should yield None to let the node do other work.
         """
 
 
@@ -265,7 +265,7 @@ class IRevisionedResourceManager(IResourceManager):
 
 
 class IBoundedResourceManager(IResourceManager):
-    """A resource manager that can make its node reject new transactions for it, for example when it is full."""
+    """A resource manager that can report overload, so that the node rejects new transactions addressed to it."""
 
     objection = Attribute(
         "The reason for rejecting new transactions for this manager on this node, or an empty string to accept them. "
@@ -315,7 +315,7 @@ FACTS: Mapping[str, str] = {
 
 @attrs.frozen
 class Clearance:
-    """The signal to an adapter that it may now let the platform proceed with a VM change.
+    """Notifies an adapter that the platform may now proceed with a VM change.
 
     :ivar confirmed: whether the other members have confirmed the absence and are continuing without this node.
     :ivar unsafe: the reason why the cluster cannot tolerate the absence. Empty if the absence is safe, or if the
@@ -327,7 +327,7 @@ class Clearance:
 
 
 class IChangeSink(Interface):
-    """The object to which an adapter reports VM changes, such as migrations and VM snapshots, that affect this node.
+    """Receives an adapter's reports of VM changes that affect this node, such as migrations and VM snapshots.
 
     ``source_id`` is the platform's own identifier of a change, such as an event or job ID. ``sequence`` is any number
     that increases with the platform's events about that change, such as a timestamp in microseconds or a document

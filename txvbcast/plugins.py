@@ -34,12 +34,12 @@ def make(
     try:
         product = call(factory)
     except ValueError as error:
-        raise ConfigError(f"{where}: options of plugin {plugin!r}: {error}") from error
+        raise ConfigError(f"{where}: invalid options for plugin {plugin!r}: {error}") from error
     try:
         verifyObject(product_interface, product)
     except Invalid as error:
         raise ConfigError(
-            f"{where}: plugin {plugin!r} does not make an {product_interface.getName()}: {error}"
+            f"{where}: plugin {plugin!r} did not create a valid {product_interface.getName()}: {error}"
         ) from error
     return product
 

@@ -38,7 +38,7 @@ class Options(usage.Options):
         :raises twisted.python.usage.UsageError: there is a positional argument.
         """
         if words:
-            raise usage.UsageError(f"unexpected argument {words[0]!r}: give the configuration with --config FILE")
+            raise usage.UsageError(f"unexpected argument {words[0]!r}: specify the configuration with --config FILE")
 
     def postOptions(self) -> None:
         """Require ``--config``, and give each node its own default PID file and log file.
@@ -47,7 +47,7 @@ class Options(usage.Options):
             1.
         """
         if not self["config"]:
-            raise usage.UsageError("--config is missing: give this node's YAML file, as in --config node1.yaml")
+            raise usage.UsageError("--config is missing: specify this node's YAML file, as in --config node1.yaml")
         self._set_default_files(self.parent)
 
     def _set_default_files(self, twistd: Any) -> None:
@@ -67,7 +67,7 @@ class Options(usage.Options):
 
 
 def _is_stale(pid_file: Path, config: Path) -> bool:
-    """Return whether the PID file is stale, as after a crash: its process is not a node running ``config``.
+    """Return whether the PID file is stale, meaning that it does not name a node that is running ``config``.
 
     twistd would refuse to start if the file is empty or another process has reused the PID.
     """

@@ -114,16 +114,16 @@ class SupervisorTests(unittest.SynchronousTestCase):
         silent.kinds = ()
         for item, text in (
             (wanted("nothing"), "adapters[1]: there is no plugin 'nothing'; expected one of: aws, azure, "),
-            (wanted(refused=True), "adapters[1]: options of plugin 'told': refused: expected no such thing"),
+            (wanted(refused=True), "adapters[1]: invalid options for plugin 'told': refused: expected no such thing"),
             (
                 wanted(kinds=("freeze", "vcpu")),
                 (
-                    "adapters[1]: options of plugin 'told': kinds: "
+                    "adapters[1]: invalid options for plugin 'told': kinds: "
                     "this adapter does not support 'vcpu'; supported kinds: freeze, snapshot"
                 ),
             ),
             (wanted(kinds=("vcpu",), instead=silent), "does not support 'vcpu'; supported kinds: none"),
-            (wanted(instead=object()), "adapters[1]: plugin 'told' does not make an IChangeAdapter: "),
+            (wanted(instead=object()), "adapters[1]: plugin 'told' did not create a valid IChangeAdapter: "),
         ):
             with self.assertRaises(ConfigError) as caught:
                 AdapterSupervisor([wanted(), item], self.given)
@@ -201,7 +201,7 @@ class PauseTests(unittest.SynchronousTestCase):
 
     def test_configured_pause_uses_its_options_and_is_not_added_again(self) -> None:
         self.assertEqual(self.names(wanted("pause", uevents=False)), ["pause"])
-        with self.assertRaisesRegex(ConfigError, r"adapters\[0\]: options of plugin 'pause': interval: "):
+        with self.assertRaisesRegex(ConfigError, r"adapters\[0\]: invalid options for plugin 'pause': interval: "):
             AdapterSupervisor([wanted("pause", interval="1ms")], self.given)
 
     def test_unsupported_system_omits_pause_unless_configured(self) -> None:

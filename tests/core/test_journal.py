@@ -202,7 +202,7 @@ class AdoptionTests(unittest.TestCase):
         self.journal.commit(3)
         with self.assertRaises(LocalProtocolError) as caught:
             self.journal.adopt(2, (entry(3, epoch=E2_2),), E2_2)
-        self.assertEqual(str(caught.exception), "committed entries from 3 on would be dropped")
+        self.assertEqual(str(caught.exception), "cannot truncate the log at entry 3: it is already committed")
         self.assertEqual((self.journal.tail, self.journal.log_epoch), (5, E1_1))
         self.journal.adopt(3, (), E2_2)
         self.assertEqual(self.journal.tail, 3)

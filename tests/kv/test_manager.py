@@ -307,7 +307,7 @@ class LoaderTests(unittest.TestCase):
         self.assertIn("option bad is not known", self.refused("spare", bad=1))
 
     def test_plugin_that_makes_no_manager_is_rejected(self) -> None:
-        self.assertIn("does not make an IResourceManager", self.refused("spare", whole=False))
+        self.assertIn("did not create a valid IResourceManager", self.refused("spare", whole=False))
 
 
 class DiscoveryTests(unittest.TestCase):

@@ -279,7 +279,7 @@ class MalformedTests(unittest.TestCase):
         for indices in ([], [0], [0, 1, 2]):
             altered = fields(samples.TYPICAL["Propose"])
             altered["flight"] = altered["flight"] | {"indices": indices}
-            words = f"indices must have one index per item: {len(indices)} for 2"
+            words = f"a flight must have one index per item, got {len(indices)} indices for 2 items"
             self.assert_rejected(framed(pack(altered), number=NUMBERS[m.Propose]), words, "$.flight")
 
     def test_invalid_utf_8_is_rejected(self) -> None:

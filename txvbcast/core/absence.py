@@ -45,9 +45,9 @@ LEAVE_AFTER_TIMEOUTS = 1
 
 @attrs.define(eq=False)
 class AbsenceProtocol:
-    """The steps by which this node leaves for a VM change and returns from it.
+    """Announces this node's absence before a VM change, and rejoins the cluster afterwards.
 
-    :ivar reconcile: a callback that, on the master, appends any changes of member status that the log still lacks.
+    :ivar reconcile: a callback that makes the master append any pending changes of member status to the log.
     """
 
     context: ReplicaContext
@@ -76,7 +76,7 @@ class AbsenceProtocol:
     # --- changes ---------------------------------------------------------------------
 
     def on_change_began(self, event: ChangeBegan, proxy_number: int | None = None) -> None:
-        """Start leaving for a VM change on this node.
+        """Begin this node's absence, because a VM change such as a live migration is starting.
 
         :param proxy_number: the absence number that another node has already announced for this change, if any.
         """
@@ -130,7 +130,7 @@ class AbsenceProtocol:
             self._skip_to(key)
 
     def _skip_to(self, key: tuple[int, int]) -> None:
-        """Advance this node's absence counter to a number that other nodes have already used for it, to avoid reuse."""
+        """Advance this node's absence counter to the number in ``key``, so that the number is not reused."""
         if key[0] == self.context.incarnation:
             self.changes.skip_to(key[1])
             self.own.core.announced_number = max(self.own.core.announced_number, key[1])
@@ -153,7 +153,7 @@ class AbsenceProtocol:
         self.own.machine.changes_over()
 
     def on_tick(self) -> None:
-        """End overdue VM changes, and become inactive if the time allowed for outstanding flights has expired."""
+        """End overdue VM changes, and become inactive if outstanding transactions have not finished in time."""
         for change_id in self.changes.overdue():
             self.context.reach(CoverageProbe.CHANGE_OVERDUE)
             self.end_change(change_id, "overdue")
@@ -228,7 +228,7 @@ class AbsenceProtocol:
     # --- its own standing ---------------------------------------------------------------
 
     def on_own_standing(self, signal: OwnStandingChanged) -> None:
-        """Send the absence protocol's messages after this node has started leaving, left, or started returning."""
+        """Take the next step of the absence protocol after this node's state has changed."""
         if signal.state == "leaving":
             self.continue_leaving()
         elif signal.state == "inactive":
@@ -250,7 +250,7 @@ class AbsenceProtocol:
             )
 
     def _on_back(self) -> None:
-        """Send NORMAL to all members, and vote on the flights that were proposed during the absence."""
+        """Tell all members that this node is back (NORMAL), and vote on the proposals from its absence."""
         self.context.send_others(Normal(self.context.me, *self._key))
         self.peers[self.context.me].machine.returned()
         self.proposals.resume_voting()
@@ -316,8 +316,7 @@ class AbsenceProtocol:
     def check_normal_without_entry(self, ordered: int) -> None:
         """Return to normal without waiting for a log entry, if the log already lists this node as normal.
 
-        This happens when the log never recorded the absence, or when the entry that did was truncated after a change of
-        master.
+        This happens when the log never recorded the absence, or when that entry was truncated after a change of master.
 
         :param ordered: the last seq of the master's log, in which this node is normal.
         """

@@ -21,7 +21,7 @@ _INFORMATIVE = ("done", "overdue")
 
 @attrs.frozen
 class Prediction:
-    """Statistics on how well the durations of recent absences of one kind and source were estimated.
+    """Statistics on the accuracy of duration estimates, for recent absences of one kind and source.
 
     :ivar count: the number of done or overdue absences considered, at most ``PAST_MAX``.
     :ivar overdue: how many of them timed out because their end was not reported.
@@ -83,7 +83,7 @@ def _high(values: Iterable[float]) -> float:
 
 @attrs.define
 class Counter:
-    """Monotonic counters for the absences of one kind and source that have ended since the node started.
+    """Counters for completed absences of one kind and source, since the node started.
 
     :ivar ended: all such absences.
     :ivar confirmed: absences that the cluster confirmed.

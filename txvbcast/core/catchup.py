@@ -91,7 +91,10 @@ class Transfer:
         return len(self.received) > before
 
     def on_chunk(self, context: ReplicaContext, journal: Journal, chunk: SnapshotChunk) -> bool:
-        """Handle a snapshot chunk. Return True if the snapshot is not needed; the caller then calls :meth:`advance`."""
+        """Handle a received snapshot chunk.
+
+        :returns: True if this node's log already has the snapshot's entries. The caller must then call :meth:`advance`.
+        """
         if not self.accept_chunk(chunk):
             context.reach(CoverageProbe.SNAPSHOT_CHUNK_IGNORED)
             return False
@@ -115,7 +118,10 @@ class Transfer:
         return False
 
     def accept_chunk(self, chunk: SnapshotChunk) -> bool:
-        """Record a snapshot chunk if it is the next one expected or begins another snapshot. Return whether it was."""
+        """Record a received snapshot chunk, and return whether it was accepted.
+
+        Only the next chunk of the current snapshot, or the first chunk of a different snapshot, is accepted.
+        """
         if (chunk.epoch, chunk.log_epoch) != (self.epoch, self.log_epoch):
             return False
         is_next = (chunk.name, chunk.offset) == (self.name, self.offset) and chunk.offset < chunk.size
@@ -176,7 +182,8 @@ class Transfer:
 class FetchServer:
     """The server side of catch-up. It serves the latest request of each peer from the log or snapshot on disk.
 
-    :ivar window: the maximum number of entries per response; lowered to split even small logs into windows.
+    :ivar window: the maximum number of entries per response; a low value splits even a small log into several
+        responses.
     :ivar sent: for each peer that was sent a snapshot, the last seq sent to it and the time of its last request.
     """
 
@@ -193,7 +200,10 @@ class FetchServer:
         return any(sent_seq < seq and asked_s >= since_s for sent_seq, asked_s in self.sent.values())
 
     def on_fetch(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
-        """Start reading the requested entries or chunk, or reject the request if this log does not match it."""
+        """Handle a peer's request for log entries or a snapshot chunk.
+
+        The request is rejected if it refers to another epoch, or to data that this node does not have.
+        """
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
             return
@@ -243,7 +253,7 @@ class FetchServer:
             self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
     def _take(self, token: int) -> tuple[int, Fetch | FetchSnapshot] | None:
-        """Return the peer and request for a completed read, or None if the request is superseded or now rejected."""
+        """Return the peer and the fetch request that a disk read belongs to, or None if the request is stale."""
         asked = self._reads.pop(token, None)
         if asked is not None and not self._refuse(*asked):
             return asked

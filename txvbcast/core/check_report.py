@@ -31,7 +31,7 @@ class Verdict(enum.Enum):
 
 @attrs.frozen
 class MemberResult:
-    """One member's result in a corruption check: its checksum, if it sent one, and how that compares with the rest."""
+    """One member's result in a corruption check: its checksum, if any, and whether it matches the majority's."""
 
     node_id: int
     checksum: int | None

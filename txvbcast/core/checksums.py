@@ -25,7 +25,10 @@ GROUPS_MAX = 8
 
 
 def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecksum | UnsetType:
-    """Return the checksum shared by a majority of ``members`` nodes and by at least two, or UNSET if there is none."""
+    """Return the checksum that a majority of the members report, or UNSET if there is none.
+
+    A checksum must be reported by at least two members.
+    """
     most, count = Counter(sums).most_common(1)[0] if sums else (UNSET, 0)
     return most if count > 1 and 2 * count > members else UNSET
 
@@ -168,7 +171,7 @@ class SnapshotChecksums:
 
     @property
     def to_send(self) -> SnapshotChecksum | UnsetType:
-        """The checksum for this node's heartbeat replies; unset while the feature level is too low to carry it."""
+        """The latest snapshot checksum for heartbeat replies, or UNSET if there is none to send."""
         return self.own[max(self.own)] if self.own and self._may_send else UNSET
 
     @property
@@ -176,9 +179,10 @@ class SnapshotChecksums:
         return self.journal.table.level >= MEMBERS_LEVEL
 
     def agreed(self) -> SnapshotChecksum | UnsetType:
-        """Return the checksum of the majority of the normal members that hold data, for the master's heartbeat.
+        """Return the majority's snapshot checksum, for the master to send in its heartbeat.
 
-        This is the latest majority checksum that some member disagrees with, or otherwise simply the latest one.
+        Only normal members that hold data are counted. The latest snapshot on which a member disagrees with the
+        majority is chosen. If all members agree, the latest snapshot is chosen.
         """
         if not self._may_send:
             return UNSET

@@ -12,7 +12,7 @@ from txvbcast.wire.messages import Run
 
 
 class OriginFlights(msgspec.Struct, frozen=True):
-    """The snapshot's record of which flights (transaction batches) from one node are complete, for deduplication.
+    """A snapshot's record of one node's completed flights (transaction batches), used for deduplication.
 
     It covers the latest incarnation of node ``origin``: all flight numbers below ``floor``, plus those in ``above``.
     """

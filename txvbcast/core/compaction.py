@@ -52,7 +52,7 @@ class Compaction:
             self.on_applied()
 
     def on_applied(self) -> None:
-        """Request a snapshot if enough has been applied since the last one."""
+        """Request a snapshot if enough of the log has been applied since the last snapshot."""
         if self.context.started and self._times > self.passed:
             self.passed = self._times
             self.journal.mark()
@@ -70,7 +70,7 @@ class Compaction:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_entries_corrupt(self, token: int) -> None:
-        """Drop corrupt log entries that the snapshot covers, and send the snapshot to the fetching member."""
+        """Recover from corrupt log entries: compact the log up to the snapshot, and send the snapshot instead."""
         if self.journal.snapshot_seq > self.journal.begin:
             self.journal.drop(self.journal.snapshot_seq)
         self.server.on_read(token, ())
@@ -89,7 +89,7 @@ class Compaction:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_tick(self) -> None:
-        """Drop entries that no member needs, provided that the feature level allows snapshots to be sent.
+        """Compact the log entries that no member needs, if the cluster's feature level supports snapshots.
 
         The entries just before the latest compaction point are retained, so that a member can recover from a brief
         outage without a snapshot.

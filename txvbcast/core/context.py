@@ -131,7 +131,7 @@ class ReplicaContext:
             del self.past_s[next(iter(self.past_s))]  # evict the least recently used pair
 
     def answer_within_s(self, timeout_s: float) -> float:
-        """Return ``timeout_s`` less a margin, so that a reply can reach the requester before it times out."""
+        """Return ``timeout_s`` minus a margin, so that a reply can reach the requester before it times out."""
         return max(timeout_s - self.config.heartbeat.interval_s, timeout_s / 2)
 
     def is_own(self, flight: FlightId) -> bool:
@@ -144,7 +144,7 @@ class ReplicaContext:
         self.update_muted()
 
     def update_muted(self) -> None:
-        """Recompute which older-version peers must not receive this node's votes and acknowledgements (``mute_to``)."""
+        """Recompute ``mute_to``: the peers that are sent no votes or acknowledgements because their version is old."""
         is_new = self.disk_id.startswith(NEW_DISK)
         self.mute_to = {peer for peer, identity in self.links.items() if is_new and identity.level < 2}
 

@@ -80,7 +80,7 @@ def _label_bytes(label: Label) -> int:
 
 @attrs.define(eq=False)
 class Coordinator:
-    """This node's queued transactions and outstanding flights (batches that are proposed as one log entry each).
+    """Batches this node's transactions into flights (one log entry each), and tracks them until they complete.
 
     Only transactions with the same commit mode and timeout share a flight, so that all later handling is per flight.
 
@@ -132,7 +132,7 @@ class Coordinator:
         self.context.need_turn()
 
     def _full(self, waiting: QueuedSubmission) -> str:
-        """Return the reason why ``waiting`` exceeds a limit, or an empty string."""
+        """Return the reason to reject a new submission as overloaded, or an empty string if no limit is exceeded."""
         limits = self.context.config.limits
         pending = self.pending
         if pending + waiting.tx_slice.count > limits.pending:
@@ -288,7 +288,7 @@ class Coordinator:
         self.absent_s.pop(peer, None)
 
     def on_peer_absent(self, peer: int, announced: bool) -> None:
-        """Stop waiting for the votes of ``peer``, also on outstanding flights.
+        """Stop waiting for votes from ``peer``, including its votes on transactions that are already proposed.
 
         For an announced absence, the wait ends only after ``response_timeout.inactive``.
         """
@@ -335,7 +335,7 @@ class Coordinator:
         ]
 
     def on_applied(self, flight: FlightId, seq: int) -> None:
-        """Handle the local application of a flight's log entry. If this node proposed the flight, reply to its clients.
+        """Reply to the waiting clients after a flight (transaction batch) that this node proposed has been applied.
 
         The clients of a 3PC flight keep waiting until every normal member has stored the entry.
         """
@@ -351,9 +351,9 @@ class Coordinator:
         self._sweep()
 
     def on_installed(self) -> None:
-        """Report an unknown outcome for this node's pending flights that a snapshot from another member covers.
+        """Report an unknown outcome for the pending transactions that a newly installed snapshot covers.
 
-        A snapshot does not contain the transactions' results.
+        The snapshot comes from another member, and does not contain the transactions' results.
         """
         for flight in tuple(self.in_progress.values()):
             if flight.core.phase == "decided" and self.journal.finished(flight.core.flight.id):
@@ -369,10 +369,10 @@ class Coordinator:
         self._sweep()
 
     def on_own_standing(self, seq: int) -> None:
-        """Abandon the flights that this node proposed before log entry ``seq`` changed its standing.
+        """Propose this node's outstanding transactions again, because log entry ``seq`` has changed its standing.
 
-        That entry fences them, so they can never take effect. Their transactions are proposed again in new flights,
-        while the clients keep waiting.
+        The entry fences all earlier flights (proposed batches), so they can never take effect. The clients keep waiting
+        for the new flights.
         """
         for flight in tuple(self.in_progress.values()):
             if flight.core.phase in ("voting", "decided") and flight.core.flight.born < seq:
@@ -380,9 +380,10 @@ class Coordinator:
         self._sweep()
 
     def on_ask(self, peer: int, flight: FlightId) -> None:
-        """Reply with WITHDRAW to a member that asks about a flight which this node has completed or abandoned.
+        """Answer a member's query about a flight (transaction batch) that this node proposed.
 
-        The WITHDRAW carries this node's applied seq: if the flight is not in the log by then, it never will be.
+        If the flight is complete or abandoned, the reply is WITHDRAW with this node's applied seq. A flight that is not
+        in the log by that seq never will be.
         """
         known = self._find(flight) is not None or self.journal.where(flight) is not None
         if not known and self.context.is_own(flight):
@@ -447,11 +448,11 @@ class Coordinator:
 
     @property
     def idle(self) -> bool:
-        """Whether none of this node's flights (proposed transaction batches) is still waiting to be applied locally."""
+        """Whether this node has no proposed transactions that are still waiting to be applied locally."""
         return not any(flight.core.phase in ("voting", "decided") for flight in self.in_progress.values())
 
     def _sweep(self) -> None:
-        """Remove completed flights, and requeue the transactions of fenced ones."""
+        """Remove completed flights (transaction batches), and requeue the transactions of abandoned flights."""
         for number, flight in tuple(self.in_progress.items()):
             if not flight.core.done:
                 continue

@@ -46,7 +46,7 @@ _MAY_NOT_BOOTSTRAP = (
 
 @attrs.frozen
 class KnownDisk:
-    """The votes and log position that a peer's disk has reported. A later, lower report shows that it lost data.
+    """The progress that a peer's disk has reported, kept to detect whether the disk later loses data.
 
     :ivar latest: the identity from the peer's last Hello. It may describe writes that were not yet durable, so it is
         compared only with later reports from the same process.
@@ -80,7 +80,7 @@ class DiskRegistry:
     # --- which disks count -----------------------------------------------------------------
 
     def is_registered(self, node_id: int) -> bool:
-        """Return whether ``node_id`` last connected with a trusted disk that the log registers for it."""
+        """Return whether member ``node_id`` last connected with its registered disk, and that disk is trusted."""
         if node_id == self.context.me:
             return self.counts(node_id, self.context.disk_id)
         identity = self.identities.get(node_id)
@@ -101,7 +101,7 @@ class DiskRegistry:
 
     @property
     def is_self_registered(self) -> bool:
-        """Whether this node has applied the log entry that registers its disk, and uses that entry's incarnation."""
+        """Whether the applied log registers this node's disk, and the node has adopted its assigned incarnation."""
         member = self.journal.applied_table[self.context.me]
         return is_same_disk(member.disk_id, self.context.disk_id) and self.context.incarnation >= member.incarnation
 
@@ -167,7 +167,7 @@ class DiskRegistry:
         return {**grantors, self.context.me: _grantor(self.identity)}
 
     def _election_quorum(self, found: ElectionQuorum) -> ElectionQuorum:
-        """Return the quorum rules ``found``, adjusted for recovery from a lost disk.
+        """Return the given quorum rules, adjusted for recovery from a lost disk.
 
         If an operator has declared a disk lost on this node, this node's current disk counts as registered.
         """
@@ -176,7 +176,7 @@ class DiskRegistry:
 
     @property
     def strangers(self) -> frozenset[int]:
-        """The IDs of the connected members whose disk is neither their registered disk nor a copy of it."""
+        """The IDs of the connected members that are using neither their registered disk nor a copy of it."""
         election_quorum, grantors = ElectionQuorum.of_log(self.journal), self._present_grantors(self.context.links)
         strangers = (
             node_id for node_id, grantor in grantors.items() if not election_quorum.may_bootstrap(node_id, grantor)
@@ -184,7 +184,7 @@ class DiskRegistry:
         return frozenset(filter(self.context.is_member, strangers))
 
     def _all(self, election_quorum: ElectionQuorum) -> frozenset[int]:
-        """Return the members that a bootstrap requires: all except those that never had a disk or have lost it."""
+        """Return the members required to bootstrap the cluster. Members without a disk are excluded."""
         if self.journal.table.names_members and election_quorum.disks:
             return election_quorum.owners - self.lost
         return frozenset({self.context.me, *self.context.others} - self.lost)
@@ -311,7 +311,7 @@ class DiskRegistry:
         context.notify("node_disk", context.me, reason, {"disk_id": context.disk_id, "was": context.was})
 
     def on_row(self, row: MemberRow) -> None:
-        """Persist a new incarnation number for this node, if an applied membership row assigns one to its disk."""
+        """Persist the new incarnation number, if a membership entry assigns one to this node."""
         if is_same_disk(row.disk_id, self.context.disk_id) and row.incarnation > self.context.incarnation:
             self.journal.begin_incarnation(row.incarnation)
 
@@ -346,7 +346,7 @@ class DiskRegistry:
 
     @property
     def _is_admitting(self) -> bool:
-        """Whether a member with a new disk is still catching up. Admitting another would leave even fewer voters."""
+        """Whether a member with a new disk is still catching up. Only one new disk is admitted at a time."""
         return any(
             member.disk_id and not member.voter and member.standing is Standing.CATCHING_UP
             for member in self.journal.table.members
@@ -354,7 +354,7 @@ class DiskRegistry:
         )
 
     def changed_role(self, member: Member) -> MembersEntry | None:
-        """Return the entry that updates a member's witness role to match its configuration, or None if it matches."""
+        """Return a log entry that records a member's change to or from witness, or None if its role is unchanged."""
         identity = self.context.links.get(member.node_id)
         if identity is None or not self.journal.table.names_members or not self.is_registered(member.node_id):
             return None
@@ -382,7 +382,7 @@ class DiskRegistry:
         return msgspec.structs.replace(row, name=line.name, peer=line.peer, role=Role.MEMBER)
 
     def raised_level(self) -> MembersEntry | None:
-        """Return the entry that raises the feature level, or None unless all members are linked and support it."""
+        """Return a log entry that raises the feature level, or None until all members are connected and support it."""
         table, links = self.journal.table, self.context.links
         if table.level >= LEVEL or any(peer not in links for peer in self.context.others):
             return None
@@ -400,9 +400,9 @@ class DiskRegistry:
         return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
 
     def _disk_to_register(self, member: Member) -> str:
-        """Return a member's disk ID to record when the feature level is raised, or ``NO_DISK`` if untrusted.
+        """Return the disk ID to register for a member, or ``NO_DISK`` if its disk is untrusted.
 
-        A log at feature level 1 records no disk IDs, so the ID is taken from the member's Hello.
+        A log at feature level 1 records no disk IDs. When the level is raised, they are taken from the Hello messages.
         """
         disk_id = self._identity(member.node_id).disk_id
         return disk_id if self.counts(member.node_id, disk_id) else NO_DISK
@@ -425,7 +425,7 @@ class DiskRegistry:
         return msgspec.structs.replace(entry, starts_chain=True, given_up=given_up or UNSET, min_revision=min_revision)
 
     def _with_role(self, row: MemberRow, identity: Identity | None) -> MemberRow:
-        """Return ``row`` with its role at bootstrap. A learner that is needed to bootstrap becomes a full member."""
+        """Set the member's role in ``row`` for a bootstrap. A learner that takes part becomes a full member."""
         return row if identity is None else msgspec.structs.replace(row, role=_role(identity, Role.MEMBER))
 
     def _bootstrap_row(self, member: Member, identity: Identity | None) -> MemberRow:
@@ -441,7 +441,7 @@ class DiskRegistry:
 
 
 def _role(identity: Identity, role: Role) -> Role:
-    """Return the role of a member that had ``role``, given whether its process now runs as a witness."""
+    """Return a member's new role: witness if it now runs as one, and otherwise ``role`` or full member."""
     if identity.witness:
         return Role.WITNESS
     return Role.MEMBER if role is Role.WITNESS else role

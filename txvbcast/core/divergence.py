@@ -22,7 +22,7 @@ _ADVICE = "keep this data directory, because it may hold writes that the cluster
 
 @attrs.frozen
 class Conflict:
-    """A record that the log of a peer's running process has diverged from this node's log.
+    """A detected divergence between a peer's log and this node's log.
 
     :ivar start: the random ID of that process, from its Hello message.
     :ivar was_master: whether the peer was this node's master when the conflict was found.
@@ -71,7 +71,7 @@ class Divergence:
     # --- finding conflicts ---
 
     def check(self, peer: int, identity: Identity) -> str | None:
-        """Return why the log that a peer describes in its Hello conflicts with this one, or None."""
+        """Compare a peer's log summary with this node's log. Return a description of any conflict, or None."""
         known = self.conflicts.get(peer)
         if known is not None and known.start == identity.start:
             return known.reason
@@ -124,7 +124,7 @@ class Divergence:
     # --- acting on them ---
 
     def record(self, peer: int, start: int, reason: str, was_master: bool = False) -> None:
-        """Record that the log of a peer's process has diverged, and emit one ``log_diverged`` event for it."""
+        """Record that a peer's log has diverged, and emit a ``log_diverged`` event once per peer process."""
         known = self.conflicts.get(peer)
         if known is None or known.start != start:
             self.conflicts[peer] = Conflict(start, reason, was_master)

@@ -63,7 +63,7 @@ class SendDatagram(msgspec.Struct, frozen=True):
 
 
 class SetTimer(msgspec.Struct, frozen=True):
-    """Fire TimerFired(key) after ``delay_s``; replaces an earlier timer of that key."""
+    """Deliver ``TimerFired(key)`` after ``delay_s`` seconds. Any earlier timer with the same key is cancelled."""
 
     key: str
     delay_s: float
@@ -145,14 +145,14 @@ class Prepare(msgspec.Struct, frozen=True):
 
 
 class Release(msgspec.Struct, frozen=True):
-    """Make the resource managers abort the transactions that they prepared for this flight, which will not commit."""
+    """Abort the prepared transactions of a flight (transaction batch) that will not commit."""
 
     flight: FlightId
     reason: str
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Apply a committed entry. A fenced or duplicate flight (``skipped``) occupies its seq but has no effect.
+    """Apply a committed log entry. If ``skipped`` is set, the entry is stale or a duplicate and has no effect.
 
     For this node's own flights, the driver retains the results until ``ReplyCommitted`` or ``ForgetResults``.
     """
@@ -243,7 +243,7 @@ class ReplyOverloaded(msgspec.Struct, frozen=True):
 
 
 class SubmitForwarded(msgspec.Struct, frozen=True):
-    """Submit the transactions that ``peer`` has forwarded as this node's own, and send the results to ``peer``."""
+    """Submit transactions on behalf of ``peer``, which has forwarded them, and send it the results."""
 
     peer: int
     forward: Forward

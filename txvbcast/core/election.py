@@ -217,7 +217,7 @@ class Election:
 
     @property
     def _takes_over(self) -> bool:
-        """Whether this node is a candidate chosen by the outgoing master, which other members may not know yet."""
+        """Whether this node is a candidate because the outgoing master has chosen it as successor."""
         candidacy = self.mastership.core.candidacy
         return candidacy is not None and candidacy.why is ClaimWhy.HANDOVER
 
@@ -240,7 +240,11 @@ class Election:
             self.mastership.machine.claim(ClaimWhy.SILENCE, self.following.epoch, None)
 
     def _newer_log_allows_election(self, lost: set[int]) -> bool:
-        """Return whether all linked peers have lost the master and one has a newer log that allows an election."""
+        """Return whether to start an election that this node's own log would not allow.
+
+        This requires that all connected peers have lost contact with the master, and that one of them has a newer log
+        and reports no obstacle to an election.
+        """
         if not lost.issuperset(self.context.links) or not self.disks.is_registered(self.context.me):
             return False  # an unregistered disk cannot win, and its claim would delay a node that can
         return any(peer not in self.blocked_reasons and self.disks.is_ahead(peer) for peer in lost)
@@ -295,7 +299,7 @@ class Election:
             self.mastership.machine.stand_down(f"a peer promised epoch {epochs.text(refuse.promised)}: {refuse.reason}")
 
     def on_fetch_refused(self, refused: FetchRefused) -> None:
-        """Handle a voter's refusal to send this candidate the most up-to-date log.
+        """Handle a voter's rejection of this candidate's request for log entries.
 
         The candidate starts a new election, unless that voter's snapshot is corrupt, in which case it steps down.
         """
@@ -371,7 +375,7 @@ class Election:
         self.plan = None
 
     def advance(self) -> None:
-        """Hand over once the successor and this node have stored the whole log, or handle the plan's timeout."""
+        """Complete a planned handover once the successor has the whole log, or handle the handover's timeout."""
         term, plan = self.mastership.term, self.plan
         if term is None or plan is None or self.mastership.core.role not in ("starting", "master"):
             return
@@ -426,7 +430,7 @@ class Election:
             self.plan_handover(lower, HandoverWhy.HANDBACK)
 
     def _returned_lower(self) -> int:
-        """Return the voter with a lower id that mastership should be handed back to now, or 0."""
+        """Return the ID of a lower-numbered voter that should take back mastership now, or 0 if there is none."""
         term, table = self.mastership.term, self.journal.table
         if term is None or term.sticky or not self.context.config.master.handback:
             return 0

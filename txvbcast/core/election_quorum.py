@@ -18,7 +18,7 @@ from txvbcast.wire.messages import NEW_DISK, DiskRow, Grant
 
 @attrs.frozen
 class Grantor:
-    """The disk (data directory) with which a node votes in an election, as described by its Hello message.
+    """The identity of the disk (data directory) behind a node's election vote.
 
     :ivar was: the disk's former IDs, separated by spaces. The disk still has the log that it had under those IDs, but
         may have lost the votes that it cast.
@@ -65,7 +65,7 @@ class ElectionQuorum:
 
     @property
     def owners(self) -> frozenset[int]:
-        """The IDs of the members that have a disk, and so may hold log entries that no other member has."""
+        """The IDs of the members that have a registered disk. Any of them may hold the only copy of a log entry."""
         return frozenset(
             node_id for node_id, disk_id in self.disks.items() if disk_id != NO_DISK or node_id in self.voters
         )
@@ -113,7 +113,7 @@ class ElectionQuorum:
         return self._why_no_quorum(grantors, self._relevant_members(grantors, members), old)
 
     def _relevant_members(self, grantors: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
-        """Return the members to name in a no-quorum message: only the voters, unless a bootstrap needs all members."""
+        """Return the members to list in a no-quorum error: all members for a bootstrap, otherwise the voters."""
         unregistered = {node_id for node_id, grantor in grantors.items() if not self.is_registered(node_id, grantor)}
         return (
             members if not self.voters or unregistered.intersection(self.voters) else members.intersection(self.voters)

@@ -60,9 +60,9 @@ _NUMBER_MAX = 10**18
 class Estimate:
     """The expected remaining duration of a VM change.
 
-    :ivar basis: ``platform`` (reported by the platform), ``formula`` (computed from facts), ``learned`` (from earlier
-        changes), ``configured`` or ``fixed`` (the duration for the kind), or ``told`` (given explicitly by the caller,
-        bypassing this module).
+    :ivar basis: the source of the estimate: ``platform`` (reported by the platform), ``formula`` (computed from details
+        such as memory size), ``learned`` (from earlier changes), ``configured`` (set in the configuration file),
+        ``fixed`` (the built-in default for this kind of change), or ``told`` (specified by the caller).
     """
 
     expected_s: float
@@ -79,9 +79,9 @@ def estimate(
     """Estimate the remaining duration of a change of ``kind``, up to ``max_s``.
 
     The order of preference is: the platform's estimate, a formula over ``facts``, the learned duration, the configured
-    duration, the fixed duration. The first two are skipped if at least half of the earlier changes took longer. Too
-    short an estimate gets the member marked failed, while too long an estimate only delays the detection of a crash.
-    The result is raised to the known downtime if that is longer.
+    duration, the fixed duration. The first two are skipped if at least half of the earlier changes took longer. If an
+    estimate is too short, the member is marked failed. If it is too long, a crash is merely detected later. The result
+    is raised to the known downtime if that is longer.
 
     :param facts: see :data:`txvbcast.interfaces.FACTS`. Invalid values are ignored and never raise.
     :param past_s: the durations of earlier changes of this kind and source, oldest first. For a change in progress, the

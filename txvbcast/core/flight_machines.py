@@ -1,4 +1,4 @@
-"""State machines for a flight (a batch of transactions) on the node that proposes it and on those that vote on it.
+"""State machines for proposing a flight (a batch of transactions) and for voting on one.
 
 There is one machine per flight, not one per transaction. See ``docs/design/replication.md``.
 """
@@ -31,7 +31,7 @@ from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, V
 
 
 class CoordinatorInputs(Protocol):
-    """The inputs of the state machine that tracks a flight (transaction batch) that this node proposed."""
+    """The inputs of the coordinator's state machine, which tracks one proposed flight (transaction batch)."""
 
     def voted(self, peer: int, refused: tuple[Refusal, ...]) -> None:
         """Count a member's vote."""
@@ -55,13 +55,13 @@ class CoordinatorInputs(Protocol):
         """Report success for a 3PC flight, because every normal member has stored it."""
 
     def fenced(self) -> None:
-        """Abandon the flight, which can never take effect because its proposer's standing has since changed."""
+        """Abandon the flight. It can never take effect, because this node's standing changed after the proposal."""
 
     def passed_over(self, reason: str) -> None:
         """Report an unknown outcome, because this node skipped the flight's log entry by installing a snapshot."""
 
     def _settled(self) -> None:
-        """Decide the flight: all required votes have arrived, and at least one transaction was accepted."""
+        """End the voting, because all required votes have arrived and at least one transaction was accepted."""
 
     def _refused(self) -> None:
         """Withdraw the flight, because all of its transactions were rejected."""
@@ -151,7 +151,10 @@ class CoordinatorCore:
 
 
 def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCore], Any]:
-    """Build the coordinator's state machine. Also return its ``decided`` state, where flights without voting start."""
+    """Build the coordinator's state machine.
+
+    Its ``decided`` state is also returned, because proposals that need no vote start there.
+    """
     builder = TypeMachineBuilder(CoordinatorInputs, CoordinatorCore)
     voting = builder.state("voting")
     decided = builder.state("decided")
@@ -300,7 +303,7 @@ class CoordinatedFlight:
 
 
 class ParticipantInputs(Protocol):
-    """The inputs of the state machine for a 2PC or 3PC flight on a node that votes on it."""
+    """The inputs of the participant's state machine, which tracks this node's vote on a 2PC or 3PC proposal."""
 
     def asked(self) -> None:
         """Ask the resource managers to vote on the flight, or resend the vote if the proposal is a duplicate."""
@@ -309,7 +312,7 @@ class ParticipantInputs(Protocol):
         """Send the resource managers' vote to the coordinator."""
 
     def applied(self) -> None:
-        """Finish the flight, because its entry was applied. Applying also releases its rejected transactions."""
+        """Finish the flight, because its log entry was applied. Any rejected transactions have been aborted."""
 
     def released(self, reason: str) -> None:
         """Abort the prepared transactions, because the flight was withdrawn or can no longer take effect."""

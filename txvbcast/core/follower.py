@@ -43,7 +43,7 @@ RETRY_S = 10.0
 
 @attrs.define(eq=False)
 class Follower:
-    """The follower's side of log replication: the state of copying the current master's log.
+    """Replicates the current master's log on a follower.
 
     :ivar epoch: the epoch of the master last heard from, or 0. Its log may not be adopted yet.
     :ivar master: the master of that epoch.
@@ -77,7 +77,7 @@ class Follower:
 
     @property
     def adopted(self) -> bool:
-        """Whether this node's log has been matched to the current master's, and no later epoch is promised."""
+        """Whether this node has adopted the current master's log, and has not voted in a later epoch."""
         return self.epoch != 0 and self.epoch == self.journal.log_epoch == self.journal.promised
 
     @property
@@ -165,7 +165,7 @@ class Follower:
             self._advance()
 
     def _transfer_wanted(self) -> Transfer | None:
-        """Return the log fetch in progress, or cancel it and return None if a later epoch has been promised."""
+        """Return the log fetch in progress, or None. The fetch is cancelled if this node has joined a later epoch."""
         if self.transfer is not None and self.transfer.epoch < self.journal.promised:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_PROMISE)
             self.transfer = None
@@ -194,14 +194,17 @@ class Follower:
         return max(others, default=self.master) if spares_master else self.master
 
     def _avoid(self, source: int) -> bool:
-        """Avoid fetching from ``source`` again. If that leaves no member, reset the list and return False."""
+        """Stop fetching entries from member ``source``.
+
+        If no other member is left, all members become eligible again and False is returned.
+        """
         self.avoided.add(source)
         if self.context.links.keys() <= self.avoided:
             self.avoided.clear()
         return bool(self.avoided)
 
     def _change_source(self, transfer: Transfer) -> None:
-        """Restart a corrupt snapshot download: at once from another member, or after a delay if there is none."""
+        """Restart the download of a corrupt snapshot from another member, or retry later if there is none."""
         has_other = self._avoid(transfer.source)
         transfer.source, transfer.name, transfer.offset = self._source(0), "", 0
         if has_other:
@@ -304,7 +307,7 @@ class Follower:
 
     @property
     def has_new_commits(self) -> bool:
-        """Whether :meth:`advance_commit` may have work to do."""
+        """Whether the master has reported a higher watermark that this node has not processed yet."""
         return self.committed > self.journal.committed or self.risen
 
     def advance_commit(self) -> None:
@@ -314,7 +317,7 @@ class Follower:
             self.context.signal(Advanced())
 
     def _take_window(self) -> list[Entry]:
-        """Dequeue the next consecutive entries whose ORDERs and payloads have arrived, as many as fit one write."""
+        """Remove and return the next consecutive buffered entries, up to the size limit of one disk write."""
         entries: list[Entry] = []
         space = WINDOW_BYTES
         seq = self.journal.tail + 1

@@ -1,4 +1,4 @@
-"""Forward the transactions of an absent but still running node to a normal member, which submits them.
+"""Forward transactions to another member while this node is absent but still running.
 
 That member proposes the transactions as its own, so they can commit even if this node is then paused. If the link is
 lost before the results arrive, transactions with a request ID are resubmitted and deduplicated. Transactions without a

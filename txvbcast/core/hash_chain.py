@@ -29,7 +29,7 @@ def next_hash(parent: int, entry: Entry) -> int:
 
 
 class ChainHead(msgspec.Struct, frozen=True):
-    """The state of the log's hash chain in a snapshot: the chain's first entry, and the last covered entry's hash."""
+    """The hash chain state that a snapshot stores: the chain's first entry and its latest hash."""
 
     origin: ChainPoint
     hash: int

@@ -57,7 +57,7 @@ class Heartbeats:
     applied: dict[int, int] = attrs.field(factory=dict)
 
     def send(self) -> None:
-        """Send a round of heartbeats as master. As a follower, resend an unanswered absence announcement."""
+        """Send heartbeats if this node is the master. Otherwise, resend any unanswered absence announcement."""
         term = self.mastership.core.term
         if term is None:
             if self.watch.master:
@@ -82,7 +82,7 @@ class Heartbeats:
     def _may_be_losing_datagrams(self, peer: int) -> bool:
         """Return whether ``peer`` has been silent for so long that its heartbeats should also be sent over TCP.
 
-        A firewall may be dropping UDP datagrams, which would otherwise get a healthy peer marked as failed.
+        A firewall may be dropping UDP datagrams, which could cause a healthy peer to be marked as failed.
         """
         present = self.peers[peer].core.standing in (Standing.NORMAL, Standing.CATCHING_UP)
         return present and self.liveness.silence_s(peer, self.context.now_s) > self.liveness.timeout_s / 2
@@ -152,7 +152,7 @@ class Heartbeats:
         """Raise ``LogDiverged`` if the master's membership table differs from this node's at the same commit."""
         journal = self.journal
         if journal.committed == message.committed and journal.committed_table.digest != message.table_digest:
-            raise LogDiverged(peer, f"their membership tables differ at entry {journal.committed}")
+            raise LogDiverged(peer, f"the membership tables differ at entry {journal.committed}")
 
     def on_reply(self, peer: int, message: HeartbeatReply) -> None:
         """Record the stored seq, applied seq and checksums from a member's heartbeat reply."""
@@ -170,7 +170,7 @@ class Heartbeats:
     # --- quorum checks -------------- ------------------------------------------------------
 
     def on_quorum_check(self, peer: int, message: QuorumCheck) -> None:
-        """Reply to the master's check of its leadership, confirming it unless a later epoch is promised."""
+        """Confirm the master's leadership in reply to its check, unless this node has joined a later epoch."""
         if self.watch.is_master(peer, message.epoch):
             disk_id = self.context.disk_id if self.journal.table.level > 1 else UNSET
             self.context.send(peer, QuorumCheckReply(message.epoch, message.nonce, disk_id))

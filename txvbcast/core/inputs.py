@@ -1,4 +1,4 @@
-"""Inputs: the events that the driver passes to :meth:`Replica.step`. With the time, they are its only input."""
+"""The inputs that the driver passes to :meth:`Replica.step`, such as messages, timers and client requests."""
 
 from __future__ import annotations
 
@@ -177,10 +177,7 @@ class SnapshotUnreadable(msgspec.Struct, frozen=True):
 
 
 class CoveredEntriesCorrupt(msgspec.Struct, frozen=True):
-    """A ``ReadLog`` effect found corrupt entries, but began at an entry that the snapshot covers.
-
-    The snapshot can therefore be sent instead.
-    """
+    """A log read found corrupt entries. The snapshot covers the first requested entry, so it can be sent instead."""
 
     token: int
 
@@ -281,7 +278,7 @@ class DiskUntrusted(msgspec.Struct, frozen=True):
 
 
 class ReplaceRequested(msgspec.Struct, frozen=True):
-    """An operator has declared a member's disk permanently lost, accepting the loss of entries that only it held.
+    """An operator has declared a member's disk permanently lost. Entries stored only on that disk are given up.
 
     :ivar unix_s: the wall-clock time.
     """

@@ -59,7 +59,7 @@ def members_of(entry: Entry) -> tuple[int, ...]:
 
 @attrs.define
 class SeenFlights:
-    """The set of one node's completed flights (transaction batches), which keeps each from being applied twice.
+    """Tracks one node's completed flights (transaction batches), so that none is applied twice.
 
     It covers that node's latest incarnation: all flight numbers below ``floor``, plus those in ``above``.
     """
@@ -199,7 +199,7 @@ class Journal:
         return self._run_at(seq)[0]
 
     def _run_at(self, seq: int) -> tuple[int, int]:
-        """Return the epoch of entry ``seq`` and the last seq from that epoch, or zeros if the entry is unknown."""
+        """Return the epoch of entry ``seq`` and that epoch's last seq, or ``(0, 0)`` if the entry is unknown."""
         if not self._runs or not self._runs[0].first <= seq <= self.tail:
             return 0, 0
         after = bisect_right(self._runs, seq, key=lambda run: run.first)
@@ -265,10 +265,10 @@ class Journal:
         return seen is not None and seen.holds(flight)
 
     def is_fenced(self, flight: Flight, table: MembershipTable) -> bool:
-        """Return whether the flight is fenced, meaning that it must not take effect.
+        """Return whether a flight (transaction batch) is stale and must not take effect.
 
-        A flight is fenced if ``table`` shows that its proposer was removed, or changed standing or incarnation after
-        proposing it.
+        A flight is stale, or fenced, if its proposer has since been removed, or has changed its standing or
+        incarnation.
         """
         member = table.origin(flight.id.origin)
         return member is None or flight.born < member.since or flight.id.incarnation < member.incarnation
@@ -403,10 +403,13 @@ class Journal:
         )
 
     def _overwrite(self, match: int, entries: Sequence[Entry], snapshot: SnapshotInfo | None) -> int | None:
-        """Put ``entries`` after ``match``. Return the seq from which the store must truncate, or None."""
+        """Replace the entries after seq ``match`` with ``entries``.
+
+        Return the first seq that the store must delete, or None if there is nothing to delete.
+        """
         first = match + 1
         if first <= self.committed:
-            raise LocalProtocolError(f"committed entries from {first} on would be dropped")
+            raise LocalProtocolError(f"cannot truncate the log at entry {first}: it is already committed")
         dropping = first <= self.tail
         if snapshot is not None:
             self._install(snapshot.prefix)
@@ -437,7 +440,7 @@ class Journal:
         self._persist(disk_id=disk_id, was=was)
 
     def begin_incarnation(self, incarnation: int) -> None:
-        """Persist the incarnation that the log assigns to this disk, and clear the disk's former ids."""
+        """Persist this node's newly assigned incarnation number, and clear the list of former disk IDs."""
         self._persist(incarnation=incarnation, was="")
         self.when_durable(signals=(IncarnationKept(incarnation),))
 
@@ -458,7 +461,7 @@ class Journal:
         self._persist(begin=upto)
 
     def commit(self, upto: int) -> bool:
-        """Raise ``committed`` to ``upto``, at most to the end of the log. Return whether it rose."""
+        """Advance the commit watermark to ``upto``, but not past the end of the log. Return whether it advanced."""
         upto = min(upto, self.tail)
         if upto <= self.committed:
             return False
@@ -466,7 +469,7 @@ class Journal:
         return True
 
     def take_applicable(self) -> Iterator[tuple[Entry, bool]]:
-        """Yield each committed, unapplied entry in order, with a flag that is true for a fenced or duplicate flight."""
+        """Yield each committed, unapplied entry in order, with a flag that marks stale or duplicate entries."""
         while self.applied < self.committed:
             seq = self.applied + 1
             entry = self._entries.pop(seq)

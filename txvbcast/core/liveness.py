@@ -51,7 +51,7 @@ class Liveness:
     def on_tick(self, now_s: float) -> float:
         """Record that the periodic timer fired.
 
-        Return how late it was if this node must have been paused, otherwise 0.
+        Return the timer's delay in seconds if it indicates that this node was paused, and 0 otherwise.
         """
         late_s, was_stopped = max(0.0, now_s - self._expected_s), now_s > self.stopped_after_s
         self._expected_s = now_s + self.tick_s

@@ -163,7 +163,7 @@ class MasterTerm:
                 self.context.need_turn()
 
     def _is_awaited(self) -> bool:
-        """Return whether a watermark has reached a seq for which some member awaits a notification."""
+        """Return whether a commit notification is due to any member."""
         return _is_reached(self.at_commit, self.journal.committed) or _is_reached(self.at_everywhere, self.everywhere)
 
     def _awaited(self) -> tuple[tuple[deque[tuple[int, int]], int], ...]:
@@ -205,7 +205,7 @@ class MasterTerm:
         self.context.out.append(SetTimer(COMMIT_NOTIFY, NOTIFY_INTERVAL_S))
 
     def on_notify_timer(self) -> None:
-        """Send all members any commit watermark that no ORDER message has carried yet.
+        """Send the commit watermark to all members, unless they have already received it with a log entry.
 
         The timer is rearmed for as long as entries keep committing.
         """
@@ -219,7 +219,10 @@ class MasterTerm:
             self.notify_now(ALL_MEMBERS)
 
     def notify_waiting(self) -> None:
-        """Send the commit watermark (COMMITTED) to the members that are waiting for a commit to reply or to vote."""
+        """Send the commit watermark (COMMITTED) to the members that are waiting for it.
+
+        A member may need the watermark before it can reply to its clients or vote on a proposal.
+        """
         if not self.to_notify and not self._is_awaited():
             return
         recipients, self.to_notify = self.to_notify, set()

@@ -27,9 +27,9 @@ STARTING_TIMEOUTS = 25
 class MasterWatch:
     """This node's view of which node is the master.
 
-    :ivar known: the (master, epoch) last passed to the other components, or (0, 0) if no node is ordering.
+    :ivar known: the (master, epoch) last passed to the other components, or (0, 0) if there is no active master.
     :ivar reported_master: the master in the last ``master_changed`` event, or 0.
-    :ivar masterless_since_s: since when no node has been ordering, or None while one is.
+    :ivar masterless_since_s: when the cluster last lost its active master, or None while it has one.
     """
 
     context: ReplicaContext
@@ -55,7 +55,7 @@ class MasterWatch:
         return self.following.master
 
     def check(self) -> bool:
-        """Notify the other components if a different master or epoch is now accepting entries. Return whether so."""
+        """Notify the other components if the active master or its epoch has changed. Return True if it has."""
         term = self.mastership.core.term
         master = self.master if term is None or not term.paused else 0
         now = (master, self.journal.log_epoch) if master else (0, 0)

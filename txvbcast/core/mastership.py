@@ -39,7 +39,7 @@ class MastershipInputs(Protocol):
         """End a pre-vote without an election, because too few members have lost contact with the master."""
 
     def claim(self, why: ClaimWhy, of_epoch: int, handoff: Handoff | None) -> None:
-        """Become a candidate for a new epoch, because a quorum has lost the master or the master is handing over."""
+        """Become a candidate for a new epoch, because the master is unreachable or is handing over."""
 
     def won(self) -> None:
         """Start acting as master, now that this node has stored the most up-to-date log among its voters."""
@@ -310,9 +310,9 @@ class Mastership:
             self.core.context.send_others(Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
 
     def _may_lead(self, best: Grant, is_quorum: bool, bootstrap_members: Collection[int]) -> bool:
-        """Return whether this node may be master according to ``best``, the vote with the most up-to-date log.
+        """Return whether this node is eligible to be master.
 
-        It must be a voter in that log, or take part in a bootstrap.
+        It must be a voter in the most up-to-date log, which ``best`` describes, or take part in a bootstrap.
         """
         me = self.core.context.me
         named = {row.node_id: row.disk_id for row in best.disks or ()}
@@ -344,7 +344,7 @@ class Mastership:
         self.advance()
 
     def on_snapshot_chunk(self, transfer: Transfer, chunk: SnapshotChunk) -> None:
-        """Handle a snapshot chunk that this candidate receives because the entries that it lacks were compacted.
+        """Handle a snapshot chunk while this candidate is fetching the most up-to-date log.
 
         The candidate cannot leave the election to the node with the newer log, because that node may be a witness,
         which is never a candidate.

@@ -40,9 +40,9 @@ OPERATOR = "operator"
 
 @attrs.define(eq=False)
 class MemberEvents:
-    """The dispatcher for messages and log entries that change a member's status or the member list.
+    """Dispatches the messages and log entries that change a member's status or the member list.
 
-    :ivar reconcile: a callback that, on the master, appends any changes of member status that the log still lacks.
+    :ivar reconcile: a callback that makes the master append any pending changes of member status to the log.
     """
 
     context: ReplicaContext
@@ -152,7 +152,7 @@ class MemberEvents:
             self.peers[message.member].on_over(message)
 
     def on_peer_changed(self, signal: signals.PeerChanged) -> None:
-        """Emit an event for a member's new standing, and update whether flights wait for its vote."""
+        """Emit an event for a member's new status, and start or stop waiting for its votes on transactions."""
         core = self.peers[signal.node_id].core
         is_new = signal.entry is not None and signal.entry.source == OPERATOR
         facts: dict[str, object] = {"standing": signal.standing.value}
@@ -201,7 +201,7 @@ def _standing(row: MemberRow, reason: str) -> StandingEntry:
 
 
 def _why(core: PeerCore) -> str:
-    """Return the event reason for a standing change that did not come from a log entry."""
+    """Describe why a member's status has changed, for a change that is not in the log."""
     if core.standing is Standing.NORMAL:
         return f"the absence announced by {core.source} ended without being logged"
     if core.source == SELF:

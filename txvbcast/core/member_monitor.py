@@ -26,7 +26,7 @@ from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingE
 
 @attrs.frozen
 class Departure:
-    """An announced absence that is to be recorded in the log. A master records its own before it hands over."""
+    """An announced absence that the master has yet to record in the log."""
 
     kind: str
     expected_ms: int
@@ -62,11 +62,11 @@ class MemberMonitor:
         self.tail_before = self.tail_now = self.journal.tail
 
     def on_tick(self) -> None:
-        """Advance the seq that a member must reach to count as caught up."""
+        """Update the log position that a returning member must reach to be considered caught up."""
         self.tail_before, self.tail_now = self.tail_now, self.journal.tail
 
     def on_resumed(self, message: Resumed) -> None:
-        """Record a member's RESUMED, unless one for a later absence is known."""
+        """Record a member's report that it is back (RESUMED), unless it has already reported a later return."""
         known = self.resumed.get(message.member)
         if known is None or (known.incarnation, known.change_id) <= (message.incarnation, message.change_id):
             self.resumed[message.member] = message

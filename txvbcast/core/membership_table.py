@@ -29,9 +29,10 @@ NAMES_KEPT = 16
 
 
 def is_same_disk(named: str, disk_id: str) -> bool:
-    """Return whether ``disk_id`` is the disk that a log registers as ``named``.
+    """Return whether ``disk_id`` matches the registered disk ID ``named``.
 
-    A log started at feature level 1 registers no disks. It accepts any disk whose id lacks the ``NEW_DISK`` prefix.
+    A log that was started at feature level 1 registers no disks, so ``named`` is empty. Any ID without the ``NEW_DISK``
+    prefix then matches.
     """
     return disk_id == named if named else not disk_id.startswith(NEW_DISK)
 
@@ -69,7 +70,7 @@ class Member:
 
     @property
     def absence(self) -> tuple[int, int]:
-        """The (incarnation, change_id) of the member's latest absence or incarnation in the log. It only increases."""
+        """The member's latest absence in the log, as an (incarnation, change_id) pair that never decreases."""
         return (self.incarnation, self.change_id)
 
     @property
@@ -307,7 +308,7 @@ def claim_rank(table: MembershipTable, node_id: int, without: int = 0) -> int:
 
 @attrs.frozen
 class LeaveStep:
-    """The next log entry that the master must append so that a member can be absent without losing the quorum.
+    """The next log entry that the master must append to keep a quorum during a member's absence.
 
     :ivar node_id: the member that the entry concerns. Another absent member may have to lose its vote first.
     :ivar voter: that member's voter flag after the entry.
@@ -322,8 +323,8 @@ class LeaveStep:
 def leave_step(table: MembershipTable, node_id: int, planned_floor: int) -> LeaveStep:
     """Return the next log entry needed for ``node_id`` to be absent while the remaining members keep a quorum.
 
-    The voter set shrinks only as far as needed, and never below ``planned_floor``. Inactive members lose their vote in
-    order of longest absence, and ``node_id`` last.
+    The voter set shrinks only as far as needed, and never below ``planned_floor``. The member with the longest absence
+    loses its vote first, and ``node_id`` loses its vote last.
     """
     member = table[node_id]
     staying = {

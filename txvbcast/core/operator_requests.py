@@ -37,7 +37,7 @@ class OperatorRequests:
     # --- moving mastership----------------------------------------------------------
 
     def on_move_requested(self, event: MasterMoveRequested, master: int) -> None:
-        """Forward a request to move mastership to the master, unless the target is already master."""
+        """Forward an operator's handover request to the master, unless the target node is already the master."""
         if master == event.to:
             self.context.out.append(MoveAnswered(event.ticket))
             return

@@ -18,7 +18,7 @@ LAGGING_BYTES_MAX = 32 << 20
 
 @attrs.define(eq=False)
 class Participant:
-    """The proposed flights (transaction batches) that this node keeps until they are applied or aborted.
+    """Stores proposed flights (transaction batches) until they are applied or aborted, and votes on them.
 
     :ivar held_bytes: the total payload size of the held proposals.
     :ivar decisions: on the master, the accepted offsets of each flight whose coordinator has sent DECIDE.
@@ -104,13 +104,13 @@ class Participant:
         self.decisions.pop(fid, None)
 
     def resume_voting(self) -> None:
-        """Vote on the flights that were waiting for this node to become normal or to apply more entries."""
+        """Vote on the proposals that were postponed while this node was absent or lagging."""
         for held in tuple(self.held.values()):
             if held.core.phase == "held":
                 self._ask(held)
 
     def on_prepared(self, fid: FlightId, refused: tuple[Refusal, ...]) -> None:
-        """Send the resource managers' vote to the flight's proposer, unless the flight is applied or aborted."""
+        """Send the resource managers' vote to the proposer, unless the proposal was already applied or aborted."""
         held = self.held.get(fid)
         if held is not None and held.machine is not None and held.core.phase == "preparing":
             held.machine.prepared(refused)
@@ -124,7 +124,7 @@ class Participant:
             self.context.reach(CoverageProbe.DECISION_IGNORED)
 
     def on_withdraw(self, withdraw: Withdraw) -> None:
-        """Abort a flight that its proposer has withdrawn, unless unapplied log entries may still contain it."""
+        """Abort a withdrawn proposal, unless it may still appear in log entries that are not applied yet."""
         fid = withdraw.flight
         if withdraw.seq > self.journal.applied:
             self.context.reach(CoverageProbe.WITHDRAWN_BEYOND_OWN_LOG)
@@ -171,7 +171,7 @@ class Participant:
             self._drop(fid)
 
     def ready(self, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
-        """Return a flight and the offsets of its accepted transactions if it may be appended to the log, else None."""
+        """Return a flight (transaction batch) and its accepted offsets, or None if it cannot be appended yet."""
         held = self.held.get(fid)
         if held is None or (held.core.flight.mode.voted and fid not in self.decisions):
             return None
@@ -190,7 +190,7 @@ class Participant:
         return True
 
     def on_tick(self) -> None:
-        """Ask for the outcome of each flight that this node voted on long ago and that is still not in the log."""
+        """Query the proposer of each flight (transaction batch) that is overdue: voted on, but still not in the log."""
         timeout_s = self.context.config.response_timeout.normal_s
         for held in self.held.values():
             core = held.core

@@ -30,7 +30,7 @@ class Round:
 
 @attrs.define(eq=False)
 class QuorumChecks:
-    """The master's side of linearizable reads: rounds of QuorumCheck."""
+    """Confirms the master's leadership with a quorum before linearizable reads are served."""
 
     context: ReplicaContext
     journal: Journal
@@ -40,7 +40,7 @@ class QuorumChecks:
     proving: bool = False
 
     def reset(self) -> None:
-        """Discard all requests at the start or end of a term. Their senders repeat them to the next master."""
+        """Discard all pending reads when a term starts or ends. The other nodes resend them to the next master."""
         if self.asked or self.round is not None:
             self.context.reach(CoverageProbe.READS_LOST_WITH_TERM)
         self.asked.clear()
@@ -107,7 +107,7 @@ class QuorumChecks:
 
 @attrs.define(eq=False)
 class ReadBatch:
-    """Linearizable reads that share one read index request to the master. ``seq`` is set when the master responds."""
+    """A batch of linearizable reads that share one read index request. ``seq`` is set when the master responds."""
 
     tickets: dict[int, float]
     seq: int | None = None
@@ -165,7 +165,7 @@ class Reads:
                 self.context.send(peer, Read(nonce))
 
     def on_read_at(self, answer: ReadAt) -> None:
-        """Record the seq that the master requires for a batch of reads."""
+        """Record the read index that the master has returned for a batch of reads."""
         batch = self.batches.get(answer.nonce)
         if batch is not None and batch.seq is None:
             batch.seq = answer.seq

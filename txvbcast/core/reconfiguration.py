@@ -49,7 +49,7 @@ def is_fulfilled(change: ChangeMember, table: MembershipTable) -> bool:
 
 @attrs.define(eq=False)
 class Reconfiguration:
-    """Membership change requests, both on the node that receives them and on the master.
+    """Handles requests for membership changes, both on the node that receives them and on the master.
 
     :ivar requests: each pending request and its deadline, by ticket.
     """

@@ -313,7 +313,7 @@ class Replica:
 
     @property
     def identity(self) -> Identity:
-        """The description of this node's process, disk and log that it sends in the Hello message of each new link."""
+        """This node's identity (process, disk and log position) for the Hello message of a new link."""
         return msgspec.structs.replace(self.disks.identity, log=self.divergence.summary(self.has_quorum))
 
     # --- start ---------------------------------------------------------------------
@@ -598,7 +598,7 @@ class Replica:
         return True
 
     def _on_forward(self, peer: int, message: messages.Forward) -> None:
-        """Submit the transactions that an absent node has forwarded, or decline if this node cannot submit either."""
+        """Submit the transactions that an absent node has forwarded, or decline if this node is also unavailable."""
         if self.own.state == "normal" and not self.submissions.refusing:
             self.context.out.append(SubmitForwarded(peer, message))
         else:
@@ -657,7 +657,7 @@ class Replica:
 
     @property
     def _is_waiting(self) -> bool:
-        """Whether a client, a vote or a standing change on this node may be waiting for the next commit."""
+        """Whether any client request, proposal or membership change on this node is waiting for a commit."""
         has_standings = self.journal.table is not self.journal.applied_table
         return bool(self.submissions.in_progress or self.reads.batches or self.proposals.held or has_standings)
 
@@ -723,7 +723,7 @@ class Replica:
             self._reconcile()
 
     def _apply(self) -> None:
-        """Apply the committed entries, and advance the flights, reads and votes that were waiting for them."""
+        """Apply the committed entries, and resume the proposals and reads that were waiting for them."""
         standings_changed = False
         level = self.journal.applied_table.level
         for entry, skipped in self.journal.take_applicable():

@@ -1,4 +1,4 @@
-"""Complete the records of absences during which the node's process exited, such as a reboot.
+"""Record absences that span a restart of the node, such as a reboot.
 
 The process that began such an absence never sees it end. So a record is written whenever an absence begins, and the
 next process completes it at startup. Monotonic clocks restart with the machine, so the duration is measured by the wall

@@ -57,7 +57,7 @@ class MembersChanged(msgspec.Struct, frozen=True):
 
 
 class IncarnationKept(msgspec.Struct, frozen=True):
-    """The incarnation that the log assigned to this node's disk is durable."""
+    """This node's newly assigned incarnation number has been written to disk."""
 
     incarnation: int
 

@@ -14,7 +14,7 @@ Unanswered = list[tuple[int, SubmissionSlice]]
 
 
 def placed(tx_slices: Sequence[SubmissionSlice]) -> Unanswered:
-    """Return each range of submitted transactions with the offset that it gets when all are concatenated in order."""
+    """Concatenate ranges of submitted transactions, and return an (offset, range) pair for each."""
     return list(zip(accumulate([tx_slice.count for tx_slice in tx_slices], initial=0), tx_slices, strict=False))
 
 

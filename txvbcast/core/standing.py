@@ -1,4 +1,4 @@
-"""State machines for standings: one for each member as this node sees it, and one for this node itself.
+"""State machines that track the standing of each member, and this node's own absence state.
 
 A standing is a member's status: normal, inactive, catching up or failed. The log is authoritative, but an announcement
 takes effect at once, before the log records it. An entry about an older absence does not override an announcement. See
@@ -27,16 +27,16 @@ class PeerInputs(Protocol):
         """Mark the member inactive until ``deadline_s`` at the latest, because it announced or extended an absence."""
 
     def ordered_inactive(self, entry: StandingEntry, deadline_s: float) -> None:
-        """Mark the member inactive, as an applied log entry requires."""
+        """Mark the member inactive, after applying a log entry that records its absence."""
 
     def ordered_catching_up(self, entry: StandingEntry) -> None:
-        """Mark the member as catching up, as an applied log entry requires."""
+        """Mark the member as catching up, after applying a log entry that records its return."""
 
     def ordered_normal(self, entry: StandingEntry) -> None:
-        """Mark the member normal, as an applied log entry requires."""
+        """Mark the member normal, after applying a log entry that sets this standing."""
 
     def ordered_failed(self, entry: StandingEntry) -> None:
-        """Mark the member failed, as an applied log entry requires."""
+        """Mark the member failed, after applying a log entry that records its failure."""
 
     def returned(self) -> None:
         """Restore the default timeouts, because the member reports that it is normal again."""
@@ -221,13 +221,13 @@ class Peer:
         return True
 
     def on_over(self, message: AbsenceOver) -> None:
-        """End an absence announced on the member's behalf, unless the member has since announced it itself."""
+        """End an absence that another node announced for the member, unless the member has also announced it."""
         if self._is_proxy_announced and self.core.absence == (message.incarnation, message.change_id):
             self.core.context.reach(CoverageProbe.PROXY_ENDED)
             self.core.end_announcement()
 
     def on_tick(self, logged: Standing) -> None:
-        """Return the member to normal if an absence announced on its behalf has ended without reaching the log."""
+        """Return the member to normal if another node announced its absence, which ended before it was logged."""
         core = self.core
         past = core.deadline_s is None or core.deadline_s <= core.context.now_s
         if core.standing is Standing.INACTIVE and logged is Standing.NORMAL and self._is_proxy_announced and past:
@@ -235,7 +235,7 @@ class Peer:
 
     @property
     def _is_proxy_announced(self) -> bool:
-        """Whether the member's latest absence was announced only by another node on its behalf."""
+        """Whether the member's latest absence was announced by another node, and not by the member itself."""
         return self.core.revision <= 0 and self.core.source != SELF
 
     def on_entry(self, entry: StandingEntry, deadline_s: float, seq: int = 0) -> None:
@@ -428,7 +428,7 @@ OwnMachine = _own_machine()
 
 @attrs.define(eq=False)
 class OwnStanding:
-    """The state machine, with its data, that tracks whether this node is normal, leaving, absent or returning."""
+    """Tracks whether this node is normal, leaving, absent or returning."""
 
     core: OwnCore
     machine: OwnInputs

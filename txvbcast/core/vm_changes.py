@@ -166,7 +166,10 @@ class VmChanges:
         return tuple(change.change_id for change in self.in_progress.values() if change.overdue_s <= self.context.now_s)
 
     def answer(self, upto_number: int, unsafe: str) -> None:
-        """Report whether the master confirmed the absence to the requesters of all VM changes up to ``upto_number``."""
+        """Pass the master's verdict (confirmed or unsafe) to the callers that announced VM changes.
+
+        :param upto_number: the last change that the verdict covers.
+        """
         for change in self.in_progress.values():
             if change.number <= upto_number:
                 self._answer(change, ChangeAnswered(change.change_id, not unsafe, unsafe))
@@ -182,7 +185,7 @@ class VmChanges:
 
     @property
     def unanswered(self) -> bool:
-        """Whether the master has yet to confirm, or report as unsafe, any VM change in progress."""
+        """Whether any VM change in progress is still waiting for the master's verdict."""
         return any(not change.answered for change in self.in_progress.values())
 
     @property
@@ -208,9 +211,10 @@ class VmChanges:
 
     @property
     def source(self) -> str:
-        """The source to name in the absence announcement, taken from the VM change that is expected to end last.
+        """The source to report in the absence announcement.
 
-        It is ``self``, unless another node announced that change on this node's behalf.
+        It is taken from the VM change that is expected to end last, and is ``self`` unless another node announced that
+        change.
         """
         latest = self._latest
         return latest.source if latest and latest.proxy else SELF
@@ -236,5 +240,5 @@ def estimate_of(
 
 
 def silence_timeout_s(config: ProtocolConfig, expected_s: float) -> float:
-    """Return how long other members wait for an absence of ``expected_s`` before it is overdue."""
+    """Return the timeout after which an absence with an expected duration of ``expected_s`` is overdue."""
     return expected_s * config.inactivity.margin + config.heartbeat.timeout_s

@@ -1,7 +1,7 @@
 """Detect a crashed peer quickly: when its link drops, check whether its port refuses connections.
 
 After a process is killed, its machine refuses connections, so the crash is known within a millisecond or two instead of
-after a heartbeat timeout. A live node immediately sends Hello or its demand for TLS, and any data ends the probe. A
+after a heartbeat timeout. A live node immediately sends Hello or a request to use TLS, and any data ends the probe. A
 connection that closes without data may have been accepted for a process that was exiting, so the probe tries again.
 """
 

@@ -1,4 +1,4 @@
-"""UDP between the members, for heartbeats and for absence announcements that cannot wait for a TCP connection.
+"""Exchange UDP datagrams between members, for heartbeats and urgent absence announcements.
 
 Datagrams use the same address and port as the TCP links. If a link uses TLS, datagrams are sealed (encrypted and
 authenticated) with keys derived from it. A datagram that cannot be sent or decoded is dropped, which the protocol

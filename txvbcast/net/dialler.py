@@ -31,8 +31,9 @@ _DOUBLINGS_MAX: Final = 16
 
 
 def retry_delay_s(failures: int, chance: float) -> float:
-    """Return the delay before the next attempt, given the number of failures before the latest one.
+    """Return the delay in seconds before the next connection attempt, using exponential backoff with jitter.
 
+    :param failures: the number of consecutive failures, not counting the latest one.
     :param chance: a random number from 0 to 1, which shortens the delay by up to :data:`RETRY_JITTER`.
     """
     doubled_s = RETRY_FIRST_S * 2.0 ** min(failures, _DOUBLINGS_MAX)
@@ -88,7 +89,10 @@ class Dialler:
             self._attempt.cancel()
 
     def lost(self, up_s: float) -> None:
-        """Schedule a new attempt after a connection was lost. ``up_s`` is how long its link was up, or 0 if never."""
+        """Schedule a new attempt after a connection was lost.
+
+        :param up_s: how long the link was up, or 0 if it never came up.
+        """
         if self._stopped:
             return
         if up_s >= RETRY_MAX_S:

@@ -37,7 +37,7 @@ ALWAYS_MS: Final = U64_MAX
 
 @attrs.frozen
 class _Process:
-    """The process that most recently connected with a given node ID: its identity, and when it first connected."""
+    """The identity and first connection time of the latest process that connected with a given node ID."""
 
     identity: Identity
     since_s: float
@@ -66,7 +66,9 @@ class DuplicateNodeDetector:
         self._linked[peer] = attrs.evolve(known, identity=identity)
 
     def contest(self, older: Link, newer: Link, theirs: Hello) -> HelloRefused | None:
-        """Choose between two connections with one node ID. Return the rejection for ``newer``, or None to accept it.
+        """Resolve a conflict between two connections that claim the same node ID.
+
+        Return the rejection to send to ``newer``, or None to accept it.
 
         ``newer`` is accepted if it may come from the same process as ``older``. It is also accepted if only its process
         uses the member's registered disk, in which case ``older`` is rejected.
@@ -89,7 +91,7 @@ class DuplicateNodeDetector:
         return self._rejection(peer, older.host, ALWAYS_MS if is_final else int(1000 * (now_s - known.since_s)))
 
     def _rejection(self, peer: int, host: str, rival_ms: int) -> HelloRefused:
-        """Return the rejection for a process whose duplicate is at ``host``."""
+        """Return the message that rejects a process because another one at ``host`` has the same node ID."""
         named = ", which has the registered disk" if rival_ms == ALWAYS_MS else ""
         return HelloRefused(
             f"another process is running as node {peer}: node {self._own_id} sees it at {host}{named}; {ADVICE}",

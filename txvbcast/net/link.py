@@ -92,7 +92,7 @@ class Receiver(Protocol):
         """Return the reason for rejecting a peer with ``identity``, or None to accept it."""
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
-        """Return why the peer's log conflicts with this node's, or None if they may link."""
+        """Return why the peer's log conflicts with this node's, or None if the logs are compatible."""
 
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
         """Handle a link that either side has rejected because their logs conflict."""
@@ -201,13 +201,13 @@ class Link(Securable):
 
     @property
     def was_connect_probe(self) -> bool:
-        """Whether the peer connected and left without sending data, as it does to check that this node is alive."""
+        """Whether the peer disconnected without sending data, which indicates a liveness probe."""
         has_sent_data = self.peer or self._decoder.buffered_bytes or (self._has_begun_tls and self.shown is None)
         return self.dialled is None and self.was_lost and not has_sent_data and not self.left_without_tls
 
     @property
     def left_without_tls(self) -> bool:
-        """Whether the other end disconnected because this node demands TLS."""
+        """Whether the peer disconnected because this node requires TLS."""
         return self._reason == _LEFT_WITHOUT_TLS
 
     def is_closing(self) -> bool:
@@ -360,7 +360,10 @@ class Link(Securable):
         self._owner.up(self, hello)
 
     def _on_refused(self, message: HelloRefused) -> None:
-        """Handle the peer's rejection. A report of a duplicate node is trusted only after the peer's Hello."""
+        """Handle the peer's rejection of this link.
+
+        If it reports a duplicate of this node, that is trusted only if the peer's Hello was already accepted.
+        """
         why = _printable(message.reason)
         reason = f"the peer rejected the link: {why}"
         if isinstance(message.node_id, int):

@@ -170,7 +170,7 @@ class LinkManager:
                 self._removal_timers[link] = self.reactor.callLater(REMOVAL_GRACE_S, self._close_removed, link)
 
     def _forget_if_gone(self, peer: int) -> None:
-        """Discard a former member's datagram keys, unless it is still connected and so may become a member again."""
+        """Discard a removed member's datagram keys once its link is closed."""
         if peer not in self._addresses and peer not in self._up:
             self.encryption.forget(peer)
             self._stopped.discard(peer)
@@ -293,7 +293,7 @@ class LinkManager:
         return sorted(self._stopped)
 
     def link_problems(self) -> dict[int, str]:
-        """Return, by member ID, why a running member's link was rejected or how its settings differ."""
+        """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._rejections.all()
 
     def client_addresses(self) -> dict[int, str]:
@@ -351,7 +351,7 @@ class LinkManager:
         return None if older is None or older.is_closing() else self._duplicates.contest(older, link, theirs)
 
     def _is_peer(self, link: Link, theirs: Hello) -> bool:
-        """Return whether ``theirs`` is from another node of this cluster, and from the node expected on ``link``."""
+        """Return whether the Hello message ``theirs`` comes from the expected peer in this cluster."""
         expected = link.peer or link.dialled or theirs.node_id
         is_other_node = theirs.cluster_id == self._config.cluster_id and self.node_id != theirs.node_id == expected
         return is_other_node and self.encryption.rejection_reason(theirs, link.shown) is None
@@ -362,7 +362,7 @@ class LinkManager:
             self.receiver.peer_diverged(theirs.node_id, identity_of(theirs), reason)
 
     def _learn_members(self, theirs: Hello) -> None:
-        """Add unknown members from a peer with a newer log, because this node may need them to obtain that log."""
+        """Add the unknown members that a peer with a newer log lists. This node may need them to catch up."""
         ours, known = self.receiver.identity(), {member.id for member in self._members}
         further = tuple(member for member in theirs.members if member.id not in known)
         is_newer = (theirs.log_epoch, theirs.stored) > (ours.log_epoch, ours.stored)
@@ -446,10 +446,10 @@ class LinkManager:
         return {peer: self._addresses[peer] for peer in self._addresses if self.node_id < peer not in self._up}
 
     def _settled(self, link: Link) -> None:
-        """Log the link as up, and forget earlier problems with its peer.
+        """Log that a link is up, and clear the peer's earlier link problems, now that the link has proved stable.
 
-        A dialling node considers its link up before the peer has read its Hello, so a node that is rejected every time
-        would flood the log if this happened at once.
+        The peer can still reject a link just after it comes up. Waiting for that avoids logging every rejected attempt
+        as a success.
         """
         self._settling.pop(link.peer, None)
         self._refused.discard(link.peer)
@@ -492,7 +492,7 @@ class LinkManager:
         self._check_all_gone()
 
     def _attribute_rejection(self, host: str, reason: str) -> None:
-        """Record a rejected connection from an unidentified peer against the member that it probably came from.
+        """Attribute a rejected connection from an unidentified peer to a member, based on its IP address.
 
         Nothing is recorded unless exactly one unconnected member is expected to dial from ``host``.
         """
@@ -505,7 +505,7 @@ class LinkManager:
             self.receiver.peer_refused(peer)
 
     def _down(self, link: Link, reason: str) -> None:
-        """Report ``link`` as down, if it is the peer's current link. This ensures that it is reported only once."""
+        """Report ``link`` as down, unless it was already reported or has been replaced."""
         if self._up.get(link.peer) is not link:
             return
         del self._up[link.peer]

@@ -77,7 +77,7 @@ async def listen_when_available(
             if not hosts:
                 raise AddressMissing(
                     f"{key}: the host name {address.host!r} does not resolve; "
-                    "give an address of this machine, or a name that it can resolve"
+                    "specify one of this machine's IP addresses, or a resolvable host name"
                 )
             listen(hosts)
             _warn_of_loopback(key, address.host, hosts)

@@ -82,7 +82,7 @@ class Network:
 
     async def _start(self) -> None:
         if self.receiver is None:
-            raise LocalProtocolError("a network was started without a receiver")
+            raise LocalProtocolError("cannot start the network: its receiver is not set")
         try:
             await listen_when_available(
                 self._reactor, "listen.peer", self._address, self._listen, lambda: not self._stopping
@@ -133,7 +133,7 @@ class Network:
         self.on_members_changed()
 
     def _on_linked(self, peer: int, host: str) -> None:
-        """Handle a new link, whose Hello may have changed the peer's known client addresses."""
+        """Handle a new link. The peer's Hello may have reported new client addresses."""
         self._datagrams.linked(peer, host)
         self.on_members_changed()
 
@@ -189,7 +189,7 @@ class Network:
         return self._links.stopped()
 
     def link_problems(self) -> dict[int, str]:
-        """Return, by member ID, why a running member's link was rejected or how its settings differ."""
+        """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._links.link_problems()
 
     def client_addresses(self) -> dict[int, str]:

@@ -1,4 +1,4 @@
-"""Find out, without using the disk, whether the cluster has a master with a quorum that does not include this node.
+"""Check whether the rest of the cluster has a master and a quorum, without using this node's disk.
 
 The probe links with the peers as a new, empty disk, and asks each for a linearizable read. Only a master responds, and
 only after a quorum of the registered disks has confirmed it. That master holds every committed entry. It also lists
@@ -28,7 +28,7 @@ RETRY_S: Final = 0.1
 
 
 class QuorumProbe:
-    """One attempt to find a master that has a quorum without this node, before this node discards corrupt data.
+    """Checks that the rest of the cluster has a master and a quorum, before this node discards corrupt data.
 
     The probe runs its own :class:`Network`, and receives that network's events.
     """
@@ -126,5 +126,5 @@ class QuorumProbe:
         return None
 
     def superseded(self, reason: str) -> None:
-        """Fail the probe: this process must not act as the node."""
+        """Fail the probe, because another process is running as this node."""
         self._finish(NodeFenced(reason))

@@ -40,7 +40,7 @@ class PeerRejections:
         return reason
 
     def settled(self, peer: int) -> None:
-        """Forget the rejection of ``peer``, because its link has lasted long enough to be accepted by both sides."""
+        """Clear the recorded rejection of ``peer``, because both sides have now accepted its link."""
         self._refused.pop(peer, None)
 
     def unlinked(self, peer: int) -> None:
@@ -54,7 +54,7 @@ class PeerRejections:
         return dict(sorted((refused | self._differing).items()))
 
     def _difference(self, hello: Hello) -> str | None:
-        """Describe a mismatch of heartbeat settings, which makes failure detection too eager or too slow."""
+        """Describe how a peer's heartbeat settings differ from this node's. A mismatch impairs failure detection."""
         theirs_ms = (hello.heartbeat_interval_ms, hello.heartbeat_timeout_ms)
         if theirs_ms in (heartbeat_ms(self._heartbeat), (0, 0)):
             return None

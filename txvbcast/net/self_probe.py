@@ -79,7 +79,9 @@ class _ProbeFactory(Factory):
 
 
 class SelfProbe:
-    """Dials this node's own peer address to detect a duplicate, and contacts members that fail to dial this node.
+    """Detects a duplicate of this node by dialling the node's own peer address.
+
+    It also contacts the members that should have dialled this node but have not.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
     :param links: this node's link manager, which is notified of a duplicate.
@@ -118,7 +120,10 @@ class SelfProbe:
             self._links.duplicate_reported(reason, linked_s)
 
     async def _probe_own_address(self) -> float | None:
-        """Return how long a duplicate of this node has been linked, or None once probing is no longer needed."""
+        """Dial this node's own address repeatedly to detect another process with the same node ID.
+
+        Return how many seconds that process has been connected to the cluster, or None if none was found.
+        """
         while not all(self._links.links().values()):
             result = await self._dial(self._links.own_address, self._node_id)
             if isinstance(result, Hello):
@@ -141,7 +146,11 @@ class SelfProbe:
             await deferLater(self._reactor, PAUSE_S)
 
     async def _dial(self, address: Address, node_id: int) -> Hello | HelloRefused | None:
-        """Dial ``address``, and return this process's own Hello, a rejection from node ``node_id``, or None."""
+        """Dial ``address`` and exchange Hello messages.
+
+        Return this process's own Hello if the probe reached this process, the rejection if node ``node_id`` sent one,
+        and otherwise None.
+        """
         try:
             protocol: Any = await endpoint(self._reactor, address).connect(_ProbeFactory(self._links.encryption))
         except (ConnectError, OSError, ValueError):

@@ -82,14 +82,17 @@ class Encryption:
         )
 
     def no_certificate_frame(self, refusal: HelloRefused) -> bytes:
-        """Return the frame that tells a TLS-only peer that this node has no certificate; empty for other rejections."""
+        """Return a frame that tells a TLS-only peer that this node has no certificate.
+
+        The result is empty if the peer's ``refusal`` is not about TLS.
+        """
         if not refusal.tls:
             return b""
         why = f"node {self.node_id} has no certificate: add 'security:' to its configuration"
         return encode_frame(HelloRefused(why, node_id=self.node_id))
 
     def rejection_reason(self, theirs: Hello, shown: Principal | None) -> str | None:
-        """Return why to reject a peer whose certificate, or lack of TLS, is unacceptable; None to accept the peer.
+        """Check a peer's certificate and use of TLS. Return the reason to reject the peer, or None to accept it.
 
         :param shown: the identity in the peer's certificate; None for a plaintext connection.
         """

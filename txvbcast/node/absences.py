@@ -37,7 +37,7 @@ log = Logger()
 
 @attrs.frozen
 class _Opening:
-    """A VM change that has no ID from the core yet, and the callbacks that wait for one."""
+    """A VM change that is waiting for the protocol core to assign its ID."""
 
     answer: Deferred[ChangeReceipt]
     wait_s: float
@@ -210,9 +210,9 @@ class Absences:
         return self._slots_full(absent)
 
     def came_before(self, member: int) -> str:
-        """Return why ``member`` must wait, if absences logged before its own have reached ``inactivity.at_once``.
+        """Return why ``member`` must postpone its absence, or an empty string if it may proceed.
 
-        Otherwise return an empty string.
+        It must wait if ``inactivity.at_once`` other members are already inactive, and their absences were logged first.
         """
         table = self._replica.journal.table
         own = table[member]
@@ -304,7 +304,7 @@ class Absences:
                     self._remember(record.past())
 
     def resume(self, records: Sequence[PastAbsence]) -> None:
-        """Complete the records of absences during which this node's last process exited. Call this after replay.
+        """Complete the records of absences that spanned this node's restart. Call this after replaying the log.
 
         :param records: the stored records, oldest first.
         """

@@ -28,7 +28,7 @@ from txvbcast.wire.messages import (
 
 
 class AbsenceHistory:
-    """The most recent completed absences, and counters of those completed since the node started.
+    """The history of recently completed absences, with totals since the node started.
 
     :param stored: the records that the store held at startup.
     :param persist: writes a record to the store.
@@ -100,7 +100,9 @@ class Admin:
         return self._request_about(to, inputs.MasterMoveRequested)
 
     def replace_member(self, member: int) -> Deferred[None]:
-        """Declare a member's disk lost, so that the cluster can continue without the entries that only that disk held.
+        """Declare a member's disk lost, so that the cluster can continue without it.
+
+        Log entries that were stored only on that disk are lost.
 
         :returns: a Deferred that fires when a master is elected, or after a timeout; :meth:`status` then shows which
             members are still needed. It fails with :class:`~txvbcast.errors.Unsafe` if no election needs that disk.

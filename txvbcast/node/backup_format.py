@@ -96,7 +96,7 @@ def unpack(chunks: Iterable[bytes]) -> Iterator[Content]:
 
 
 def mark_without_quorum(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Copy a backup, marking in its header that no quorum confirmed it to be up to date.
+    """Copy a backup and set ``without_quorum`` in its header, to show that it may lack recent writes.
 
     :raises StoreError: as for :func:`unpack`. The copy of a corrupt backup is left without a valid final frame.
     """

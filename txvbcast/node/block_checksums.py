@@ -36,7 +36,7 @@ class BlockChecksums:
             self._size += len(part)
 
     def blocks(self, offset: int, count: int) -> tuple[int, int]:
-        """Return the offset and the length of the whole blocks that contain ``count`` bytes from ``offset``."""
+        """Expand a byte range to block boundaries, and return the resulting offset and length."""
         begin, end = offset - offset % BLOCK_BYTES, offset + count
         return begin, min(end + -end % BLOCK_BYTES, self._size) - begin
 
@@ -48,14 +48,14 @@ class BlockChecksums:
         """
         begin, length = self.blocks(offset, count)
         if len(data) < length:
-            raise self._corrupt(f"missing, unreadable or truncated at byte {begin + len(data)}")
+            end = begin + len(data)
+            raise self._corrupt(f"snapshot file {self._name} is missing, unreadable or truncated at byte {end}")
         for at in range(0, length, BLOCK_BYTES):
             if crc32(memoryview(data)[at : at + BLOCK_BYTES]) != self._checksums[(begin + at) // BLOCK_BYTES]:
-                raise self._corrupt(f"corrupt in the block at byte {begin + at}")
+                raise self._corrupt(f"snapshot file {self._name} is corrupt in the block at byte {begin + at}")
         return data[offset - begin : offset - begin + count]
 
-    def _corrupt(self, what: str) -> CorruptStore:
-        message = f"snapshot file {self._name} is {what}"
+    def _corrupt(self, message: str) -> CorruptStore:
         # Store a separate exception, because the traceback of the raised one would keep the file data in memory.
         self.corruption = self.corruption or CorruptStore(message)
         return CorruptStore(message)

@@ -70,7 +70,7 @@ class CorruptionCheck:
         self._stopped = False
 
     def stop(self) -> None:
-        """Cancel all timers, and give callers who are waiting the results so far."""
+        """Cancel all timers, and return the partial results to any waiting callers."""
         self._stopped = True
         for timer in (self._schedule, self._hashing, self._polling):
             _cancel(timer)
@@ -159,7 +159,7 @@ class CorruptionCheck:
         try:
             checksum = next(steps)
         except Exception as error:  # noqa: BLE001 - as for a snapshot: the manager's rows may be lost
-            log.failure("cannot checksum the rows of the resource managers")
+            log.failure("corruption check failed: cannot compute the checksum of this node's data")
             self._failed(error)
             return
         if checksum is None:

@@ -5,7 +5,7 @@ of a numbered session acknowledges the results that its client has received, and
 limit is exceeded, the least recently used session is evicted first.
 
 Clients number their requests without gaps and send many at a time, so results are kept in ranges: consecutive requests
-in one entry cost one object, however many they are.
+in one entry are stored as a single object.
 
 Each result is kept with its request's payload, or with a digest of it once the entry is no longer recent (most clients
 acknowledge before then). This distinguishes a duplicate from a different transaction that reuses a request ID by
@@ -69,7 +69,7 @@ _NO_PAYLOADS = Payloads(())
 
 
 class RequestRange(msgspec.Struct, eq=False):
-    """Consecutively numbered requests of one session that are adjacent in one log entry.
+    """A range of consecutive requests from one client session, within one log entry.
 
     :ivar first: the number of the first request.
     :ivar count: the number of requests.
@@ -100,7 +100,7 @@ class RequestRange(msgspec.Struct, eq=False):
         return Committed(self.seq, self.index + offset, self.results[offset])
 
     def holds(self, number: int, rm: str, digest: int) -> bool:
-        """Return whether request ``number`` of this range had the same resource manager and payload digest."""
+        """Return whether a retry of request ``number`` matches the original's resource manager and payload."""
         offset = self.index + number - self.first
         return (self.rm, self.payloads.digests[offset - self.payloads.begin]) == (rm, digest)
 
@@ -135,12 +135,13 @@ _first = attrgetter("first")
 
 @attrs.define(eq=False)
 class ClientRequests:
-    """The remembered requests of one client session.
+    """The recent requests of one client session and their results, kept for deduplication.
 
-    :ivar floor: the requests numbered from 1 to this are finished, and are never applied again.
-    :ivar ranges: the requests above the floor, in order. Request 0 is independent of the floor, and comes first.
+    :ivar floor: the highest request number up to which all requests are finished. They are never applied again.
+    :ivar ranges: the requests above ``floor``, in order. An unnumbered request has the number 0; it comes first, and
+        ``floor`` does not apply to it.
     :ivar count: the number of requests in ``ranges``.
-    :ivar generation: the number of snapshots that had been taken of the table when this object was created.
+    :ivar generation: the deduplication table's snapshot count when this object was created, used for copy-on-write.
     """
 
     floor: int = 0
@@ -162,7 +163,7 @@ class ClientRequests:
         return 0 < number <= self.floor or self.find(number) is not None
 
     def is_all_new(self, request_range: RequestRange) -> bool:
-        """Return whether ``request_range`` lies above all known requests, which is the common case."""
+        """Return whether all requests in ``request_range`` have higher numbers than any request seen so far."""
         top = self.ranges[-1].end if self.ranges else 0
         return request_range.first >= max(top, self.floor + 1)
 
@@ -262,7 +263,7 @@ class DedupTable:
         return found.result(request.number) if found is not None else None
 
     def duplicate_response(self, request: Request, rm: str, payload: bytes) -> Committed | Aborted | OutcomeUnknown:
-        """Return the response to a duplicate.
+        """Return the response to a retried request that was already applied.
 
         :returns: the original result, OutcomeUnknown if that has been dropped, or Aborted if the request ID was used
             for a different transaction.
@@ -348,7 +349,7 @@ class DedupTable:
         return session
 
     def _own(self, name: str, session: ClientRequests) -> ClientRequests:
-        """Return the session for modification, copying it first if a snapshot in progress may refer to it."""
+        """Return a client session that is safe to modify, copying it if a snapshot may still be reading it."""
         if session.generation != self._generation:
             session = self._sessions[name] = session.copy(self._generation)
         return session
@@ -368,7 +369,7 @@ class DedupTable:
 
 
 def _ranges(labels: Iterable[Label]) -> Iterator[tuple[str, int, RequestRange]]:
-    """For each label with request IDs, yield its session, the last acknowledged request number, and its requests."""
+    """Yield ``(session, last acknowledged number, request range)`` for each label that has request IDs."""
     index = 0
     for label in labels:
         if label.session is not None:

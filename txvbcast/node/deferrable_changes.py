@@ -85,9 +85,9 @@ class Announcer(Protocol):
         """Return why the cluster cannot tolerate the member's absence now, or an empty string if it can."""
 
     def came_before(self, member: int, /) -> str:
-        """Return why ``member`` must wait, if absences logged before its own have reached ``inactivity.at_once``.
+        """Return why ``member`` must postpone its absence, or an empty string if it may proceed.
 
-        Otherwise return an empty string.
+        It must wait if ``inactivity.at_once`` other members are already inactive, and their absences were logged first.
         """
 
 
@@ -152,7 +152,7 @@ class DeferrableChange:
 
     @property
     def go(self) -> Deferred[Clearance]:
-        """A new Deferred that fires when the change may proceed; see :class:`txvbcast.interfaces.IChangeSink`."""
+        """A new Deferred that fires when the VM change may proceed. See :class:`txvbcast.interfaces.IChangeSink`."""
         waiting: Deferred[Clearance] = Deferred()
         if self._clearance is not None:
             waiting.callback(self._clearance)
@@ -264,7 +264,7 @@ class DeferrableChange:
 def check_outcome(outcome: str) -> None:
     """Raise ValueError if ``outcome`` is not a valid outcome of a change."""
     if outcome not in CHANGE_OUTCOMES:
-        raise ValueError(f"unknown outcome of a change {outcome!r}; expected one of: {', '.join(CHANGE_OUTCOMES)}")
+        raise ValueError(f"unknown change outcome {outcome!r}; expected one of: {', '.join(CHANGE_OUTCOMES)}")
 
 
 def cancel(timer: Timer | None) -> None:

@@ -216,7 +216,7 @@ class Driver:
         }
 
     def use(self, config: ProtocolConfig) -> None:
-        """Switch to a new configuration, which may differ only in settings that are read on each use."""
+        """Switch to a reloaded configuration. Only settings that can change at run time may differ."""
         self.config = self.replica.context.config = config
         self._check.reschedule()
 
@@ -242,7 +242,7 @@ class Driver:
         try:
             loaded = self.snapshotter.load(files)
             if loaded.prefix.seq < stored.begin:
-                raise errors.CorruptStore(f"the snapshot ends at seq {loaded.prefix.seq}")
+                raise errors.CorruptStore(f"the snapshot only covers entries up to seq {loaded.prefix.seq}")
         except errors.StoreError as error:
             if stored.begin:
                 remedy = "move the data directory aside, and the node will fetch all data from the other members"
@@ -307,7 +307,7 @@ class Driver:
             stopper.callback(None)
 
     def _step(self, event: Input) -> None:
-        """Process an input.  Inputs that its effects cause are queued, and processed in order."""
+        """Pass an input to the replica and execute its effects. Any resulting inputs are queued and run in order."""
         if self.halted:
             return
         self._inputs.append(event)
@@ -358,7 +358,7 @@ class Driver:
         return self.replica.disks.rejection_reason(peer, identity)
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
-        """Return why the peer's log conflicts with this node's, or None if they may link."""
+        """Return why the peer's log conflicts with this node's, or None if the logs are compatible."""
         return self.replica.divergence.check(peer, identity)
 
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
@@ -465,7 +465,10 @@ class Driver:
         self._step(inputs.PauseSeen(pause_s, evidence, loaded))
 
     def mark_disk_untrusted(self, evidence: str) -> None:
-        """Mark this node's disk as untrusted, because it may be a copy or rolled back.  The cluster re-admits it."""
+        """Mark this node's disk as untrusted, because it may have been copied or rolled back.
+
+        The node's votes do not count until the cluster re-admits it.
+        """
         self._step(inputs.DiskUntrusted(evidence))
 
     def stop_for(self, reason: str) -> None:

@@ -48,7 +48,7 @@ class EventLog:
                 subscriber(event)
             except Exception:  # noqa: BLE001
                 # Observers take no part in the protocol, so their bugs must not stop the node.
-                log.failure("an observer failed on event {event_id} ({kind})", event_id=event["id"], kind=kind)
+                log.failure("an observer failed to handle event {event_id} ({kind})", event_id=event["id"], kind=kind)
         return event
 
     def since(self, event_id: int) -> list[Event]:

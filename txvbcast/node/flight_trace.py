@@ -19,7 +19,7 @@ log = Logger("txvbcast.core")
 
 
 def log_effects(event: Input, effects: Sequence[Effect]) -> None:
-    """Write a debug line for each of the protocol core's effects that prepares, aborts, applies or answers a flight."""
+    """Log at debug level when a flight (transaction batch) is prepared, aborted, applied or answered."""
     for effect in effects:
         match effect:
             case Prepare(flight=flight):

@@ -227,7 +227,10 @@ def _json(value: object) -> str:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[bytes, bytes]:
-    """Return ``variables`` together with this process's environment, except the variables meant for the node."""
+    """Return a hook's environment: the inherited variables plus ``variables``.
+
+    Inherited systemd and ``VBCAST_`` variables are removed, because they are meant for the node.
+    """
     inherited = {
         name: value
         for name, value in os.environb.items()

@@ -46,7 +46,7 @@ class Applier:
                 cast(Any, manager).on_level(level, seq)
 
     def jump_revisions(self, min_revision: int, seq: int) -> None:
-        """Raise the revision of every manager that has revisions to at least ``min_revision``."""
+        """Advance the revision of every resource manager that keeps one to at least ``min_revision``."""
         for name, manager in self._managers.items():
             if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
                 cast(Any, manager).jump_revision(min_revision, seq)
@@ -68,7 +68,7 @@ class Applier:
         return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)
 
     def _as_bytes(self, run: Run, results: Sequence[object]) -> list[bytes]:
-        """Replace results that are not bytes with empty ones; their transactions have been applied regardless."""
+        """Convert a resource manager's results to bytes. A result of any other type becomes empty."""
         invalid = [result for result in results if result is not None and not isinstance(result, (bytes, bytearray))]
         if invalid and run.rm not in self._invalid_logged:
             self._invalid_logged.add(run.rm)

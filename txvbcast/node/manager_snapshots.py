@@ -94,8 +94,8 @@ class ManagerSnapshots:
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
         """Capture the resource managers' changes since the previous snapshot, as one part per manager or table.
 
-        The result is empty if a manager cannot provide its data. Tables are listed before the managers' own rows as an
-        optimization: by the time its own rows are read, a busy store can supply many of them without a lookup.
+        The result is empty if a manager cannot provide its data. As an optimization, tables are captured before the
+        managers' own rows. A busy key-value store can then supply many of its rows without a lookup.
         """
         names = sorted(self._managers)
         parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
@@ -105,12 +105,12 @@ class ManagerSnapshots:
 
     @property
     def unscannable(self) -> str:
-        """The name of a resource manager that prevents a full snapshot by not listing its rows, or an empty string."""
+        """The name of a resource manager that cannot list all its rows for a full snapshot, or an empty string."""
         tables = (self.incremental | self._tables).items()
         return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
 
     def with_all_rows(self, parts: Iterable[SnapshotPart]) -> tuple[SnapshotPart, ...]:
-        """Return the result of :meth:`capture_changes` with all rows instead of the changed ones."""
+        """Convert the result of :meth:`capture_changes` to a full snapshot, which has every row."""
         tables = self.incremental | self._tables
         return tuple(
             SnapshotPart(part.name, True, tables[part.name].all_rows()) if part.name in tables else part

@@ -127,7 +127,7 @@ class VoteCollector:
         self._check_complete(ballot)
 
     def _reason(self, rm: str, vote: object) -> str:
-        """Return the reason to report for a vote other than True."""
+        """Return the rejection reason for a resource manager's negative or invalid vote."""
         if isinstance(vote, Refused):
             return _readable(vote.reason)
         if vote is not False and rm not in self._invalid_logged:
@@ -175,5 +175,5 @@ class VoteCollector:
 
 
 def _readable(reason: object) -> str:
-    """Convert any reason to a bounded string that can be encoded as UTF-8."""
+    """Convert a rejection reason of any type to a string of limited length that is valid UTF-8."""
     return safe_str(reason)[:REASON_CHARS_MAX].encode(errors="backslashreplace").decode()

@@ -69,6 +69,6 @@ class NodeMetrics:
         self.failed[FAILURES[type(error)]] += transactions
 
     def note(self, kind: str, facts: Mapping[str, object]) -> None:
-        """Count an event, and an election if the event starts one."""
+        """Count an event. If it reports that this node became a candidate, also count an election."""
         self.events[kind] += 1
         self.elections += facts.get("role") == "claiming"

@@ -19,7 +19,7 @@ PAUSE_S: Final = 0.001
 
 
 class Pacer:
-    """A runner for coroutines that measures how long each of their steps blocks the reactor.
+    """Runs background coroutines, and measures how long each step blocks the reactor.
 
     :param failed: called with the exception if a coroutine fails.
     :ivar longest_s: the CPU time of the longest step so far.

@@ -38,7 +38,8 @@ class ApplyResult(msgspec.Struct, frozen=True):
     """The result of applying an entry.
 
     :ivar results: one result for each of its transactions, in order.
-    :ivar repeats: the responses to duplicates, which replace their results, by offset.
+    :ivar repeats: the responses to retried requests that were already applied, by offset in the entry. They take
+        precedence over ``results``.
     :ivar starts_check: whether the entry holds the marker of a corruption check.
     """
 
@@ -106,7 +107,7 @@ class ResourceManagers:
 
     @property
     def lacking(self) -> tuple[str, ...]:
-        """The managers that the log has transactions for, but that this node does not have."""
+        """The names of the resource managers that appear in the log but are missing on this node."""
         return tuple(sorted(self._applier.missing))
 
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
@@ -195,7 +196,7 @@ class ResourceManagers:
     def _duplicate_results(
         self, labels: Sequence[Label], duplicates: frozenset[int], payloads: Sequence[bytes]
     ) -> dict[int, Committed | SubmissionError]:
-        """Return the responses to the duplicates, by offset."""
+        """Return the response to each retried, already applied transaction, by its offset in the log entry."""
         named = enumerate(zip(requests(labels), _managers_of(labels), payloads, strict=True))
         return {
             offset: self._dedup.duplicate_response(cast(Request, request), rm, payload)
@@ -230,7 +231,10 @@ def runs_of(
 
 
 def _without(duplicates: frozenset[int], labels: Sequence[Label], count: int) -> Iterable[tuple[int, Sequence[Label]]]:
-    """Split ``count`` transactions at the duplicates, and return the offset and labels of each range."""
+    """Split a batch of ``count`` transactions into ranges that exclude the duplicate requests.
+
+    Return the starting offset and the labels of each range.
+    """
     if not duplicates:
         return ((0, labels),)
     ranges = tuple(neighbours(offset for offset in range(count) if offset not in duplicates))

@@ -35,7 +35,10 @@ _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 def drained(rows: dict[str, Row | None] | Iterator[Item]) -> Iterator[Item]:
-    """Iterate over rows, emptying a dictionary on the way: freeing a large one at once would stall the node."""
+    """Return an iterator over ``rows``. If ``rows`` is a dictionary, each item is removed as it is read.
+
+    Freeing a large dictionary all at once would block the reactor.
+    """
     if not isinstance(rows, dict):
         return rows
     return map(methodcaller("popitem"), repeat(rows, len(rows)))
@@ -58,7 +61,10 @@ def _normalized(data: bytes, decode: Callable[[bytes], object]) -> bytes:
 
 
 def _hashed(row_type: Any, items: Iterable[Item]) -> Iterator[tuple[str, Row | None, int] | None]:
-    """Yield each key with its row and checksum (0 for a deleted row), and None after each step."""
+    """Yield a ``(key, row, checksum)`` tuple for each row. A deleted row has the checksum 0.
+
+    None is yielded periodically, so that the caller can return control to the reactor.
+    """
     decode, size_bytes = msgspec.msgpack.Decoder(tuple[str, row_type]).decode, 0
     for item in items:
         if item is not None:
@@ -109,7 +115,9 @@ class _Batch:
 
 
 class TrackedTable:
-    """Wraps a manager or table that cannot list its rows, and derives its checksum from the changes it reports.
+    """A wrapper that computes the checksum of a resource manager or table from its changed rows.
+
+    It is used for those that cannot list all their rows.
 
     Snapshots and corruption checks both consume ``changed_rows``, so rows taken for a check are kept for the next
     snapshot.
@@ -192,7 +200,7 @@ class TrackedTable:
 
 
 def with_checksum(table: Any) -> Any:
-    """Make a manager or table checksummable, by wrapping it in :class:`TrackedTable` if it cannot list its rows."""
+    """Wrap a resource manager or table in :class:`TrackedTable` if it cannot list its rows for a checksum."""
     return table if IScannableRows.providedBy(table) else TrackedTable(table)
 
 

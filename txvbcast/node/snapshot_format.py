@@ -67,7 +67,7 @@ class Rows(msgspec.Struct, frozen=True, tag="rows"):
 
 
 class PackedRows(msgspec.Struct, frozen=True, tag="rows"):
-    """A :class:`Rows` frame with decoded keys and still encoded rows."""
+    """A :class:`Rows` frame whose keys are decoded, but whose rows are still encoded."""
 
     part: str
     rows: dict[str, msgspec.Raw]
@@ -104,7 +104,7 @@ def pack_frame(content: object) -> tuple[bytes, int]:
 
 @attrs.define(eq=False)
 class Packer:
-    """An encoder for the frames of one snapshot delta, which also computes the count and checksum for its end frame."""
+    """Encodes the frames of one snapshot delta, and keeps their count and checksum for the end frame."""
 
     frames: int = 0
     checksum: int = 0
@@ -195,7 +195,7 @@ class Unpacker(Generic[F]):
         packer = self._packer = self._packer or Packer()
         if isinstance(frame, End):
             if (frame.frames, frame.checksum) != (packer.frames, packer.checksum):
-                raise self._corrupt("some frames are missing")
+                raise self._corrupt("some frames are missing from a snapshot delta")
             self._packer = None
             return frame
         packer.frames += 1
@@ -222,7 +222,7 @@ class Unpacker(Generic[F]):
 
 @attrs.define
 class FrameRange:
-    """The byte range of one resource manager's or table's frames, relative to the start of their snapshot delta."""
+    """The byte range within a snapshot delta that holds the rows of one resource manager or table."""
 
     part: str
     begin: int

@@ -135,15 +135,16 @@ def _to_merge(deltas: Sequence[Delta]) -> Sequence[Delta]:
 
 
 def _frees_last_file(some: Sequence[Delta], deltas: Sequence[Delta]) -> bool:
-    """Return whether the deltas to merge, ``some``, include every delta stored in the same file as the last of them.
+    """Return whether merging the deltas ``some`` leaves no other delta in the last file that they use.
 
-    Startup reads a file received from another member in full, so a merge must not end in the middle of such a file.
+    A snapshot file from another member holds several deltas and is read in full at startup, so a merge must not end in
+    the middle of it.
     """
     return all(delta in some for delta in deltas if delta.file == some[-1].file)
 
 
 def _outdated(deltas: Sequence[Delta]) -> Sequence[Delta]:
-    """Return the earlier snapshot deltas that are worth rewriting because the latest supersedes most of their data."""
+    """Return the older snapshot deltas that should be rewritten because most of their data is obsolete."""
     first, surplus = len(deltas) - 1, 0.0
     for index in reversed(range(len(deltas) - 1)):
         delta = deltas[index]
@@ -157,9 +158,9 @@ def _outdated(deltas: Sequence[Delta]) -> Sequence[Delta]:
 
 
 def _outgrown(deltas: Sequence[Delta]) -> Sequence[Delta]:
-    """Return the newest snapshot deltas that should be merged because they have outgrown an older one.
+    """Select snapshot deltas to merge by size.
 
-    A delta is merged with all later deltas once those total ``MERGE_TIMES`` its size.
+    A delta is merged with all newer deltas once their total size is ``MERGE_TIMES`` times its own.
     """
     first, later_bytes = len(deltas) - 1, 0
     for index in reversed(range(len(deltas))):

@@ -1,4 +1,4 @@
-"""The snapshot files of one node: which are current, which are in use, and verified access to them.
+"""Manage a node's snapshot files: write them, verify them on reading, and delete those no longer in use.
 
 A snapshot is a sequence of deltas (:class:`~txvbcast.node.snapshot_format.Delta`), each of which holds the rows that
 changed since the one before it.
@@ -88,7 +88,10 @@ class StoredSnapshot:
         return sum(delta.size for delta in self.deltas)
 
     def find(self, offset: int) -> tuple[str, int, int]:
-        """Map an offset in the snapshot to a file name, an offset in that file, and the bytes left in that delta."""
+        """Locate a byte offset of the snapshot on disk.
+
+        Return the file name, the offset in that file, and the number of bytes up to the end of the delta.
+        """
         for delta in self.deltas:
             if offset < delta.size:
                 return delta.file, delta.begin + offset, delta.size - offset
@@ -102,7 +105,7 @@ class SnapshotStorage:
     :param persist: writes to the log's database, and calls back when the write is durable.
     :param start: a random number that identifies this process, used in file names; generated if None.
     :param in_transfer: returns the names of the files that are being sent or received, which must not be deleted.
-    :param on_corrupt: called when a snapshot in which reads found corruption is unpinned.
+    :param on_corrupt: called when a snapshot is unpinned, if it was found to be corrupt.
     :ivar latest: the snapshot that the node would load if it restarted now.
     """
 
@@ -148,7 +151,7 @@ class SnapshotStorage:
             if not unpacker.position:
                 raise CorruptStore(f"snapshot file {name} is empty")
         if not loaded.deltas:
-            raise CorruptStore("the database names no snapshot file")
+            raise CorruptStore("no snapshot file is recorded in the database")
 
     async def read(self, name: str, offset: int, count: int) -> bytes:
         """Read a range of a file.

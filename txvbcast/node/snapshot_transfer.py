@@ -65,7 +65,7 @@ class SnapshotSender:
         self._rejections: dict[int, Timer] = {}
 
     def stop(self) -> None:
-        """Cancel the timers that would reject requests for a corrupt snapshot."""
+        """Cancel the pending timers for delayed rejections of snapshot requests."""
         while self._rejections:
             self._rejections.popitem()[1].cancel()
 
@@ -200,7 +200,10 @@ class SnapshotReceiver:
         return self.incoming
 
     async def _store_chunk(self, incoming: Incoming, data: bytes) -> None:
-        """Write and decode a chunk in steps.  Responding only afterwards applies backpressure to the sender."""
+        """Write and decode a snapshot chunk in short steps.
+
+        The next chunk is requested only afterwards, which applies backpressure to the sender.
+        """
         await self._storage.append(incoming.file, incoming.received, data, ends=True)
         try:
             if not data:  # from an earlier version whose file is truncated
@@ -226,7 +229,7 @@ class SnapshotReceiver:
         self._step(incoming.progress())
 
     def _report_progress(self, before: int, incoming: Incoming) -> None:
-        """Emit an event whenever the transfer passes another tenth of the snapshot."""
+        """Emit a progress event for every 10% of the snapshot that is received."""
         done, size = incoming.received, incoming.size
         if 10 * done // size > 10 * before // size:
             reason = f"receiving a snapshot because the missing entries were compacted: {100 * done // size} %"

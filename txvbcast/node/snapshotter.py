@@ -50,7 +50,10 @@ SNAPSHOTS_FRACTION: Final = 0.01
 
 @attrs.define(eq=False)
 class DeltaChecksum:
-    """An order-independent checksum of the rows changed since the last snapshot, compared to detect divergence."""
+    """An order-independent checksum of the rows changed since the last snapshot.
+
+    Nodes compare these checksums to detect divergence.
+    """
 
     checksum: int = 0
     count: int = 0
@@ -149,7 +152,7 @@ class Snapshotter:
         return self._storage.pin()
 
     def unpin_snapshot(self, snapshot: StoredSnapshot) -> None:
-        """Unpin a snapshot that :meth:`pin_snapshot` returned.  It is replaced if reads found it corrupt."""
+        """Release a snapshot that :meth:`pin_snapshot` returned, and replace it if it was found to be corrupt."""
         self._storage.unpin(snapshot)
 
     def _files_in_transfer(self) -> set[str]:
@@ -209,7 +212,8 @@ class Snapshotter:
     def take_snapshot(self, prefix: CompactedPrefix) -> None:
         """Take a snapshot of the current data, unless an earlier one is still being written.
 
-        If the snapshot on disk is corrupt, a full snapshot replaces it if the resource managers can provide one.
+        A corrupt snapshot on disk is replaced with a full one, provided that the resource managers can list all their
+        rows.
         """
         began_s = self._clock.seconds()
         self._pacer.begin_step()

@@ -39,7 +39,7 @@ RESULTS_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class OutcomeSink(Protocol):
-    """The receiver of a submission's outcomes.
+    """An object that is notified of the outcome of each submitted transaction.
 
     Each transaction is reported exactly once, in any number of calls.  Neither method may raise.
     """
@@ -57,7 +57,7 @@ class OutcomeSink(Protocol):
 
 
 class _Submission(msgspec.Struct):
-    """A client's submission in which at least one transaction's outcome has not been reported yet.
+    """A client's submission that still has transactions without a reported outcome.
 
     :ivar begun_s: the time of submission.
     :ivar unanswered: the number of unreported transactions.

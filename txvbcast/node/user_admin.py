@@ -48,7 +48,7 @@ class UserAdminHost(Protocol):
 
 
 class UserAdmin:
-    """Changes users and roles by hashing passwords and tokens and submitting the commands to the log.
+    """Submits changes to users and roles to the log. Passwords and tokens are hashed first.
 
     :param is_witness: whether this node is a witness, which can list users but accepts no transactions.
     :ivar users: this node's copy of the replicated users and roles.

@@ -1,1 +1,1 @@
-"""Small helpers for clocks, threads, sockets and the host that every layer may use."""
+"""Small helpers for clocks, threads, sockets and machine identity. Any other package may import them."""

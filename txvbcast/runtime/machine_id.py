@@ -20,7 +20,7 @@ def signs(paths: Sequence[str] = IDENTIFIER_PATHS) -> dict[str, str]:
 
 
 def difference(before: Mapping[str, str], now: Mapping[str, str]) -> str:
-    """Describe the first machine identifier that differs between two readings, or return an empty string if none does.
+    """Compare two sets of machine identifiers. Describe the first difference, or return an empty string.
 
     Identifiers that are missing from either reading are ignored.
     """

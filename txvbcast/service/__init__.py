@@ -125,7 +125,7 @@ class Service(service.Service):
         """
         started = self._started()
         if os.getpid() != started.process_id:
-            raise RuntimeError("the node runs in the parent of this forked process; use a client here")
+            raise RuntimeError("cannot use the service after a fork; connect to the node with a client instead")
         return started.node.driver
 
     def startService(self) -> None:
@@ -143,7 +143,7 @@ class Service(service.Service):
             raise RuntimeError("a service can be started only once; create a new one with new resource managers")
         if not uses_monotonic_time(self._components.reactor):
             log.warn(
-                "the reactor's timers follow steps of the wall clock, which can interrupt this node; "
+                "the reactor's timers use the wall clock, so a clock change can disrupt this node; "
                 "call txvbcast.monotonic.use_monotonic_time(reactor) before the first timer is set"
             )
         resource_managers = self._components.make_resource_managers()

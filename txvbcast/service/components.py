@@ -1,4 +1,4 @@
-"""The components of a node that are built from its configuration, before any socket or data directory is opened."""
+"""Build a node's components from its configuration, without opening any socket or the data directory."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def protocol_config(config: Config) -> ProtocolConfig:
 
 
 class Components:
-    """The parts of a node that exist from the creation of its service, and survive a repair.
+    """The parts of a node that are created with its service and are kept across a repair.
 
     Creating them validates the configuration, but opens no socket and does not touch the data directory.
 

@@ -17,7 +17,7 @@ log = Logger()
 
 @attrs.frozen
 class Started:
-    """The parts that a service has started.  They are kept after shutdown, so that the status remains available.
+    """The running components of a service. They are kept after shutdown, so that the status remains available.
 
     :ivar node: the node, or the repair that precedes it.
     :ivar api: the client-facing ports, or None until the node has replayed its log.

@@ -58,5 +58,5 @@ def _check_all_use_tls(config: Config, started: Started) -> None:
     found += [f"a client at {address} is connected without TLS" for address in clients]
     if found:
         raise errors.ConfigError(
-            f"{config.file}: insecure: true is still needed: {', '.join(found)}: give them certificates first"
+            f"{config.file}: cannot turn off 'insecure' yet: {', '.join(found)}; switch all connections to TLS first"
         )

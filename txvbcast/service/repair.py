@@ -22,7 +22,7 @@ log = Logger()
 
 
 class Repair:
-    """One attempt to repair a corrupt data directory. The service uses it in place of the running node meanwhile.
+    """An attempt to repair a corrupt data directory. It stands in for the running node until the repair ends.
 
     :ivar driver: a halted driver without data, so that callers see a stopped node.
     :ivar network: the network of ``driver``, which is never started.
@@ -84,5 +84,5 @@ class Repair:
 def report_repair(driver: Driver, set_aside: corrupt_files.SetAside) -> None:
     """Log a completed repair, and publish its ``node_repaired`` event."""
     reason = f"moved the corrupt files to {set_aside.path}; rejoining the cluster as a new disk"
-    log.warn("{reason}; delete that folder once this node is normal", reason=reason)
+    log.warn("{reason}; delete the corrupt files once this node has caught up", reason=reason)
     driver.emit_event("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})

@@ -32,7 +32,7 @@ RESTORE_BYTES = 1 << 20
 
 @attrs.frozen(kw_only=True)
 class NodeCallbacks:
-    """The callbacks through which a running node notifies and queries the service that owns it.
+    """The callbacks from a running node to the service that owns it.
 
     :ivar halted: called with the error that stopped the driver.
     :ivar store_failed: called with the error that made the store unusable.

@@ -149,7 +149,7 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(
             ("returning", "catching_up", "normal", "inactive"),
             ("cleared",),
-            "Only a leaving node is checked for work that delays its absence.",
+            "Only a node in `leaving` waits for its outstanding flights and its handover to finish.",
         ),
         Never(
             ("returning", "catching_up", "normal", "inactive"),
@@ -182,14 +182,14 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(
             ("voting", "applied"),
             ("passed_over",),
-            "Only flights that are decided and not yet applied on this node are looked up in a snapshot.",
+            "After installing a snapshot, the node sends this input only to flights in `decided`.",
         ),
     ),
     "ParticipantMachine": (
         Never(
             ("held", "voted"),
             ("prepared",),
-            "The resource managers are called on the transition to `preparing`, and their vote counts only there.",
+            "The resource managers' vote is passed to the machine only while it is in `preparing`.",
         ),
         Never(
             ("over",),
@@ -206,17 +206,17 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(
             ("follower", "claiming", "starting", "master", "handing_over"),
             ("found",),
-            "Only a PROBE round that is in progress can be abandoned.",
+            "A pre-vote can be abandoned only while it is in progress.",
         ),
         Never(
             ("starting", "master", "handing_over"),
             ("claim",),
-            "A master steps down before it claims another epoch.",
+            "A master steps down before it starts another election.",
         ),
         Never(
             ("follower", "probing", "starting", "master", "handing_over"),
             ("won",),
-            "The adopted log counts only for the claim in progress.",
+            "Only a candidate can win an election. A late result from an abandoned election is discarded.",
         ),
         Never(
             ("follower", "probing", "claiming", "master", "handing_over"),
@@ -231,7 +231,7 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         Never(
             ("follower", "probing", "claiming", "starting", "master"),
             ("handed",),
-            "The promise to a successor counts only during a handover.",
+            "This input completes a handover. It is not sent if the node has already left `handing_over`.",
         ),
     ),
 }
@@ -271,7 +271,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "A node runs one of these machines for each flight that it proposes, from the proposal to the last response "
         "(`txvbcast/core/flight_machines.py`). A flight that needs no votes starts in `decided`. Clients learn of the "
         "commit on the transition to `done`. In 3pc mode that happens when every normal member has stored the flight, "
-        "and otherwise when this node has applied it. A fenced flight's transactions are proposed again in a new one.",
+        "and otherwise when this node has applied it. If a flight is fenced, its transactions are proposed again.",
         CoordinatorMachine,
         CoordinatorInputs,
         ("voting", "decided", "applied", "done"),

@@ -1,4 +1,4 @@
-"""Validate the arguments of API calls, so that a value which the receiver could not decode is never sent.
+"""Validate the arguments of API calls before they are sent, so that the receiver can always decode them.
 
 In each function, ``name`` is the argument's name for the error message, and ``given`` is its value.
 """
@@ -151,7 +151,7 @@ def count(name: str, given: object) -> int:
 
 
 def mode(given: object) -> Mode:
-    """Return the :class:`Mode` that ``given`` is or names.
+    """Convert ``given``, a :class:`Mode` or the name of one, to a :class:`Mode`.
 
     :raises TypeError: the value is neither a str nor a Mode.
     :raises ValueError: no mode has that name.

@@ -54,7 +54,8 @@ _type_numbers: dict[type, int] = {
 def check_number(number: int, family: Family[Any]) -> None:
     """Check that a type number belongs to ``family``.
 
-    :raises RemoteProtocolError: the number is unknown, or belongs to another family, which the message then names.
+    :raises RemoteProtocolError: the number is unknown, or belongs to another family. The error message names that
+        family.
     """
     if number in family.classes:
         return

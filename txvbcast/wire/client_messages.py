@@ -171,12 +171,13 @@ class Submit(msgspec.Struct, frozen=True):
         if self.request_ids is not None:
             if len(self.request_ids) != len(self.payloads):
                 raise ValueError(
-                    f"request_ids must have one ID per payload: {len(self.request_ids)} for {len(self.payloads)}"
+                    "request_ids must have one ID per payload, "
+                    f"got {len(self.request_ids)} IDs for {len(self.payloads)} payloads"
                 )
         elif not self.done < self.first <= U64_MAX - len(self.payloads):
             raise ValueError(
-                f"first must be above done and at most 2^63-1 minus the {len(self.payloads)} payloads, "
-                f"got first {self.first}, done {self.done}"
+                f"request number 'first' must be greater than 'done' and at most {U64_MAX - len(self.payloads)}, "
+                f"got first={self.first}, done={self.done}"
             )
 
 
@@ -340,7 +341,7 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class AskChanges(msgspec.Struct, frozen=True):
-    """Watches the keys with a prefix. The node responds with :class:`Changes` as soon as it has something to report.
+    """Watches the keys with a prefix. The node responds with :class:`Changes` when it has events or progress.
 
     :ivar query: the number that the client gives this query.
     :ivar rm: the name of the resource manager.
@@ -612,7 +613,7 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A cursor for resuming an event subscription, with a position in the log and in one node's event IDs.
+    """A cursor for resuming an event subscription. It holds a log position and the last event ID received.
 
     :ivar life: an ID of the node incarnation that numbered the events.
     :ivar event: the ID of the last event received from that incarnation.
@@ -644,7 +645,7 @@ class Follow(msgspec.Struct, frozen=True):
 
 
 class Following(msgspec.Struct, frozen=True):
-    """Confirms a subscription with a cursor. Events from the log that the subscriber has missed are sent first.
+    """Confirms a subscription and returns its cursor. Any missed events from the log are sent first.
 
     :ivar query: the number of the query that this message responds to.
     :ivar place: the cursor after which the events begin.

@@ -1,6 +1,7 @@
 """Transaction formats for external resource managers, which run in a client process instead of in the node.
 
-This covers the transactions that they receive, and those with which they upload their snapshots to the log.
+The module defines the transactions that a node delivers to such a manager. It also defines the messages that the
+manager submits to upload a snapshot to the log.
 """
 
 from __future__ import annotations

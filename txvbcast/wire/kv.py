@@ -96,7 +96,7 @@ def _checked_version(if_version: int | None) -> int | None:
         return None
     version = arguments.whole_number("if_version", if_version)
     if not 0 <= version <= U64_MAX:
-        raise ValueError(f"if_version must be a version, or 0 if the key must not exist, got {version}")
+        raise ValueError(f"if_version must be a key version, or 0 if the key must not exist, got {version}")
     return version
 
 

@@ -140,7 +140,7 @@ class TxnCommand(_Operation, frozen=True, tag="txn"):
         return tuple(steps[: choice.then] if succeeded else steps[choice.then :])
 
     def check(self) -> None:
-        """Check that each Txn's branches fit, that the nesting is not too deep, and that all comparisons are valid.
+        """Validate the transaction's branch lengths, nesting depth and comparisons.
 
         :raises ValueError: the transaction is malformed.
         """
@@ -246,7 +246,7 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 def not_yet(what: str) -> str:
-    """Return the error message for a feature that is unavailable until every member supports its log entries."""
+    """Return the error message for a feature that some member's version does not support yet."""
     return (
         f"{what} are not available yet, because a member last ran an older version; "
         "upgrade every node to this node's version"

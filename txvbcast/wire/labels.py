@@ -27,7 +27,7 @@ _NUMBER = re.compile("[1-9][0-9]{0,17}")
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A transaction's request ID, by which a retry is applied only once.
+    """A transaction's request ID, which ensures that a retried transaction is applied only once.
 
     :ivar session: the client's session ID, or the whole request ID if it is not numbered.
     :ivar number: the request number in that session; 0 if the request ID is not numbered.

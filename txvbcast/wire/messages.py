@@ -168,7 +168,9 @@ class Flight(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.indices is not None and len(self.indices) != len(self.items):
-            raise ValueError(f"indices must have one index per item: {len(self.indices)} for {len(self.items)}")
+            raise ValueError(
+                f"a flight must have one index per item, got {len(self.indices)} indices for {len(self.items)} items"
+            )
 
 
 class StandingEntry(msgspec.Struct, frozen=True):
@@ -313,7 +315,7 @@ class ChainPoint(msgspec.Struct, frozen=True, order=True):
 
 
 class LogSummary(msgspec.Struct, frozen=True):
-    """The summary with which two nodes detect that their logs have diverged, and decide which of them must stop.
+    """A summary of a node's log. Two nodes compare summaries to detect divergence and decide which must stop.
 
     :ivar committed: the last seq that the sender knows to be committed.
     :ivar points: the start of the sender's hash chain, its last committed entry and its last entry, where these exist.
@@ -467,7 +469,7 @@ class Vote(msgspec.Struct, frozen=True):
 
 
 class Decide(msgspec.Struct, frozen=True):
-    """The proposing node's request that the master append a flight to the log, after the members have voted on it.
+    """Asks the master to append a flight (transaction batch) to the log, after the members have voted on it.
 
     :ivar flight: the flight's ID.
     :ivar accepted: the indices of the transactions to order; nil means all of them.
@@ -558,7 +560,7 @@ class Withdraw(msgspec.Struct, frozen=True):
 
 
 class AskFlight(msgspec.Struct, frozen=True):
-    """Asks a flight's proposer for its outcome, when the sender voted on it long ago and it is still not in the log.
+    """Asks the proposer for the outcome of a flight that was voted on but has not appeared in the log in time.
 
     :ivar flight: the flight's ID.
     """
@@ -683,7 +685,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class DiskRow(msgspec.Struct, frozen=True):
-    """The disk (data directory) that the log registers for a member, and that alone may vote for it.
+    """A member's registered disk (data directory). Only votes cast with this disk count for the member.
 
     :ivar node_id: the member's node ID.
     :ivar disk_id: the ID of its registered disk.
@@ -901,7 +903,7 @@ class ChangeRefused(msgspec.Struct, frozen=True):
 
 
 class Doubt(msgspec.Struct, frozen=True):
-    """Reports that the receiver's disk has lost data that it reported earlier, so it was rolled back or is a copy.
+    """Tells the receiver that its disk has lost data, and so must have been rolled back or copied.
 
     :ivar disk_id: the ID of the untrusted disk.
     :ivar reason: a human-readable explanation.
@@ -952,7 +954,7 @@ class Confirmed(msgspec.Struct, frozen=True):
 
 
 class Unsafe(msgspec.Struct, frozen=True):
-    """The master's response to an :class:`Inactive` whose absence would cost the cluster its quorum.
+    """The master's response to an :class:`Inactive` if the absence would leave the cluster without a quorum.
 
     :ivar incarnation: the absent member's incarnation.
     :ivar change_id: the number of the absence.
@@ -1155,7 +1157,7 @@ class ReadAt(msgspec.Struct, frozen=True):
 
 
 class KeepLeases(msgspec.Struct, frozen=True):
-    """Asks the master to renew leases, or for their remaining time. It is resent until there is a response.
+    """Asks the master to renew leases or to report their remaining time. It is resent until answered.
 
     :ivar numbers: one request number for each of ``leases``.
     :ivar leases: the lease IDs.
