@@ -83,7 +83,7 @@ class EnableTlsTests(SecurityModeCase):
         with self.load(1) as load:
             load.wait_committed(1)
             why = self.refused(self.cluster[1])
-            self.assertIn("needed: a client at 127.0.0.1 (http) is connected without TLS: give", why)
+            self.assertIn("yet: a client at 127.0.0.1 (http) is connected without TLS; switch", why)
         self.cluster.credentials = self.credentials()
         for node_id in (1, 2, 3):
             self.require_tls(self.cluster[node_id])
