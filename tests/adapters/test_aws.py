@@ -109,7 +109,7 @@ class TokenTests(AwsCase):
         await self.running()
         for text in ("", "two words", "x" * 1025, "line\nbreak", "ä"):
             self.pages.expire()
-            await self.lost(broken.responds_with(text), "not a token", "/latest/api/token")
+            await self.lost(broken.responds_with(text), "the body is not a valid session token", "/latest/api/token")
 
     async def test_disabled_service_is_reported(self) -> None:
         self.server.inject_fault(broken.status(403))

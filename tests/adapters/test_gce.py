@@ -270,7 +270,9 @@ class PreemptionTests(GceCase):
         await self.running()
         await self.survives(gce.PREEMPTED_PATH, json=False)
         await self.lost(
-            broken.responds_with("PERHAPS", Metadata_Flavor="Google"), "unknown value of preempted", gce.PREEMPTED_PATH
+            broken.responds_with("PERHAPS", Metadata_Flavor="Google"),
+            "the 'preempted' key has an unknown value",
+            gce.PREEMPTED_PATH,
         )
         self.assertEqual(set(self.sink.names()), {"connected", "lost"})
 
@@ -322,14 +324,14 @@ class FaultTests(GceCase):
         await self.sink.until_called("begin")
         self.pages.set("BAKE_A_CAKE")
         await self.sink.until_called("lost", 2)
-        self.assertIn("unknown value of maintenance-event): b'BAKE_A_CAKE'", self.sink.of("lost")[0][0])
+        self.assertIn("the 'maintenance-event' key has an unknown value): b'BAKE_A_CAKE'", self.sink.of("lost")[0][0])
         self.assertEqual(self.sink.of("end"), [])
         self.pages.set("NONE")
         await self.sink.until_called("end")
 
     async def test_response_without_google_header_is_rejected(self) -> None:
         await self.running()
-        await self.lost(broken.responds_with("NONE", ETag="1"), "not from Google's metadata server")
+        await self.lost(broken.responds_with("NONE", ETag="1"), "the 'Metadata-Flavor: Google' header is missing")
 
     async def test_missing_etag_falls_back_to_plain_polling(self) -> None:
         self.server.inject_fault(broken.responds_with(MIGRATE, Metadata_Flavor="Google"), EVENT)

@@ -312,7 +312,7 @@ class TokenTests(VmwareCase):
         self.host(behaviour={"register": '{"version": "1.0.0", "result": true}'})
         self.start()
         yield self.wait_for("lost")
-        self.assertIn("registered this node without a token", self.sink.of("lost")[0][0])
+        self.assertIn("accepted the registration but returned no token", self.sink.of("lost")[0][0])
         self.assertFalse(self.path.exists())
 
 

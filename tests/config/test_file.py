@@ -254,11 +254,11 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "list for a text": (changed("name: rack", "name: [a]"), 1, "cluster.name: expected a string, got a list"),
     "number tag on a mapping": (changed("name: rack", "name: !!int {a: b}"), 1, "expected a string, got a mapping"),
     "unknown tag": (changed("name: rack", "name: !python/x y"), 1, "got a value of the type !python/x, 'y'"),
-    "NUL in a text": (changed("name: rack", 'name: "a\\0b"'), 1, "cluster.name: expected a string, got one with an"),
+    "NUL in a text": (changed("name: rack", 'name: "a\\0b"'), 1, "cluster.name: expected a string without NUL or"),
     "surrogate in a text": (
         changed("name: rack", 'name: "\\uD800"'),
         1,
-        "cluster.name: expected a string, got one with",
+        "cluster.name: expected a string without NUL or",
     ),
     "text for a truth value": (changed("insecure: true", 'insecure: "true"'), 12, "expected true or false, got the"),
     "wrong truth value": (changed("insecure: true", "insecure: !!bool maybe"), 12, "expected true or false, got"),
@@ -470,8 +470,8 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
         6,
         "has no valid network interface name after",
     ),
-    "surrogate in a path": (changed("data_dir: node1", r'data_dir: "\ud800"'), 11, "an escape that is not"),
-    "NUL in a path": (changed("data_dir: node1", r'data_dir: "\0"'), 11, "an escape that is not a valid character"),
+    "surrogate in a path": (changed("data_dir: node1", r'data_dir: "\ud800"'), 11, "without NUL or surrogate characters"),
+    "NUL in a path": (changed("data_dir: node1", r'data_dir: "\0"'), 11, "without NUL or surrogate characters"),
     "control character": (LEAST + "# \x07\n", 13, "the character 0x7 is not allowed in YAML"),
 }  # fmt: skip
 
@@ -579,7 +579,7 @@ class UnreadableTests(unittest.TestCase):
     def test_directory_is_reported_with_an_example_file(self) -> None:
         path = Path(self.mktemp())
         path.mkdir()
-        self.check(path, f"{path}: is a directory: give one node's YAML file, such as {path}/node1.yaml")
+        self.check(path, f"{path}: is a directory; specify a node's YAML file, such as {path}/node1.yaml")
 
     def test_path_below_a_file_is_reported(self) -> None:
         path = Path(self.mktemp())

@@ -18,7 +18,7 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFa
 @implementer(IChangeAdapterFactory)
 @attrs.frozen
 class BuiltIn:
-    """The factory of a built-in adapter, which delegates to ``make()`` in the module named after the plugin."""
+    """A factory for a built-in adapter. It calls ``make()`` in the adapter's module."""
 
     plugin: str
 

@@ -92,7 +92,10 @@ class MaintenanceEvent(msgspec.Struct, frozen=True, kw_only=True, rename="pascal
 
     @property
     def history_key(self) -> tuple[str, str]:
-        """The key that identifies this event in the history, where a rescheduled event may reuse the same ID."""
+        """The event's key in EC2's maintenance history: its name and start time.
+
+        The start time is included because a rescheduled event may keep its ID.
+        """
         return (self.name, self.not_before)
 
 
@@ -241,7 +244,7 @@ class AwsAdapter:
         response = await self._metadata.request("PUT", TOKEN_PATH, {TOKEN_TTL_HEADER: str(TOKEN_TTL_S)})
         token = response.text()
         if not _TOKEN.fullmatch(token):
-            raise response.invalid_error("not a token")
+            raise response.invalid_error("the body is not a valid session token")
         return token
 
     # --- responses -------------------------------------------------------------------------
@@ -268,7 +271,6 @@ class AwsAdapter:
         self._reconcile(SCHEDULED_PATH, [change for event in events for change in self._planned(event, now_s)])
 
     def _planned(self, event: MaintenanceEvent, now_s: float) -> Iterator[_Change]:
-        """Yield the interruption that an event causes, unless the event is over."""
         starts_s, ends_s = _seconds(event.not_before), parse_time(event.not_after)
         if event.history_key in self._past or (ends_s is not None and ends_s <= now_s):
             return
@@ -280,7 +282,7 @@ class AwsAdapter:
         yield _Change(event.name, kind, announce_s, starts_s, ends_s, facts, event.history_key)
 
     def _reconcile(self, path: str, announced: Iterable[_Change]) -> None:
-        """Begin, reschedule or end the tracked interruptions so that they match what one metadata path now lists."""
+        """Update the tracked interruptions to match the latest response from the metadata path ``path``."""
         known, now_s = self._changes[path], time.time()
         listed = {change.source_id: change for change in announced}
         for source_id in sorted(known.keys() - listed.keys()):

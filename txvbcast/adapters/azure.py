@@ -125,8 +125,9 @@ class _Change:
     over: bool = False
 
     def continues_as(self, event: ScheduledEvent, member: int | None) -> bool:
-        """Return whether ``event`` is the tracked event under a new ID: it has the same type and VMs, and the tracked
-        event has not started.
+        """Return whether ``event`` is the same scheduled event as the tracked one, but with a new ID.
+
+        The type and the VMs must match, and the tracked event must not have started.
         """
         before = self.event
         same = (before.event_type, set(before.resources)) == (event.event_type, set(event.resources))
@@ -241,7 +242,7 @@ class AzureAdapter:
         return response.decode_json(ScheduledEvents)
 
     async def _approve_next(self) -> None:
-        """Approve one event that is still listed as scheduled and whose absence the cluster has confirmed."""
+        """Approve one event that has not started yet, if the cluster has confirmed the node's absence for it."""
         in_progress, now_s = self._sink.in_progress(), self._reactor.seconds()
         for change in self._changes.values():
             waits = (
@@ -304,7 +305,7 @@ class AzureAdapter:
         return self._incarnations_before + incarnation
 
     def _affected(self, event: ScheduledEvent, name: str) -> Iterator[tuple[str, int | None]]:
-        """Yield a source ID and a node ID (None for this node) for each member that an event interrupts."""
+        """Yield a (VM change ID, node ID) pair for each member that an event affects. None stands for this node."""
         if not event.is_active or event.duration_in_seconds == 0:
             return
         resources = {resource.casefold() for resource in event.resources}
@@ -331,7 +332,10 @@ class AzureAdapter:
             self._on_scheduled(change, sequence)
 
     def _is_already_over(self, change: _Change) -> bool:
-        """Return whether an event first seen as Started is already over. Azure keeps that status for minutes."""
+        """Return whether to assume that a newly seen event with the status ``Started`` has already finished.
+
+        Azure keeps reporting that status for several minutes after the interruption.
+        """
         if change.member is None:
             # The event is the reason why this VM has just restarted.
             before = self._last_poll_s is None and change.event.event_type in RESTARTING
@@ -350,8 +354,8 @@ class AzureAdapter:
     def _on_scheduled(self, change: _Change, sequence: int) -> None:
         """Handle an event that Azure has scheduled for this VM but not yet started.
 
-        If this node may approve the event, it is reported now as a deferrable VM change, which waits for the cluster's
-        confirmation. In any case, the absence is announced at least ``lead`` seconds before the event's NotBefore time.
+        If this node may approve the event, the node asks the cluster to confirm its absence now. In any case, the
+        absence is announced at least ``lead`` seconds before the event's ``NotBefore`` time.
         """
         not_before = parse_time(change.event.not_before)
         lead_s = self._settings.lead_s
@@ -364,9 +368,9 @@ class AzureAdapter:
         self._timers.schedule(change.source_id, free_s, partial(self._begin, change, lead_s))
 
     def _renew_later(self, change: _Change, free_s: float) -> None:
-        """Periodically renew the absence's expected duration during the next ``free_s`` seconds.
+        """Keep extending the announced absence for the next ``free_s`` seconds.
 
-        Azure may start an approved event at any time until NotBefore, because it also waits for other VMs' approvals.
+        Azure may delay an approved event until its ``NotBefore`` time, because it also waits for other VMs' approvals.
         """
         pause_s = self._settings.start_within_s / 2
         if free_s > 0:
@@ -413,7 +417,10 @@ class AzureAdapter:
             self._sink.end(change.source_id, "done" if happened else "cancelled", sequence)
 
     def _facts(self, event: ScheduledEvent, wait_s: float) -> dict[str, object]:
-        """Return the inputs for the duration estimate of an event that starts within ``wait_s`` seconds."""
+        """Return the values from which the node estimates the duration of its absence for an event.
+
+        :param wait_s: the maximum time until the event starts.
+        """
         return {
             "expected_s": wait_s + self._length_s(event),
             "event_type": event.event_type,
@@ -422,6 +429,6 @@ class AzureAdapter:
         }
 
     def _length_s(self, event: ScheduledEvent) -> float:
-        """Return the maximum time from the Started status to the end of the interruption."""
+        """Return the maximum duration of an event in seconds, measured from when Azure marks it as started."""
         known_s = event.duration_in_seconds
         return self._settings.start_within_s + (known_s if known_s > 0 else self._settings.unknown_length_s)

@@ -106,7 +106,6 @@ def matching_group(pattern: str) -> str:
 
 
 def _only(groups: Sequence[str], what: str) -> str:
-    """Return the only cgroup in ``groups``, or raise :class:`PlatformUnreachable` if there are several."""
     if len(groups) > 1:
         raise PlatformUnreachable(f"more than one cgroup {what}: {', '.join(sorted(groups)[:_NAMED_MAX])}")
     return groups[0]
@@ -115,8 +114,8 @@ def _only(groups: Sequence[str], what: str) -> str:
 def _is_group_of(name: str, guest: str) -> bool:
     """Return whether ``name`` is a cgroup name that libvirt would give to ``guest``.
 
-    libvirt keeps the ASCII letters and digits of the guest's name, and the first of each run of dots and dashes between
-    them.
+    libvirt removes all characters other than ASCII letters, digits, dots and dashes from the guest's name, and
+    collapses consecutive dots and dashes into one character.
     """
     scope = _SCOPE.fullmatch(name)
     if scope is None:
@@ -129,7 +128,7 @@ def _is_group_of(name: str, guest: str) -> bool:
 
 @implementer(IChangeAdapter)
 class CgroupAdapter:
-    """An adapter that reports the freezes of one cgroup.
+    """An adapter that notifies the node when a cgroup is frozen or thawed.
 
     :param path: the cgroup's directory, which may contain ``*`` wildcards. If ``guest`` is set, the directory that
         contains the guest's cgroup.

@@ -1,4 +1,4 @@
-"""Child processes of adapters, with a limit on captured stderr and reliable termination."""
+"""Run child processes for adapters, capture the end of their stderr, and terminate them reliably."""
 
 from __future__ import annotations
 
@@ -154,7 +154,10 @@ class ChildProcess(ProcessProtocol):
         self._errors = (self._errors + data)[-ERRORS_BYTES_MAX:]
 
     def processExited(self, reason: Failure) -> None:
-        """Wait for the remaining output, but not indefinitely, since other processes may hold the pipes open."""
+        """Handle the process's exit by waiting briefly for its remaining output.
+
+        The wait has a timeout, because other processes may hold the pipes open.
+        """
         self._is_running = False
         self._wait_for_rest()
 

@@ -196,8 +196,8 @@ class _EncodedURL(URL):
 class _Body(Protocol):
     """A protocol that collects a response body of at most :data:`BODY_BYTES_MAX` bytes.
 
-    Cancelling the ``complete`` Deferred closes the connection even if no more data arrives, which :func:`treq.collect`
-    does not do.
+    Unlike with :func:`treq.collect`, cancelling the ``complete`` Deferred closes the connection immediately, even if no
+    more data arrives.
     """
 
     def __init__(self, request_line: str) -> None:
@@ -292,7 +292,10 @@ class NamedTimers:
         self._closed = False
 
     def schedule(self, name: str, delay_s: float, call: Callable[[], None]) -> None:
-        """Run ``call`` after ``delay_s``, or now if that is not positive. Replace any pending call with this name."""
+        """Schedule ``call`` to run in ``delay_s`` seconds, replacing any pending call with the same name.
+
+        If the delay is zero or negative, the call runs immediately.
+        """
         self.cancel(name)
         if self._closed:
             return

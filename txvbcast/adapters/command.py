@@ -83,7 +83,8 @@ class CommandAdapter:
     """An adapter that runs a program, and restarts it with backoff whenever it exits.
 
     :param argv: the program and its arguments.
-    :param events_per_s: the rate limit for lines. Excess lines are read later, so a full pipe blocks the program.
+    :param events_per_s: the maximum number of lines processed per second. A program that writes faster blocks once its
+        stdout pipe is full.
     :param stop_s: the time between SIGTERM and SIGKILL when the adapter stops.
     :raises ValueError: ``argv`` is empty or contains a NUL character.
     """
@@ -131,7 +132,7 @@ class CommandAdapter:
     # --- callbacks from the process ------------------------------------------------------
 
     def on_started(self) -> None:
-        """Report the adapter as connected, because the program has started or printed a valid line."""
+        """Mark the adapter as connected. Called when the program has started or has printed a valid line."""
         self._failures = 0
         if not self._is_connected:
             self._is_connected = True

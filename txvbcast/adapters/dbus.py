@@ -111,7 +111,7 @@ class Bus(Protocol):
         self.transport.write(self._authenticator.data_to_send())
 
     def fileDescriptorReceived(self, descriptor: int) -> None:
-        """Keep a received descriptor for the message whose bytes arrive next."""
+        """Store a received file descriptor until the message that it belongs to has been parsed."""
         os.set_inheritable(descriptor, False)
         self._descriptors.append(FileDescriptor(descriptor))
 

@@ -171,7 +171,7 @@ class _Watch:
             refused = response.status_error()
             raise PlatformUnreachable(str(refused), refused.retry_after_s or UNAVAILABLE_S)
         if response.status == 200 and response.header("Metadata-Flavor") != "Google":
-            raise response.invalid_error("not from Google's metadata server")
+            raise response.invalid_error("the 'Metadata-Flavor: Google' header is missing")
         return response
 
 
@@ -233,7 +233,7 @@ class GceAdapter:
             raise response.status_error()
         value = response.text()
         if value != NONE and value not in KINDS:
-            raise response.invalid_error("unknown value of maintenance-event")
+            raise response.invalid_error("the 'maintenance-event' key has an unknown value")
         is_termination = value != NONE and KINDS[value] == "redeploy"
         self._window_s = await self._fetch_window() if is_termination else 0.0
         if value != self._value:
@@ -250,7 +250,10 @@ class GceAdapter:
         return 0.0 if opens_s is None else self._reactor.seconds() + opens_s - time.time()
 
     def _on_value(self, value: str, etag: str) -> None:
-        """Handle a new ``maintenance-event`` value. A migration that fails turns into a termination."""
+        """Handle a change in the ``maintenance-event`` metadata value, and end any maintenance in progress.
+
+        For example, the value changes from migration to termination if a live migration fails.
+        """
         self._timers.cancel("begin")
         if self._source_id in self._sink.in_progress():
             self._sink.end(self._source_id, "done" if value == NONE else "failed")
@@ -258,9 +261,9 @@ class GceAdapter:
         self._value, self._source_id, self._noticed_s = value, f"{value} {etag}", self._reactor.seconds()
 
     def _announce(self) -> None:
-        """Schedule the announcement of the absence for any pending maintenance.
+        """Schedule an absence announcement if host maintenance is pending.
 
-        This runs after every response, so the expected duration is renewed for as long as ``maintenance-event`` is set.
+        This runs after every poll, which extends the absence for as long as ``maintenance-event`` is set.
         """
         if self._value == NONE:
             return
@@ -287,6 +290,6 @@ class GceAdapter:
             expected_s = PREEMPTION_NOTICE_S + self._settings.timings["redeploy"].length_s
             self._sink.begin("redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False)
         elif value != NOT_PREEMPTED:
-            raise response.invalid_error("unknown value of preempted")
+            raise response.invalid_error("the 'preempted' key has an unknown value")
         elif "preempted" in self._sink.in_progress():
             self._sink.end("preempted", "done")

@@ -28,8 +28,8 @@ class MachineIdentity:
     """The content of the file that records the last seen VM generation, stored as JSON.
 
     :ivar generations: the generation last read from each source (the vmclock device or a configured file), by path.
-    :ivar changed: a description of the generation change for which an earlier version of txvbcast stopped the node
-        permanently, or an empty string.
+    :ivar changed: a description of a detected generation change, or an empty string. Only earlier txvbcast versions set
+        this field; they stopped the node permanently after such a change.
     """
 
     generations: dict[str, str] = attrs.field(factory=dict)
@@ -66,7 +66,7 @@ class GenerationRecord:
             raise CorruptRecord(f"{self.path} is corrupt: {error}") from error
 
     def note(self, seen: MachineIdentity) -> None:
-        """Set the content that the next :meth:`save` writes."""
+        """Update the record in memory. Call :meth:`save` to write it to disk."""
         self.seen = seen
         self.saved = False
 

@@ -216,7 +216,7 @@ class LogindAdapter:
                 f"cannot acquire a delay lock: {error}; run the node as root, or allow it in polkit"
             ) from error
         if len(reply.body) != 1 or not isinstance(reply.body[0], FileDescriptor):
-            raise PlatformUnreachable(f"received {reply.body!r} instead of a delay lock")
+            raise PlatformUnreachable(f"invalid reply from logind: received {reply.body!r} instead of a delay lock")
         self._unlock()
         self._lock = reply.body[0]
 

@@ -178,7 +178,7 @@ class PauseAdapter:
         self._report()
 
     def _report(self) -> None:
-        """Report any evidence of a pause found since the last call to the node, with the pause's measured length."""
+        """Report a pause and its length to the node, if evidence of one has been found since the last call."""
         signs, self._evidence = self._evidence, []
         loaded, self._loaded = self._loaded, False
         before_s, self._ahead_s = self._ahead_s, self._clocks.ahead_s()
@@ -197,11 +197,10 @@ class PauseAdapter:
             log.info("this node was paused for about {late_s:.1f} s: {why}", late_s=late_s, why=why)
 
     def _if_long(self, pause_s: float) -> float:
-        """Return ``pause_s`` if it is long enough to report, and otherwise 0."""
         return pause_s if pause_s >= self._settings.shortest_s else 0.0
 
     def _circumstances(self, late_s: float) -> list[str]:
-        """Return supporting evidence (a late timer, CPU steal time) that is not reported to the node on its own."""
+        """Describe any late timer or high CPU steal time, as additional detail for a pause report."""
         found = [f"a timer fired {late_s:.1f} s late"] if late_s else []
         stolen = self._steal.percent()
         if stolen is not None and stolen >= self._settings.steal_percent:
@@ -211,9 +210,9 @@ class PauseAdapter:
     # --- polling ---------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        """Check every source of pause evidence.
+        """Check the vmclock device, uevents and configured files for signs that the VM was paused or restored.
 
-        An unreadable source is reported, and does not prevent the other checks.
+        If one source is unreadable, the error is reported and the others are still checked.
         """
         problems = []
         for step in (
@@ -240,9 +239,7 @@ class PauseAdapter:
         self._check_page()
 
     def _check_page(self) -> None:
-        """Check whether the vmclock's disruption marker or generation counter has changed since the previous
-        reading.
-        """
+        """Check whether the vmclock device has signalled a migration or restore since it was last read."""
         if self._page is None:
             return
         path, reading = self._settings.vmclock, self._page.read()
@@ -286,7 +283,7 @@ class PauseAdapter:
     # --- the generation --------------------------------------------------------------------
 
     def _compare(self, path: str, generation: str) -> None:
-        """Compare the generation read from ``path`` with the recorded one, which may predate a restart of the node."""
+        """Detect a VM restore by comparing the VM generation read from ``path`` with the last recorded value."""
         seen = self._record.seen
         before = seen.generations.get(path)
         first = path not in self._compared
@@ -337,9 +334,10 @@ class PauseAdapter:
 
 
 def _open_source(source: Callable[[], _Source], wanted: bool) -> _Source | None:
-    """Open a source of pause evidence by calling ``source``. Return None if the source is unavailable and optional.
+    """Open the vmclock device or the uevent socket by calling ``source``.
 
     :param wanted: whether the operator configured the source explicitly, which makes it required.
+    :return: the opened source, or None if it is optional and unavailable.
     :raises PlatformUnreachable: a required source is unavailable.
     """
     try:

@@ -38,7 +38,7 @@ class AnnouncedChange(Protocol):
         """A new Deferred that fires when the platform may proceed with the change."""
 
     def update(self, facts: Mapping[str, object]) -> None:
-        """Update the inputs, such as the remaining bytes, from which the VM change's duration is estimated."""
+        """Update the values, such as the remaining bytes, that are used to estimate the VM change's duration."""
 
     def end(self, outcome: str) -> None:
         """End the change with the given outcome."""
@@ -48,8 +48,9 @@ class ChangeAnnouncer(Protocol):
     """The component that announces VM changes. Implemented by :class:`txvbcast.node.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> AnnouncedChange:
-        """Announce a VM change to the cluster. If the change can be deferred, first wait until few enough members are
-        absent.
+        """Announce a VM change to the cluster.
+
+        If the change can be deferred, the announcement waits while too many other members are absent.
 
         :raises ValueError: the notice refers to an unknown member.
         """
@@ -80,9 +81,9 @@ class SinkHost(Protocol):
 
 @attrs.define(eq=False)
 class _TrackedChange:
-    """A VM change that an adapter has reported, remembered under the platform's ID to detect duplicate reports.
+    """A VM change that an adapter has reported. It is tracked by its platform ID to detect duplicate reports.
 
-    :ivar contradictions: descriptions of the contradictory reports for which an event has already been emitted.
+    :ivar contradictions: the inconsistencies already found in the adapter's reports, so that each emits only one event.
     """
 
     kind: str

@@ -25,8 +25,9 @@ PAUSE: Final = PluginConfig("pause", "pause")
 
 
 class AdapterSupervisor:
-    """The owner of a node's adapters, which creates, starts and stops them. It adds ``pause`` if that is not
-    configured.
+    """Creates, starts and stops a node's adapters.
+
+    The ``pause`` adapter is added automatically if the configuration does not list it.
 
     :raises ConfigError: an adapter cannot be loaded, or rejects its options or kinds.
     """
@@ -81,7 +82,7 @@ class AdapterSupervisor:
 
 
 def _implicit_adapters(wanted: Sequence[PluginConfig]) -> list[PluginConfig]:
-    """Return the implicit ``pause`` adapter, unless it is configured or the system lacks the clocks it needs."""
+    """Return the default ``pause`` adapter, unless it is already configured or this system does not support it."""
     configured = any(each.plugin == PAUSE.plugin for each in wanted)
     return [PAUSE] if pause.is_supported() and not configured else []
 

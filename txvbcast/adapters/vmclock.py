@@ -96,8 +96,9 @@ class VmclockPage:
 
 
 def _mapped(path: str) -> mmap.mmap:
-    """Map the vmclock page into memory, because ``read()`` on the device can spin for 100 ms if the hypervisor
-    hangs.
+    """Map the vmclock page into memory.
+
+    This avoids calling ``read()`` on the device, which can spin for 100 ms if the hypervisor hangs.
     """
     try:
         # Without O_NONBLOCK, opening a FIFO would block.

@@ -161,7 +161,7 @@ class VmwareAdapter:
         wanted = {"appName": self._app_name, "notificationTypes": ["sla-miss"]}
         reply = await self._call("register", wanted)
         if not reply.unique_token:
-            raise PlatformUnreachable("the host registered this node without a token")
+            raise PlatformUnreachable("the host accepted the registration but returned no token")
         await self._in_thread(_save_token, self._token_path, reply.unique_token)
         log.info(
             "registered with the host as {name!r}: notification timeout {wait_s} s, guaranteed: {guaranteed}",
@@ -206,7 +206,9 @@ class VmwareAdapter:
         if reply is None:
             raise PlatformUnreachable(f"{program} printed an invalid reply: {bytes(output[:80])!r}; {ended}")
         if not reply.result:
-            raise HostRefused(f"{program} was rejected by the host: {reply.error_message or 'no reason given'}")
+            raise HostRefused(
+                f"the request from {program} was rejected by the host: {reply.error_message or 'no reason given'}"
+            )
         return reply
 
     # --- events --------------------------------------------------------------------------
@@ -240,7 +242,10 @@ class VmwareAdapter:
         acknowledging.addBoth(lambda _: self._acknowledging.discard(acknowledging))
 
     async def _acknowledge(self, operation_id: int) -> None:
-        """Acknowledge an operation. A few attempts suffice, because the host proceeds anyway after its timeout."""
+        """Acknowledge a migration notification, so that the host can proceed.
+
+        Failed attempts are retried only a few times, because the host proceeds anyway after its timeout.
+        """
         for attempt in range(ACKNOWLEDGEMENTS_MAX):
             try:
                 await self._call("ack-event", {"operationId": operation_id, "uniqueToken": self._token})

@@ -43,9 +43,7 @@ def parse_address(text: str) -> Address:
 
 
 def _address_hint(text: str) -> str:
-    """Return an error message suffix that suggests the ``HOST:PORT`` at the start of ``text``, or "" if there is
-    none.
-    """
+    """Return a hint that suggests the ``HOST:PORT`` part of a URL, or an empty string if that part is invalid."""
     try:
         return f": write {parse_address(text.partition('/')[0])}"
     except ValueError:
@@ -127,6 +125,6 @@ def _unmapped(host: str) -> str:
 
 
 def address_key(address: Address) -> tuple[str, int]:
-    """Return a key that is equal for all spellings of one address."""
+    """Return a normalized form of an address, so that equivalent addresses compare equal."""
     ip = _ip_address(address.host)
     return (str(ip) if ip else address.host.removesuffix(".").lower(), address.port)

@@ -83,7 +83,7 @@ def load(path: Path) -> Config:
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except IsADirectoryError:
-        raise ConfigError(f"{path}: is a directory: give one node's YAML file, such as {path}/node1.yaml") from None
+        raise ConfigError(f"{path}: is a directory; specify a node's YAML file, such as {path}/node1.yaml") from None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     if len(content) > FILE_BYTES_MAX:
@@ -275,7 +275,7 @@ _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\}|\([^)]*\))", re.ASCII)
 
 
 def _suspicious_paths(values: Mapping[str, Any], folder: Path) -> Iterator[ConfigProblem]:
-    """Yield a problem for each path with a shell variable or unprintable character, unless that path exists."""
+    """Yield a problem for each nonexistent path that contains a shell variable or an unprintable character."""
     named = {"data_dir": values["data_dir"], "log.file": values.get("log", {}).get("file")}
     named["cluster.bootstrap_permit"] = values["cluster"].get("bootstrap_permit")
     named |= {f"security.{name}": path for name, path in values.get("security", {}).items()}
@@ -359,7 +359,7 @@ def _heartbeat(preset: str = "lan", **explicit: float) -> HeartbeatConfig:
 
 
 def _limits(**explicit: Any) -> LimitsConfig:
-    """Build the limits. Without an explicit payload limit, the default is capped at ``flight_bytes``."""
+    """Build the ``limits`` settings. If ``payload`` is not configured, its default is capped at ``flight_bytes``."""
     limits = LimitsConfig(**explicit)
     if "payload" in explicit:
         return limits

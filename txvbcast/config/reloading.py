@@ -82,7 +82,7 @@ def with_reloadable(before: Config, fresh: Config) -> Config:
 
 
 def differences(one: Config, other: Config) -> tuple[str, ...]:
-    """Return the YAML keys of the settings in which two configurations differ."""
+    """Return the YAML keys of the settings that differ between two configurations."""
     paths = {**RELOADABLE, **RESTART_REQUIRED}
     return tuple(key for key, path in paths.items() if attrgetter(path)(one) != attrgetter(path)(other))
 

@@ -55,9 +55,7 @@ class ProblemReport:
         self._lines.setdefault(path, line)
 
     def note_alias(self, path: str, alias_path: str) -> None:
-        """Record that the file uses the alias ``alias_path`` for the key ``path``, so that errors can quote the
-        alias.
-        """
+        """Record that the file spells the key ``path`` as ``alias_path``, so that errors use the same spelling."""
         self._aliases[path] = alias_path
 
     def as_written(self, path: str) -> str:
@@ -95,7 +93,7 @@ class ProblemReport:
 
 @attrs.frozen
 class Location:
-    """A YAML value together with its key's path and line number, and the report that collects its problems."""
+    """A YAML value with its key path and line number, for reporting problems with the value."""
 
     node: yaml.Node
     path: str
@@ -294,7 +292,7 @@ def scalar(parse: Callable[[str], object], wanted: str, *types: str) -> Kind:
         if not isinstance(node, yaml.ScalarNode) or _type(node) not in types:
             raise InvalidValue(f"expected {wanted}, got {_got(node)}{_quotes_hint(node, types)}")
         if node.style is None and node.value.startswith(_CURLY) and node.value.endswith(_CURLY):
-            raise InvalidValue(f"the curly quotes would become part of {_quoted(node.value)}")
+            raise InvalidValue(f"the curly quotes would become part of {_quoted(node.value)}; use straight quotes")
         try:
             return parse(node.value)
         except ValueError as error:
@@ -335,12 +333,12 @@ def _read_text(location: Location) -> object:
 
 
 def parse_text(raw: str) -> str:
-    """Return ``raw`` if it can be written to a file or used as a file name.
+    """Check that a string can be written to a file or used as a file name, and return it.
 
-    :raises ValueError: it contains a NUL or a surrogate.
+    :raises ValueError: the string contains a NUL or a surrogate.
     """
     if "\0" in raw or any("\ud800" <= character <= "\udfff" for character in raw):
-        raise ValueError("expected a string, got one with an escape that is not a valid character")
+        raise ValueError("expected a string without NUL or surrogate characters; check its escape sequences")
     return raw
 
 
@@ -430,7 +428,8 @@ def one_or_more(kind: Kind) -> Kind:
 def section(keys: Mapping[str, Key]) -> Kind:
     """Return the schema of a mapping with fixed keys.
 
-    The mapping is parsed into a dict that is keyed by each key's Python name. Invalid values are reported and omitted.
+    The mapping is parsed into a dict, with each YAML key replaced by its Python name. Invalid values are reported and
+    omitted.
     """
     wanted = f"a mapping with the keys {', '.join(keys)}"
     canonical = {alias: name for name, key in keys.items() for alias in key.aliases}
@@ -488,7 +487,10 @@ def _read_options(location: Location) -> dict[str, object]:
 
 
 def _read_free(location: Location) -> object:
-    """Read a plugin option of any plain type. Report an unsupported value and return None for it."""
+    """Parse a plugin option, which may be a scalar, list or mapping.
+
+    An unsupported value is reported as a problem and parsed as None.
+    """
     node = location.node
     if isinstance(node, yaml.MappingNode):
         return _read_options(location)
@@ -556,7 +558,7 @@ def _pairs(location: Location, wanted: str) -> Iterator[tuple[str, Location]]:
 
 
 def _move_hint(paths: list[str]) -> str:
-    """Return a hint to move a misplaced key to one of the sections ``paths``, or an empty string if there are none."""
+    """Return a hint that lists the sections in which a misplaced key is valid, or an empty string if there are none."""
     if not paths:
         return ""
     sections = [repr(path) if path else "the top level, without indent" for path in paths]

@@ -119,7 +119,7 @@ class QuorumConfig:
 
 @attrs.frozen
 class MasterConfig:
-    """Settings for returning mastership to the preferred node, which is the voter with the lowest ID.
+    """Settings for transferring the master role back to the preferred node, the voter with the lowest ID.
 
     :ivar handback: whether to transfer mastership to that node once all absent members have returned.
     :ivar handback_delay_s: the delay before that transfer.
@@ -153,8 +153,8 @@ class LimitsConfig:
 
     :ivar pending: the maximum number of client transactions waiting on this node.
     :ivar pending_bytes: the maximum total size of the transactions that are not yet in a flight.
-    :ivar wait_s: the queueing delay above which a node that is committing steadily rejects new transactions as
-        overloaded.
+    :ivar wait_s: the maximum queueing delay. Above it, the node rejects new transactions as overloaded, unless commits
+        have stalled.
     :ivar payload: the maximum size of one transaction's payload, in bytes.
     :ivar flight_bytes: the maximum size of one flight, in bytes.
     :ivar flights: the maximum number of flights that this node may have outstanding.
@@ -188,9 +188,7 @@ class ListenConfig:
 
 @attrs.frozen
 class PluginConfig:
-    """The configuration of one resource manager or adapter: its name, the plugin that implements it, and its
-    options.
-    """
+    """The name, plugin and options of one resource manager or adapter."""
 
     name: str
     plugin: str
@@ -271,9 +269,10 @@ class LogConfig:
 
     @property
     def has_flights(self) -> bool:
-        """Whether every replication step of every flight (transaction batch) is logged.
+        """Whether to log each replication step of every transaction batch.
 
-        This is so verbose that only ``levels: {core: debug}`` enables it, and ``level: debug`` does not.
+        This output is very verbose, so it requires ``levels: {core: debug}``. ``level: debug`` alone does not enable
+        it.
         """
         return self.levels.get("core") == "debug"
 

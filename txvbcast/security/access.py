@@ -42,7 +42,7 @@ class AuthContext:
     """The identity of a caller.
 
     :ivar trust: how the caller was authenticated.
-    :ivar user: the user name, if :attr:`trust` is ``NAMED``. The user may have no roles, or may have lost them.
+    :ivar user: the user name, if :attr:`trust` is ``NAMED``. This does not imply that the user has any permissions.
     """
 
     trust: Trust

@@ -131,7 +131,9 @@ class CertDirectory:
     def provide(
         self, cluster_name: str, cluster_id: str, hosts: Mapping[int, str], now: datetime.datetime
     ) -> list[Path]:
-        """Issue any missing node certificates. If there is no CA yet, first create it and the admin certificate.
+        """Issue any missing node certificates.
+
+        If the directory has no CA yet, the CA and the admin certificate are created first.
 
         :param hosts: each node's host name or IP address, by node ID.
         :return: the paths of the new files.

@@ -108,7 +108,7 @@ class ClientCredentials:
 
     @property
     def names_somebody(self) -> bool:
-        """Whether these credentials identify the client with a certificate or token, rather than only list CAs."""
+        """Whether these credentials include a client certificate or a token."""
         return self._files is not None or bool(self.token)
 
     @property

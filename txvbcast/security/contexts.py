@@ -143,7 +143,7 @@ class ClientTLS(_Connections):
         self._context = context
 
     def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
-        """Create the TLS connection for an outgoing connection to a node."""
+        """Create the client side of a TLS connection to a node."""
         return self._connection()
 
 
@@ -169,7 +169,7 @@ def _context(
 
 
 def _verifier(cluster_id: str | None, nodes_only: bool) -> Callable[[SSL.Connection, crypto.X509, int, int, int], bool]:
-    """Return OpenSSL's verify callback, which is called for each certificate in the other end's chain, leaf last.
+    """Return a verify callback for OpenSSL, which calls it for each certificate in the remote chain, leaf last.
 
     :param cluster_id: the cluster that the leaf certificate must belong to, or None for any cluster.
     :param nodes_only: whether the leaf certificate must identify a node.

@@ -143,7 +143,7 @@ def _write(path: Path, content: bytes, mode: int) -> None:
 
 
 def _keep_owner(descriptor: int, path: Path) -> None:
-    """Copy the existing file's owner and group, because root may renew the files of the node's service user."""
+    """Copy the owner and group of the file being replaced, so that the node can read files that root renews."""
     try:
         before = path.stat()
     except FileNotFoundError:

@@ -60,20 +60,18 @@ KeysOf = Callable[[int], Collection[str]]
 
 
 def check_manager(rm: str) -> None:
-    """Reject a client transaction that is addressed to an internal resource manager, which only the nodes may use.
+    """Reject a client transaction that targets one of the cluster's internal resource managers.
 
     :raises ValueError: if the name ``rm`` is reserved for user management or for corruption checks.
     """
     if rm == USERS_MANAGER:
-        raise ValueError(
-            "users and roles are changed at /v1/users and /v1/roles, or with 'vbcast user' and 'vbcast role'"
-        )
+        raise ValueError("to change users and roles, use /v1/users and /v1/roles, or 'vbcast user' and 'vbcast role'")
     if rm == CHECK_MARKER:
-        raise ValueError("a corruption check is started at /v1/corruption-check, or with 'vbcast check-corruption'")
+        raise ValueError("to start a corruption check, use /v1/corruption-check or 'vbcast check-corruption'")
 
 
 def may_all(access: Access, auth: AuthContext) -> bool:
-    """Return whether the caller may submit any transaction, so that its payloads need not be inspected."""
+    """Return whether the caller may read and write all keys. If so, its transactions need no further checks."""
     return access.may(auth, Action.WRITE) and access.may(auth, Action.READ)
 
 
@@ -127,7 +125,9 @@ def _accesses(step: object) -> Iterator[tuple[Action, KeyRange]]:
 
 
 def check_lease(access: Access, auth: AuthContext, names: Collection[str], action: Action = Action.WRITE) -> None:
-    """Check that the caller may write all of a lease's keys, as required to revoke it or to attach a key to it.
+    """Check that the caller may write every key attached to a lease.
+
+    This is required to revoke the lease or to attach another key to it.
 
     :param names: the names of the keys attached to the lease.
     :param action: the action to check instead of ``WRITE``.

@@ -63,11 +63,14 @@ _INFO: Final = b"txvbcast datagrams 1"
 
 
 class UnknownKey(RemoteProtocolError):
-    """A datagram uses the key of a link that is not yet established or has closed. This is normal during startup."""
+    """A datagram was encrypted with an unknown key, because its TLS link is not yet established or has closed.
+
+    This is normal during startup.
+    """
 
 
 class _Sealer:
-    """The encrypter of outgoing datagrams for one key. It numbers the datagrams to give each a unique nonce."""
+    """Encrypts outgoing datagrams with one key, and numbers them so that each has a unique nonce."""
 
     def __init__(self, key_id: bytes, key: bytes) -> None:
         self._prefix = MAGIC + key_id
@@ -82,7 +85,7 @@ class _Sealer:
 
 
 class _Opener:
-    """The decrypter of incoming datagrams for one key, with replay protection."""
+    """Decrypts incoming datagrams with one key, and rejects replays."""
 
     def __init__(self, peer: int, key: bytes) -> None:
         self.peer = peer
@@ -119,9 +122,7 @@ class _Opener:
 
 
 class Seals:
-    """The keys with which a node encrypts and authenticates (seals) the UDP datagrams that it exchanges with each
-    peer.
-    """
+    """A node's per-peer keys for encrypting and authenticating ("sealing") UDP datagrams."""
 
     def __init__(self) -> None:
         self._sealers: dict[int, _Sealer] = {}
@@ -158,8 +159,9 @@ class Seals:
         self._drop(key_ids, len(key_ids))
 
     def seal(self, peer: int, message: bytes) -> bytes:
-        """Encrypt and authenticate ``message`` for ``peer``, and return the datagram, which is :data:`OVERHEAD_BYTES`
-        longer.
+        """Encrypt and authenticate ``message`` for ``peer``, and return the datagram.
+
+        The datagram is :data:`OVERHEAD_BYTES` longer than the message.
 
         :raises LocalProtocolError: if no link to the peer has been established yet.
         """

@@ -51,7 +51,7 @@ class _ImmediateWriter:
 
 
 class _RecordTracker:
-    """A tracker of TLS record boundaries in the incoming byte stream."""
+    """Tracks TLS record boundaries in the incoming byte stream."""
 
     def __init__(self) -> None:
         self._missing = 0  # bytes still missing from the current record
@@ -59,7 +59,7 @@ class _RecordTracker:
         self._size = 0  # the total size of the current record
 
     def end(self, data: bytes) -> list[int]:
-        """Consume the next received bytes, and return the sizes of the records that they complete."""
+        """Process received data, and return the size of each TLS record that ends in it."""
         data = self._header + data
         offset, sizes = self._missing, []
         if offset and offset <= len(data):
@@ -75,7 +75,7 @@ class _RecordTracker:
 
 
 class _Transport(TLSMemoryBIOProtocol):
-    """The TLS layer between an application protocol, which uses it as its transport, and the TCP connection."""
+    """The TLS layer between an application protocol and its TCP connection."""
 
     transport: Any
 
@@ -94,8 +94,8 @@ class _Transport(TLSMemoryBIOProtocol):
         """Decrypt received data with one OpenSSL call per TLS record.
 
         This is faster than Twisted's implementation, which reads until OpenSSL raises an error and then polls it for
-        pending output. Twisted's implementation still handles the handshake, and any data with a record that is small
-        enough to be an alert.
+        pending output. Twisted's implementation is still used during the handshake, and whenever a record is small
+        enough to be a TLS alert.
         """
         sizes = self._records.end(data)
         if self._is_ready() and all(size > _ALERT_BYTES for size in sizes):
@@ -149,7 +149,9 @@ def start_tls(
     is_client: bool,
     received: bytes = b"",
 ) -> None:
-    """Start TLS on the TCP connection of ``protocol``, which may already have been used but must have no producer.
+    """Start TLS on the TCP connection of ``protocol``.
+
+    The connection may already have carried plaintext, but must not have a registered producer.
 
     Everything that the protocol writes from now on is encrypted. If it provides IHandshakeListener, it is notified when
     the handshake completes. Each write produces its own record, so combine small writes.

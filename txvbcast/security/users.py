@@ -62,7 +62,7 @@ FIRST_USERS: Final[Mapping[str, User]] = {ADMIN: User((ADMIN,))}
 
 @attrs.define(eq=False)
 class _HeldPermission:
-    """A permission that a long-running operation, such as a watch, must keep in order to continue."""
+    """A permission that a long-running operation, such as a watch, depends on. Revoking it ends the operation."""
 
     auth: AuthContext
     action: Action | None

@@ -66,7 +66,7 @@ class LibvirtAdapter:
         return closing.addTimeout(CLOSE_TIMEOUT_S, self._reactor).addBoth(lambda _: event_thread.release())
 
     async def _poll(self) -> None:
-        """Connect if necessary, list the running guests, and start inspecting some without waiting for the results."""
+        """Connect if necessary, list the running guests, and start background queries for those that are due."""
         session = self._session
         try:
             if session is None:
@@ -118,7 +118,7 @@ class LibvirtAdapter:
         return _Session(Lane(self._reactor), Lane(self._reactor, INSPECTIONS_AT_ONCE), connection, events)
 
     def _disconnect(self) -> None:
-        """Close the connection, as soon as any call that hangs in it has returned."""
+        """Close the libvirt connection. If a call is hung, the connection closes after that call returns."""
         session, self._session = self._session, None
         self._tracker.abandon_queries()
         if session is not None:

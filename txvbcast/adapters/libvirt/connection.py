@@ -143,10 +143,10 @@ _CLOSED = {
 
 
 def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
-    """Read a guest's state, allowing for the guest to disappear at any time.
+    """Read a guest's state. The guest may disappear at any time during the call.
 
-    The job statistics are read before the state. If the job ends between the two calls, the state then shows the job's
-    result, such as a saved guest.
+    The job statistics are read first. That way, if the job ends between the two queries, the state already reflects the
+    job's result.
     """
     job, refusal = _job_of(domain)
     try:

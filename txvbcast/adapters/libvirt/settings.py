@@ -12,7 +12,7 @@ from txvbcast.interfaces import AdapterContext
 
 @attrs.frozen
 class Subject:
-    """The cluster node that becomes absent when a libvirt guest is migrated, saved or otherwise changed.
+    """The cluster node that is affected when a libvirt guest is migrated, saved or reconfigured.
 
     :ivar is_host: True if the node runs on the guest's host, False if it runs inside the guest.
     :ivar member: the node's ID, or None for this node.

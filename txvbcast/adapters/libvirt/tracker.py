@@ -1,4 +1,4 @@
-"""Derive the VM changes in progress from libvirt events and polled guest states, and report them to the node."""
+"""Track VM changes from libvirt events and polled guest states, and report them to the node."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class ChangeTracker:
         }
 
     def stop(self) -> None:
-        """Cancel the timers of hot-plug changes."""
+        """Cancel the timers that end hot-plug operations."""
         for timer in self._hotplug_timers.values():
             timer.cancel()
         self._hotplug_timers.clear()
@@ -114,10 +114,10 @@ class ChangeTracker:
         return [query.about for query in self._queries.values() if query.since_s < until_s]
 
     def choose(self, guests: Sequence[GuestState]) -> list[GuestState]:
-        """Select the guests to inspect in this poll: all that have a VM change in progress, plus some idle guests in
-        rotation.
+        """Select the guests to inspect in this poll.
 
-        Guests with an outstanding query are skipped.
+        Guests with a VM change in progress are inspected in every poll, and idle guests in rotation. Guests with an
+        outstanding query are skipped.
         """
         mine = {guest.uuid: guest for guest in guests if self._settings.subject(guest.uuid, guest.name) is not None}
         rotation = [uuid for uuid in self._rotation if uuid in mine]
@@ -142,10 +142,9 @@ class ChangeTracker:
         self._guests = {uuid: before.get(uuid, guest) for uuid, guest in running.items()}
 
     def on_guest_state(self, guest: GuestState, superseded: Container[str]) -> None:
-        """Compare a guest's polled state with the tracked VM changes: begin any that were missed, and end any that have
-        finished.
+        """Update the tracked VM changes to match a guest's polled state.
 
-        A busy guest is skipped, because its state is unknown.
+        This reports changes whose start or end event was missed. A busy guest is skipped, because its state is unknown.
         """
         subject = self._settings.subject(guest.uuid, guest.name)
         if subject is None or (guest.job is None and not guest.incoming):
@@ -156,7 +155,6 @@ class ChangeTracker:
         self._guests[guest.uuid] = guest
 
     def _end_gone(self, kind: str, uuid: str) -> None:
-        """End a change of a guest that no longer runs on this host."""
         if kind != "suspend":  # a suspended guest may have been saved to a file, and may resume later
             self._end(kind, uuid, "done" if kind == "migrate_out" else "failed")
 
@@ -241,11 +239,10 @@ class ChangeTracker:
             self._end("snapshot", uuid, "failed")
 
     def _on_migration_iteration(self, event: DomainEvent, subject: Subject) -> None:
-        """Begin an outgoing migration when libvirt reports the first pass over the guest's memory.
+        """Report the start of an outgoing migration when libvirt begins its first pass over the guest's memory.
 
-        The same event occurs when a paused guest is saved to a file, so for a paused guest the next poll determines the
-        kind of job. Later passes are ignored: the event for the last pass arrives after the guest was suspended, when a
-        node inside the guest already considers the migration finished.
+        libvirt sends the same event when it saves a paused guest to a file, so paused guests are left to the next poll.
+        Events for later passes are ignored, because the last one can arrive after the migration has finished.
         """
         if event.facts[0] > 1:
             return
@@ -303,7 +300,7 @@ class ChangeTracker:
             query.superseded.add(source_id)
 
     def _begin_hotplug(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object]) -> None:
-        """Begin or extend a hot-plug change, which ends once no event has arrived for the ``settle`` period."""
+        """Report or extend a hot-plug operation. It ends after the ``settle`` period passes without an event."""
         if not self._settings.hotplug:
             return
         self._begin(kind, uuid, subject, facts)

@@ -31,8 +31,9 @@ def job_kind(job: Mapping[str, Any], subject: Subject) -> str | None:
 
 
 def job_facts(job: Mapping[str, Any]) -> dict[str, object]:
-    """Convert libvirt's job statistics to inputs for the duration estimate, omitting values that are not yet
-    available.
+    """Extract the values for estimating a VM change's duration from libvirt's job statistics.
+
+    Values that are not yet available are omitted.
     """
     facts: dict[str, object] = {}
     if _number(job, "memory_total"):
@@ -71,7 +72,7 @@ _DEVICES = {
 
 
 def tunable_kinds(names: Collection[str]) -> list[str]:
-    """Return the kinds of VM change that the parameter names of a TUNABLE event belong to."""
+    """Map the parameter names in a libvirt TUNABLE event to kinds of VM change."""
     return [kind for prefix, kind in _TUNABLES.items() if any(name.startswith(prefix) for name in names)]
 
 
@@ -82,8 +83,9 @@ _ENDED_JOBS = (libvirt.VIR_DOMAIN_JOB_COMPLETED, libvirt.VIR_DOMAIN_JOB_FAILED, 
 
 
 def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, object]]:
-    """Return the VM changes that a guest's polled state shows, as a mapping from each kind to its inputs for the
-    duration estimate.
+    """Return the VM changes in progress on a guest, according to its polled state.
+
+    :return: a dict that maps each kind of change to the values for estimating its duration.
     """
     if guest.left_behind:
         return {}
@@ -100,7 +102,7 @@ def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, objec
 
 
 def outcome_of(kind: str, guest: GuestState) -> str:
-    """Return the outcome of a VM change that the guest's polled state no longer shows."""
+    """Return the outcome of a finished VM change: ``done``, ``failed`` or ``cancelled``."""
     if kind not in JOB_KINDS:
         return "done"
     if guest.left_behind:

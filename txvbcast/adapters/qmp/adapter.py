@@ -263,7 +263,7 @@ class QmpAdapter:
             self._wake()
 
     def _report(self, at_us: int) -> None:
-        """Report the VM changes that have begun, progressed or ended to the node.
+        """Notify the node of VM changes that have begun, progressed or ended.
 
         New changes are reported before finished ones, so that the node stays absent between consecutive changes.
         """

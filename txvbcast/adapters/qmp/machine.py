@@ -80,11 +80,11 @@ class Migration(msgspec.Struct, frozen=True, rename="kebab"):
     ram: Ram | None = None
 
     def facts(self) -> dict[str, object]:
-        """Return the migration's progress as inputs for the duration estimate (see :data:`txvbcast.interfaces.FACTS`).
+        """Return the progress values from which the migration's duration is estimated.
 
-        The bandwidth is calculated from the page rate, which counts zero pages just as ``remaining`` does. It therefore
-        predicts the remaining time better than the wire rate (``mbps``). The dirty rate and the expected downtime are
-        included only from the second pass over memory; before that, QEMU reports configured values.
+        See :data:`txvbcast.interfaces.FACTS` for the keys. The bandwidth is calculated from the page rate instead of
+        the wire rate (``mbps``), because both the page rate and ``remaining`` include zero pages. The dirty rate and
+        the expected downtime are omitted during the first pass over memory, when QEMU has not measured them yet.
         """
         if self.ram is None:
             return {}
@@ -111,7 +111,7 @@ class Job(msgspec.Struct, frozen=True):
     def may_stop_the_guest(self) -> bool:
         """Whether the job is active and may be a VM snapshot, the only kind of job that pauses the guest.
 
-        A job of unknown type counts, because QEMU answers no queries while it takes a VM snapshot.
+        A job of unknown type is assumed to be a VM snapshot, because QEMU cannot be queried while it takes one.
         """
         return self.status in _JOB_ACTIVE and (not self.type or self.type in _SNAPSHOTS)
 
@@ -275,7 +275,7 @@ class Machine:
         return known | self._migration.facts() if kind == "migrate_out" else known
 
     def outcome(self, name: str) -> str:
-        """Return ``done``, ``cancelled`` or ``failed`` for a VM change that :meth:`changes` no longer lists."""
+        """Return the outcome of a finished VM change: ``done``, ``cancelled`` or ``failed``."""
         if name in ("migrate_out", "migrate_in"):
             has_moved = name == "migrate_in" and self._run_state == "running"
             return "done" if has_moved else _OUTCOMES.get(self._migration.status, "failed")

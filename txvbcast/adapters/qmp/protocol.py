@@ -45,7 +45,7 @@ class _Error(msgspec.Struct, frozen=True):
 
 
 class _Line(msgspec.Struct, frozen=True, rename={"greeting": "QMP", "answer": "return"}):
-    """Any message from QEMU. Its type depends on which of the first four fields is set."""
+    """A message from QEMU: a greeting, a response, an error or an event, depending on which field is set."""
 
     greeting: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     event: str | msgspec.UnsetType = msgspec.UNSET
@@ -79,7 +79,7 @@ class _PendingCommand(Generic[Response]):
 class QMP(LineOnlyReceiver):
     """A QMP connection to one QEMU process.
 
-    Any error closes the connection for good. All outstanding and later commands then fail with a
+    Any error closes the connection permanently. All outstanding and later commands then fail with a
     :class:`txvbcast.adapters.polling.PlatformUnreachable` that describes the error.
 
     :param reactor: the reactor that provides timers.
