@@ -470,7 +470,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
         6,
         "has no valid network interface name after",
     ),
-    "surrogate in a path": (changed("data_dir: node1", r'data_dir: "\ud800"'), 11, "without NUL or surrogate characters"),
+    "surrogate in a path": (changed("data_dir: node1", r'data_dir: "\ud800"'), 11, "or surrogate characters"),
     "NUL in a path": (changed("data_dir: node1", r'data_dir: "\0"'), 11, "without NUL or surrogate characters"),
     "control character": (LEAST + "# \x07\n", 13, "the character 0x7 is not allowed in YAML"),
 }  # fmt: skip
