@@ -821,7 +821,7 @@ class CommandTests(CliCase):
             (("--node", "ftp://x"), "--node: expected http://HOST:PORT, got 'ftp://x'"),
             (("--node", self.url, "--nodes", "3"), "--nodes and --baselines cannot be used with --node"),
             (("--node", self.url, "--baselines", "none"), "--nodes and --baselines cannot be used with --node"),
-            (("--node", self.url, "--via", "other"), "--via other: give the URL of a follower"),
+            (("--node", self.url, "--via", "other"), "--via other: specify the URL of a follower"),
             (("rats",), "No such command 'rats'"),
         ):
             await self.fails(ExitCode.USAGE, "bench", *words, says=says)
@@ -833,7 +833,8 @@ class CommandTests(CliCase):
 
     async def test_missing_baseline_is_a_usage_error_with_either_flag(self) -> None:
         self.patch(baselines, "_PROGRAMS", {"etcd": "no-such-program", "nats": "neither"})
-        says = "--baselines: not installed: etcd is in Debian's package etcd-server"
+        says = "--baselines: cannot compare with a system that is not installed; "
+        says += "install etcd (available in Debian's package etcd-server)"
         for flag in ("--baselines", "--peers"):
             await self.fails(ExitCode.USAGE, "bench", flag, "etcd", says=says)
 

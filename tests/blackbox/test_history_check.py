@@ -179,7 +179,7 @@ class OperationsTests(unittest.TestCase):
 
     def test_condition_on_a_version_that_no_client_saw_raises(self) -> None:
         error = self.assertRaises(ValueError, operations, [ClientCall("guess", Set("k", b"g", 5), 0)])
-        self.assertIn("no client had found", str(error))
+        self.assertIn("no client had read", str(error))
 
     def test_search_also_detects_a_stale_read(self) -> None:
         stale = read("stale", 1, 4, 5, GetResult(b"first", 1))

@@ -113,7 +113,7 @@ class RestoreTests(BackupCase):
 
     async def test_log_is_restored_to_the_first_node_by_default(self) -> None:
         text = await self.text("restore", self.backup, str(self.new))
-        waits = "Start all nodes of the new cluster (3). It resumes once all are up.\n"
+        waits = "Start all nodes of the new cluster (3 in total). It resumes once all are up.\n"
         self.assertEqual(text, f"Restored to {self.data_dir()}: {AS_OF}.\n{waits}")
         self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", "bootstrap-permit", DATABASE_NAME})
         log = list(dump(self.data_dir()))

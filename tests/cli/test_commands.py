@@ -372,8 +372,8 @@ class UsageTests(CliCase):
             (("nothing",), "No such command"),
             (("status", "--colour"), "No such option"),
             (("status", "--interval", "5"), "no unit"),
-            (("kv", "put", "k"), "give the value"),
-            (("kv", "put", "k", "v", "--file", "x"), "give the value"),
+            (("kv", "put", "k"), "specify the value"),
+            (("kv", "put", "k", "v", "--file", "x"), "specify the value"),
             (("kv", "put", "k", "--file", "/no/such/file"), "/no/such/file"),
             (("kv", "put", "", "v"), "the key is empty"),
             (("kv", "put", "k" * 513, "v"), "1 to 512"),
@@ -385,7 +385,7 @@ class UsageTests(CliCase):
             (("kv", "put", "k", "v", "--timeout", "1h"), "timeout_ms"),
             (("kv", "get", "k", "--consistency", "strong"), "strong"),
             (("submit", "nope", "x"), "no resource manager 'nope'"),
-            (("submit", "echo"), "give the payload"),
+            (("submit", "echo"), "specify the payload"),
             (("submit", "echo", "-5"), "No such option"),
             (("submit", "echo", "x", "--request-id", "y" * 200), "request_id"),
             (("submit", "echo", "x", "--timeout", "-1s"), "negative"),
@@ -438,7 +438,7 @@ class UsageTests(CliCase):
             await self.text("status", node=given)
             await self.text("status", "--node", given, node="http://127.0.0.1:1")
         await self.fails(
-            3, "status", node=f"127.0.0.1:1,{frozen}", says="none of these nodes responds: http://127.0.0.1:1,"
+            3, "status", node=f"127.0.0.1:1,{frozen}", says="none of these nodes responded: http://127.0.0.1:1,"
         )
 
     async def test_misspelt_command_gets_a_suggestion(self) -> None:

@@ -115,8 +115,8 @@ class WriteTests(unittest.TestCase):
         self.refused("the number of nodes must be from 1 to 1000, got 1001", nodes=1001)
 
     def test_wrong_number_of_hosts_is_rejected(self) -> None:
-        self.refused("give one host for all nodes or one for each of the 3, got 2", hosts=("a", "b"))
-        self.refused("give one host for all nodes or one for each of the 3, got 0", hosts=())
+        self.refused("got 2 hosts for 3 nodes: specify --host once for all nodes, or once per node", hosts=("a", "b"))
+        self.refused("got 0 hosts for 3 nodes: specify --host once for all nodes, or once per node", hosts=())
 
     def test_wildcard_or_malformed_host_is_rejected(self) -> None:
         self.refused("the host '0.0.0.0' cannot be used: peers cannot connect to it", hosts=("0.0.0.0",))
@@ -125,12 +125,12 @@ class WriteTests(unittest.TestCase):
         self.refused("the host 'a:1' cannot be used: 'a:1' is not a valid IP address", hosts=("a:1",))
         self.refused("the host '' cannot be used: the host is missing", hosts=("",))
         self.refused("the host '*' cannot be used: peers cannot connect to it", hosts=("*",))
-        self.refused("give a single name or address, and repeat --host for each node", hosts=("a,b,c",))
+        self.refused("specify a single name or address, and repeat --host for each node", hosts=("a,b,c",))
 
     def test_unexpanded_tilde_is_rejected(self) -> None:
         """A tilde reaches the command if it is quoted, or if no shell is involved."""
         self.directory = Path("~/cluster")
-        self.refused("~/cluster: ~ is not expanded here; give the full path")
+        self.refused("~/cluster: ~ is not expanded here; specify the full path")
         self.assertFalse(Path("~").exists())
 
     def test_ports_out_of_range_are_rejected(self) -> None:

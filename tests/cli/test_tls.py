@@ -55,7 +55,7 @@ class TlsTests(CliCase):
         https = f"https://{self.tls_only}"
         for code, node, words, says in (
             (2, f"http://{self.tls_only}", (), f"this port requires TLS; use {https}"),
-            (3, https, (), "give it with --ca FILE or $VBCAST_CA"),
+            (3, https, (), "pass it with --ca FILE or $VBCAST_CA"),
             (3, https, ("--cert", other), "not issued by a trusted CA"),
             (2, https, ("--cert", other, "--ca", str(self.certs.ca)), "cannot be verified by any CA in"),
             (3, self.plain, ("--cert", self.admin), "the other end does not speak TLS"),

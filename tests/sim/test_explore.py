@@ -76,7 +76,7 @@ class MutantSearchTests(TestCase):
             found = result.counterexample
             self.assertIsNotNone(found, f"{mutation.name} is not found in scope {mutation.scope}")
             assert found is not None
-            by = f"invariant {mutation.broken}" if mutation.broken else "a node stops"
+            by = f"invariant {mutation.broken}" if mutation.broken else "a node stopped with an error"
             self.assertTrue(found.what.startswith(f"{by}: "), found.what)
             again = replay(read(written(found)))
         self.assertEqual(again, found.what)

@@ -121,7 +121,7 @@ class Gaps:
 
     @property
     def ratio(self) -> float | None:
-        """The longest interval without a commit during the absence, divided by the longest such interval before it."""
+        """The longest pause between commits during the absence, divided by the longest pause before the absence."""
         return ratio(self.longest_ms, self.before_ms)
 
 
@@ -295,7 +295,9 @@ def _wait_until_normal(node: LocalNode, since_s: float) -> tuple[int, float]:
         normal_s = _normal_since_s(node) if document.get("state") == "normal" else 0.0
         if normal_s > since_s:
             return int(document["applied"]), normal_s
-    raise CommandError("unreachable", f"node {node.node_id} was not normal within {RETURN_S:.0f} s of its return")
+    raise CommandError(
+        "unreachable", f"node {node.node_id} did not become normal within {RETURN_S:.0f} s of its return"
+    )
 
 
 def _normal_since_s(node: LocalNode) -> float:
@@ -378,7 +380,7 @@ def _count(commits: Sequence[tuple[float, int]], begin_s: float, end_s: float) -
 
 
 def _around(commits: Sequence[tuple[float, int]], begin_s: float, end_s: float) -> Sequence[tuple[float, int]]:
-    """Return the commits from the last one before ``begin_s`` to the first one after ``end_s``."""
+    """Return the commits between ``begin_s`` and ``end_s``, plus the nearest commit on each side."""
     first = bisect.bisect_left(commits, (begin_s, 0))
     last = bisect.bisect_left(commits, (end_s, 0))
     return commits[max(0, first - 1) : last + 1]

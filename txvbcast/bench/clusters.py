@@ -122,7 +122,7 @@ class Nodes:
 
 
 class LocalNodes(Nodes):
-    """A txvbcast cluster on this machine, whose CPU time and disk can also be measured."""
+    """A txvbcast cluster on this machine. Benchmarks can also measure its CPU time and disk use."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         nodes = cluster.nodes.values()
@@ -159,7 +159,7 @@ class LocalNodes(Nodes):
         return self._etcd_addresses[endpoint[0].url] if way == "etcd" else super()._address(endpoint, way)
 
     def traced_load(self, via: str, payload_bytes: int, outstanding: int, rate_per_s: float | None = None) -> LoadSpec:
-        """Describe a workload of broadcast-mode puts on the client port that records the time of each commit."""
+        """Return a workload that sends puts to the client port in broadcast mode, and records each commit time."""
         status = self.sample()
         return LoadSpec(
             way="client",
@@ -188,8 +188,7 @@ class ClusterSample:
     committed: int
 
     def used(self, via: str) -> tuple[int, ...]:
-        """Return the IDs of the nodes that clients connect to: the master, one follower or all nodes, as ``via``
-        specifies.
+        """Return the IDs of the nodes that ``via`` selects: the master, one follower or all nodes.
 
         :raises CommandError: if no node matches.
         """
@@ -199,7 +198,7 @@ class ClusterSample:
         found = [node_id for node_id in ids if (node_id == self.master) is (via == "master")]
         if not found:
             wanted = f"node {self.master}, which is master" if via == "master" else "a follower"
-            raise CommandError("bad-request", f"--via {via}: give the URL of {wanted} with --node")
+            raise CommandError("bad-request", f"--via {via}: specify the URL of {wanted} with --node")
         return (found[0],)
 
 

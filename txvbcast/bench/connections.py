@@ -40,7 +40,7 @@ class LoadConnection(asyncio.Protocol):
     # --- called by the load ---
 
     def begin(self, counter: LoadCounter) -> None:
-        """Start generating load by sending as many transactions as this connection keeps outstanding."""
+        """Start generating load by sending this connection's first transactions."""
         self._counter = counter
         if self.is_open:
             self._send(range(self._slots))

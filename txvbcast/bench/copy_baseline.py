@@ -39,9 +39,9 @@ HEADINGS = (
 
 @attrs.frozen
 class CopyComparison:
-    """A cluster's throughput, and that of a plain file copy in the same run.
+    """A comparison of a cluster's throughput with the throughput of a plain file copy.
 
-    :ivar plain_bytes_per_s: the copy's throughput per file. It writes one file for each node.
+    :ivar plain_bytes_per_s: the copy's throughput per file. The copy writes one file for each node.
     """
 
     measured: Measurement
@@ -81,7 +81,7 @@ def copy(outstanding: tuple[int, ...], payload_bytes: int, seconds: float, clien
 
 
 def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: float, clients: int) -> CopyComparison:
-    """Measure the cluster, then a plain copy of the same number of bytes (within limits) on the same disk.
+    """Measure the cluster's throughput, then time a plain copy of a similar amount of data on the same disk.
 
     :raises CommandError: if the measurement or the copy fails.
     """

@@ -105,7 +105,7 @@ def _written_bytes(path: Path) -> int | None:
 
 
 def find_stalls(syncs: Sequence[Sync]) -> list[Sync]:
-    """Return the samples during which the disk stalled without being busy."""
+    """Return the samples that indicate a disk stall: the sync was slow although the disk wrote little."""
     known = [(sync, sync.written_bytes) for sync in syncs if sync.written_bytes is not None]
     if not known:
         return []

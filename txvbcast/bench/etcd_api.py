@@ -139,7 +139,7 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
 
 
 def _systems(versions: dict[str, str]) -> Iterator[AbstractContextManager[System]]:
-    """Yield context managers that start a txvbcast cluster and an etcd cluster, so that only one runs at a time.
+    """Yield one context manager for a txvbcast cluster and one for an etcd cluster, to be run one at a time.
 
     :param versions: a dictionary to which etcd's version is added.
     """
@@ -196,7 +196,7 @@ async def _fill(addresses: Sequence[str], keys: Sequence[bytes], value: bytes) -
 def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Sizes, seconds: float) -> IdleCost:
     """Measure the memory and CPU time that a node needs for many watches or leases.
 
-    A new cluster is started for this, because a used one would reuse memory that it had freed.
+    This starts a fresh cluster, because memory freed by earlier benchmarks would hide the growth.
     """
     with entered as system:
         progress(f"measuring {system.name}, {sizes.held} {what}")

@@ -1,4 +1,4 @@
-"""Measure how long a follower's client waits for the next commit after the master is killed."""
+"""Measure failover time: how long a client connected to a follower waits for a commit after the master is killed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HEADINGS = ("master kill", ">next commit, ms", ">failed")
 
 @attrs.frozen
 class Kill:
-    """The effect of killing the master on a follower's client.
+    """The result of killing the master once, as seen by a client that is connected to a follower.
 
     :ivar next_commit_ms: the time from just before the signal until the client saw the next commit.
     :ivar failed: the number of transactions that were not reported as committed.
@@ -35,7 +35,7 @@ class Kill:
 
 
 def measure_kill(nodes: LocalNodes, payload_bytes: int) -> Kill:
-    """Kill and restart the master while a follower's client keeps one transaction outstanding.
+    """Kill and restart the master, and measure the failover time seen by a client connected to a follower.
 
     :raises CommandError: if the load cannot be generated, or nothing commits after the kill.
     :raises TimeoutError: if the cluster does not settle before or after the kill.

@@ -55,8 +55,9 @@ class Floods:
 
     @property
     def memory_ratio(self) -> float:
-        """The memory growth under overload: the largest node's peak in the run's second half, divided by the
-        first's.
+        """The factor by which a node's peak memory use grew from the first to the second half of the overload run.
+
+        The node that used the most memory is reported.
         """
         first, second = self.twice.node_memory_bytes
         return second / first if first else 0.0

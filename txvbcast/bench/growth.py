@@ -168,8 +168,8 @@ def _restart(nodes: LocalNodes) -> float:
 def grown_by(stages: list[GrowthStage]) -> dict[str, float | None]:
     """Return the growth factors of disk use, memory use and startup time.
 
-    Disk and memory compare the peak with the first sample after the initial million transactions. Startup time compares
-    the later half of the restarts with the earlier half.
+    For disk and memory use, the peak is divided by the value after the first million transactions. For startup time,
+    the later half of the restarts is compared with the earlier half.
     """
     settled = [stage for stage in stages if stage.start_s is not None]
     starts_s, half = [stage.start_s or 0.0 for stage in settled], (len(settled) + 1) // 2

@@ -39,7 +39,7 @@ class ResourceUsage:
 
 @attrs.frozen
 class IdleCost:
-    """A node's resource use before and while it holds watches or leases.
+    """A node's resource use, measured with and without a large number of watches or leases.
 
     :ivar what: ``watches``, ``leases kept alive`` or ``idle leases``.
     """
@@ -52,7 +52,7 @@ class IdleCost:
 
     @property
     def more_bytes(self) -> int:
-        """The memory that the watches or leases take: the node's use with them, minus its use without them."""
+        """The additional memory, in bytes, that the node uses for the watches or leases."""
         return self.holding.memory_bytes - self.idle.memory_bytes
 
 

@@ -133,7 +133,7 @@ class LoadFailed(Exception):
 
 
 class LoadCounter:
-    """A collector of the commits, latencies and failures in a measurement window."""
+    """Counts the commits and failures in a measurement window, and records their latencies."""
 
     def __init__(self, window: MeasurementWindow, is_traced: bool = False) -> None:
         self.window = window

@@ -35,7 +35,7 @@ def put(key: bytes, value: bytes) -> Any:
 
 
 def _transaction(key: bytes, value: bytes) -> Any:
-    """Return a request that compares a key's value, and writes the key in both branches."""
+    """Return an etcd transaction that compares a key's value, and writes the key whatever the result."""
     compare = Compare(key=key, target=CompareTarget.VALUE, value=value)
     write = RequestOp(request_put=put(key, value))
     return TxnRequest(compare=[compare], success=[write], failure=[write])

@@ -70,7 +70,7 @@ class LoadSubmitter:
             self._replace(time.monotonic(), size)
 
     def submit(self, sent_s: float, count: int) -> None:
-        """Submit ``count`` transactions that were due at ``sent_s``, without replacing them when they complete."""
+        """Submit ``count`` transactions, and measure their latency from the scheduled time ``sent_s``."""
         self._submit_batch(count).addCallback(self._count, sent_s)
 
     async def idle(self) -> None:
@@ -101,7 +101,10 @@ class LoadSubmitter:
         return len(outcomes)
 
     def _count_and_replace(self, outcomes: Outcomes, sent_s: float) -> None:
-        """Record a batch's outcomes, and replace it together with other batches that complete in this reactor turn."""
+        """Record the outcomes of a batch, and submit the same number of new transactions.
+
+        If several batches complete in one reactor turn, the new transactions are submitted together.
+        """
         count = self._count(outcomes, sent_s)
         self._free += count
         if not self._in_progress:

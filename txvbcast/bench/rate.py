@@ -158,15 +158,17 @@ def _programs(names: Sequence[str] | None) -> dict[str, str]:
     programs = {} if names is not None and "none" in names else baselines.found(wanted)
     missing = [name for name in wanted if names is not None and name not in programs]
     if missing and "none" not in (names or ()):
-        where = ", ".join(f"{name} is in {baselines.WHERE[name]}" for name in missing)
-        raise click.BadParameter(f"not installed: {where}", param_hint="--baselines")
+        where = ", ".join(f"{name} (available in {baselines.WHERE[name]})" for name in missing)
+        raise click.BadParameter(
+            f"cannot compare with a system that is not installed; install {where}", param_hint="--baselines"
+        )
     return programs
 
 
 def _systems(
     count: int | None, urls: Sequence[str], programs: dict[str, str]
 ) -> Iterator[contextlib.AbstractContextManager[System]]:
-    """Yield a context manager that starts each cluster to measure, so that only one cluster runs at a time."""
+    """Yield a context manager for each cluster to measure. The clusters are run one at a time."""
     if count is None:
         yield contextlib.nullcontext(_running_nodes(urls))
         return

@@ -20,7 +20,7 @@ WAY_TITLES = {"client": "client port", "HTTP": "HTTP", "etcd": "etcd", "nats": "
 
 @attrs.frozen(order=True)
 class Case:
-    """A combination of parameters under which systems are compared.
+    """One combination of benchmark parameters, such as cluster size, commit mode and payload size.
 
     :ivar nodes: the number of nodes, or 0 for an existing cluster given with ``--node``.
     """
@@ -39,9 +39,9 @@ def cases(found: Sequence[Measurement]) -> list[Case]:
 
 
 def by_way(found: Sequence[Measurement], case: Case) -> dict[str, Measurement]:
-    """Return the measurements made with the parameters ``case``, by protocol.
+    """Return the measurements made with the parameters in ``case``, keyed by protocol.
 
-    etcd and NATS have no commit modes, so their measurements match whichever mode ``case`` has.
+    etcd and NATS have no commit modes, so their measurements match any mode.
     """
     return {measured.point.way: measured for measured in found if _case(measured, case.mode) == case}
 

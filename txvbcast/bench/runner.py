@@ -108,13 +108,13 @@ class Measurement:
 
     @property
     def node_memory_bytes(self) -> tuple[int, int]:
-        """The largest node's peak memory use in the first and the second half of the measurement window."""
+        """The peak memory use in each half of the measurement window, for the node that used the most memory."""
         of_nodes = [memory for name, memory in self.memory_bytes.items() if not name.startswith("client")]
         return max(of_nodes, key=max, default=(0, 0))
 
     @property
     def bytes_per_s(self) -> float:
-        """The throughput in bytes of values per second, excluding keys."""
+        """The throughput in bytes per second, counting values but not keys."""
         return self.committed_per_s * self.point.payload_bytes
 
     @property

@@ -42,9 +42,10 @@ HEADINGS = ("cluster", ">committed/s", ">p50 ms", ">p99 ms", ">max ms")
 @seconds_option(6.0)
 @json_command
 def snapshots(rounds: int, seconds: float, as_json: bool) -> int:
-    """Run the load of "bench growth" alternately on a default cluster and on one that takes no snapshots.
+    """Measure the cost of snapshots at full load.
 
-    The exit code is 1 if a target is missed.
+    The workload of "bench growth" runs alternately on a cluster with default settings and on a cluster that takes no
+    snapshots. The exit code is 1 if a target is missed.
     """
     conditions = on_this_machine(rounds=rounds, seconds=seconds, payload_bytes=PAYLOAD_BYTES, keys=KEYS)
     found: list[Measurement] = []

@@ -48,7 +48,7 @@ class WatchLatencies:
 
 
 class WatcherGroup:
-    """A group of watchers that waits for a given total number of messages."""
+    """Counts the messages that a group of watchers receives, and waits until an expected total is reached."""
 
     def __init__(self, clients: Sequence[EtcdClient]) -> None:
         self._clients = clients

@@ -1,4 +1,4 @@
-"""Shared code for ``vbcast user`` and ``vbcast role``, which both list and modify named objects."""
+"""Code shared by the ``vbcast user`` and ``vbcast role`` commands."""
 
 from __future__ import annotations
 

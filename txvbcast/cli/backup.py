@@ -47,7 +47,7 @@ def backup(session: CommandSession, file: str) -> None:
     and on disk. FILE gets mode 0600.
     """
     if file == "-" and (sys.stdout is None or sys.stdout.isatty()):
-        raise click.UsageError("cannot write a binary backup to a terminal: give a FILE, or redirect stdout")
+        raise click.UsageError("cannot write a binary backup to a terminal: specify a FILE, or redirect stdout")
     source = choose_source(session.nodes.all)
     chunks = source.api.chunks("/v1/backup", STREAM_SILENCE_S)
     if not source.is_current and not source.checks_quorum:
@@ -92,7 +92,7 @@ def restore(file: str, directory: Path, node_id: int | None, as_json: bool) -> N
         click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **_details(header)}))
         return
     click.echo(printable(f"Restored to {config.data_dir}: {_as_of(header)}.") + _warning(header))
-    click.echo(f"Start all nodes of the new cluster ({len(config.members)}). It resumes once all are up.")
+    click.echo(f"Start all nodes of the new cluster ({len(config.members)} in total). It resumes once all are up.")
 
 
 @click.command(short_help="Check a backup or a data directory for corruption.")
@@ -182,7 +182,7 @@ def _config(directory: Path, node_id: int | None) -> Config:
     :raises CommandError: if ``directory`` does not hold a new, unused cluster.
     """
     if (directory / DATABASE_NAME).exists():
-        raise _refused(f"{directory} is the data directory of a node; give the directory that 'vbcast init' wrote")
+        raise _refused(f"{directory} is the data directory of a node; specify the directory that 'vbcast init' wrote")
     files = sorted(directory.glob("node*.yaml"))
     if not files:
         raise _refused(f"{directory} has no node1.yaml: create a new cluster there with 'vbcast init'")

@@ -1,4 +1,4 @@
-"""Choose the node that a backup is taken from: one that a quorum confirms to be up to date, if there is one."""
+"""Choose the node to take a backup from, preferring a node that a quorum confirms to be up to date."""
 
 from __future__ import annotations
 
@@ -32,8 +32,9 @@ class BackupSource:
 
 
 def choose_source(nodes: Sequence[Api]) -> BackupSource:
-    """Return the first of ``nodes`` that a quorum confirms to be up to date, or else the one with the highest applied
-    seq.
+    """Return the first of ``nodes`` that a quorum confirms to be up to date.
+
+    If there is none, return the node that has applied the most log entries.
     """
     sources = []
     for api in nodes:

@@ -22,7 +22,10 @@ from txvbcast.security.credentials import EXPIRY_WARNING, format_time, load, rea
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 _DAYS: Final = click.option(
-    "--days", metavar="N", type=click.IntRange(1, 36500), help="Days valid. Default: 730 for nodes, 365 for users."
+    "--days",
+    metavar="N",
+    type=click.IntRange(1, 36500),
+    help="Validity in days. Default: 730 for nodes, 365 for users.",
 )
 #: Replacements for those certificate states of the JSON output that are worded differently in the table.
 _STATE_TEXTS: Final = {"in order": "valid"}
@@ -90,7 +93,7 @@ def renew(
     """
     certs = CertDirectory(directory)
     if hosts and len(names) != 1:
-        raise click.UsageError("--host applies to a single node: give exactly one NAME")
+        raise click.UsageError("--host applies to a single node: specify exactly one NAME")
     if certs.ca.stem in names:
         raise click.UsageError("the CA cannot be renewed, only rotated: see vbcast cert rotate --help")
     written = []

@@ -111,7 +111,7 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
     try:
         status = fetch(session).to_json()
     except CommandError as failed:
-        advice = "start the node, or give its HTTP address with --node"
+        advice = "start the node, or specify its HTTP address with --node"
         return [Finding(PROBLEM, "node", failed.message, advice)], False
     return of_status(session.api.url, status) + of_history(lambda: session.api.get("/v1/inactive/history")), True
 
@@ -225,8 +225,9 @@ def _member(member: dict[str, Any]) -> Finding:
 
 
 def _security(document: object) -> list[Finding]:
-    """Check whether TLS is required and whether the certificate expires soon. Nodes of older versions report neither,
-    and are skipped.
+    """Check whether the node requires TLS, and whether its certificate expires soon.
+
+    The check is skipped for older versions, which do not report this information.
     """
     if not isinstance(document, dict):
         return []

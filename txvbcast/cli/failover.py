@@ -103,5 +103,5 @@ def first_responsive(found: Iterable[Api]) -> Api:
     known = list(found)
     chosen = known[0] if len(known) == 1 else next((api for api in known if api.is_responsive(HEALTH_TIMEOUT_S)), None)
     if chosen is None:
-        raise CommandError("unreachable", f"none of these nodes responds: {', '.join(api.url for api in known)}")
+        raise CommandError("unreachable", f"none of these nodes responded: {', '.join(api.url for api in known)}")
     return chosen

@@ -291,8 +291,9 @@ class LibvirtHook:
         )
 
     def hand_over(self, guest: str) -> None:
-        """End the hook's announcement once the node's libvirt adapter has announced the same migration. If the adapter
-        does not do so in time, leave the announcement to expire.
+        """End the hook's announcement once the node's libvirt adapter has announced the same migration.
+
+        If the adapter does not announce it in time, the hook's announcement is left to expire.
 
         :raises OSError: if the guest's state file cannot be read.
         """
@@ -343,7 +344,7 @@ def _recent(path: Path, age_s_max: float) -> str:
 
 
 def _receives_memory() -> bool:
-    """Return whether the guest's QEMU process was started with ``-incoming``. Assume so if it cannot be found."""
+    """Return whether the guest's QEMU process was started with ``-incoming``, or True if no such process is found."""
     uuid = (_domain_xml().findtext("uuid") or "no UUID").encode()
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):

@@ -68,7 +68,7 @@ class ApiResponse:
         except (ValueError, RecursionError):
             document = None
         if not isinstance(document, dict):
-            raise self.not_understood("it is not a JSON object")
+            raise self.not_understood("the body is not a JSON object")
         return document
 
     def field(self, name: str, kind: type[Value]) -> Value:
@@ -78,7 +78,7 @@ class ApiResponse:
         """
         value = self.to_json().get(name)
         if not isinstance(value, kind):
-            raise self.not_understood(f"its field {name!r} is missing or not of type {kind.__name__}")
+            raise self.not_understood(f"the response field {name!r} is missing or not of type {kind.__name__}")
         return value
 
     def objects(self, name: str) -> list[dict[str, Any]]:
@@ -88,7 +88,7 @@ class ApiResponse:
         """
         values = self.field(name, list)
         if not all(isinstance(value, dict) for value in values):
-            raise self.not_understood(f"its field {name!r} contains an item that is not a JSON object")
+            raise self.not_understood(f"the response field {name!r} contains an item that is not a JSON object")
         return values
 
     def header_number(self, name: str) -> int:
@@ -98,7 +98,7 @@ class ApiResponse:
         """
         text = self.headers.get(name.lower(), "")
         if not (text.isascii() and text.isdigit()):
-            raise self.not_understood(f"its header {name} is missing or not a number")
+            raise self.not_understood(f"the response header {name} is missing or not a number")
         return int(text)
 
     def not_understood(self, why: str) -> CommandError:
@@ -145,7 +145,7 @@ class Api:
         if not self._has_tls:
             raise CommandError(
                 "bad-request",
-                "a password can only be sent over TLS: give the cluster's CA certificate with --ca FILE or $VBCAST_CA",
+                "a password can only be sent over TLS: pass the cluster's CA certificate with --ca FILE or $VBCAST_CA",
             )
         api = Api(self.url, self._credentials)
         api._login = f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}"
@@ -312,7 +312,7 @@ class Api:
         if self._has_tls and credentials is None:
             raise CommandError(
                 "unreachable",
-                f"cannot verify {self.url} without the cluster's CA certificate: give it with --ca FILE or "
+                f"cannot verify {self.url} without the cluster's CA certificate: pass it with --ca FILE or "
                 "$VBCAST_CA, and your own certificate with --cert FILE or $VBCAST_CERT",
             )
         connection = http.client.HTTPConnection(self._host, self._port, timeout=timeout_s)
@@ -389,7 +389,10 @@ def _look_up(host: str, timeout_s: float) -> None:
 
 
 def _describe_server(beginning: str) -> str:
-    """Describe a server that sent ``beginning``, decoded as Latin-1, instead of an HTTP response."""
+    """Describe a server whose response is not HTTP, for an error message.
+
+    :param beginning: the first bytes of the response, decoded as Latin-1.
+    """
     if beginning.startswith("\0"):  # a frame's length prefix: the peer port sends Hello on every connection
         return f"it is {PEERS.port}; {_RIGHT_PORT}"
     return f"it sent {ascii(beginning[:_QUOTED_CHARS_MAX])}; {_RIGHT_PORT}"

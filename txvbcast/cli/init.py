@@ -43,7 +43,7 @@ from txvbcast.security.cert_dir import CertDirectory
     "hosts",
     metavar="H",
     multiple=True,
-    help="Host name or address: give it once for all nodes, or once per node in order. "
+    help="Host name or address. Specify one for all nodes, or one per node in order. "
     f"Default: {DEFAULT_HOST}; with --join, the address from which this machine reaches the cluster.",
 )
 @click.option(
@@ -93,11 +93,13 @@ def init(
     Existing files are never overwritten.
     """
     if (nodes is None) == (joined is None):
-        raise click.UsageError("give either --nodes N to create a cluster, or --join HOST:PORT to join one")
+        raise click.UsageError("specify either --nodes N to create a cluster, or --join HOST:PORT to join one")
     if joined is None and (node_id or learner):
         raise click.UsageError("--id and --learner require --join HOST:PORT")
     if joined is not None and (name or len(hosts) > 1):
-        raise click.UsageError("--join adds one node to an existing cluster: omit --name, and give at most one --host")
+        raise click.UsageError(
+            "--join adds one node to an existing cluster: omit --name, and specify at most one --host"
+        )
     try:
         if joined is None:
             files = write_cluster(

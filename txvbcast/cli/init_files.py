@@ -78,7 +78,7 @@ class NodeSpec:
 
     @property
     def name(self) -> str:
-        """The name of the node, which is also that of its configuration file and data directory."""
+        """The node's name. Its configuration file and data directory are named after it."""
         return f"node{self.number}"
 
     def address(self, offset: int) -> str:
@@ -150,7 +150,7 @@ def write_cluster(
     except ValueError as error:
         raise ConfigError(f"invalid cluster name: {error}") from error
     if directory.parts[:1] == ("~",):
-        raise ConfigError(f"{directory}: ~ is not expanded here; give the full path")
+        raise ConfigError(f"{directory}: ~ is not expanded here; specify the full path")
     specs = _nodes(nodes, [bare(host) for host in hosts], base_port, witness)
     members = [MemberSpec(node.number, node.name, node.address(0)) for node in specs]
     cluster = ClusterSpec(name, secrets.token_hex(16), members, "plain" if insecure else "tls", is_new=True)
@@ -218,9 +218,11 @@ def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> l
     if not 1 <= nodes <= NODES_MAX:
         raise ConfigError(f"the number of nodes must be from 1 to {NODES_MAX}, got {nodes}")
     if witness and nodes < 3:
-        raise ConfigError(f"a witness needs at least two other nodes: give --nodes 3 or more, got {nodes}")
+        raise ConfigError(f"a witness needs at least two other nodes: --nodes must be 3 or more, got {nodes}")
     if len(hosts) not in (1, nodes):
-        raise ConfigError(f"give one host for all nodes or one for each of the {nodes}, got {len(hosts)}")
+        raise ConfigError(
+            f"got {len(hosts)} hosts for {nodes} nodes: specify --host once for all nodes, or once per node"
+        )
     last_port = base_port + PORTS_PER_NODE * nodes + 3
     if base_port + PORTS_PER_NODE < 1 or last_port > 65535:
         raise ConfigError(
@@ -238,11 +240,13 @@ def bare(host: str) -> str:
     """
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") and ":" in host else host
     if bare == "*" or is_wildcard(bare):
-        raise ConfigError(f"the host {host!r} cannot be used: peers cannot connect to it; give the node's own address")
+        raise ConfigError(
+            f"the host {host!r} cannot be used: peers cannot connect to it; specify the node's own address"
+        )
     try:
         check_host(bare)
     except ValueError as error:
-        advice = "give a single name or address, and repeat --host for each node"
+        advice = "specify a single name or address, and repeat --host for each node"
         raise ConfigError(f"the host {host!r} cannot be used: {error}; {advice}") from error
     return bare
 

@@ -106,15 +106,15 @@ def join(request: JoinRequest) -> Path:
 
 
 def _mode(api: Api, insecure: bool) -> str:
-    """Return the new node's security mode: that of the contacted node, or ``plain`` with ``--insecure``."""
+    """Return the new node's security mode: ``plain`` with ``--insecure``, otherwise the contacted node's mode."""
     security = api.get("/v1/status").to_json().get("security")  # older versions do not report it
     mode = str(security["mode"]) if isinstance(security, dict) else "plain"
     if insecure and mode == "tls":
         raise ConfigError(f"{api.url} is TLS-only: omit --insecure")
     if not insecure and mode == "plain":
         raise ConfigError(
-            f"{api.url} has no certificate, and neither would the new node: if every machine in its network is "
-            "trusted, give --insecure"
+            f"cannot join with TLS, because {api.url} has no certificate; to join without TLS on a trusted network, "
+            "pass --insecure"
         )
     return "plain" if insecure else mode
 
@@ -137,7 +137,7 @@ def _node(request: JoinRequest, host: str, members: Sequence[Mapping[str, Any]],
 
 
 def _heartbeat(response: ApiResponse) -> str:
-    """Return a ``heartbeat`` section that matches the cluster's, so that all members detect failures alike."""
+    """Return a ``heartbeat`` configuration section with the same interval and timeout as the running cluster."""
     interval_s, timeout_s = (response.field(f"heartbeat_{name}_ms", int) / 1000 for name in ("interval", "timeout"))
     usual = HEARTBEAT_PRESETS["lan"]
     if (interval_s, timeout_s) == (usual.interval_s, usual.timeout_s):
@@ -156,8 +156,10 @@ def _own_address(url: str) -> str:
                 probe.connect(address)  # connecting a UDP socket sends nothing
                 return str(probe.getsockname()[0])
     except OSError as error:
-        raise ConfigError(f"cannot determine this machine's address: {error.strerror}; give it with --host") from error
-    raise ConfigError("cannot determine this machine's address; give it with --host")
+        raise ConfigError(
+            f"cannot determine this machine's address: {error.strerror}; specify it with --host"
+        ) from error
+    raise ConfigError("cannot determine this machine's address; specify it with --host")
 
 
 def _clear(directory: Path, node: NodeSpec) -> None:

@@ -36,7 +36,7 @@ _BASE_PORTS = range(20_000, 30_000, 100)
 
 
 def claim_base_port(nodes: int, host: str = DEFAULT_HOST) -> tuple[int, socket.socket]:
-    """Find a base port for which all ports of ``nodes`` nodes are free on ``host``.
+    """Find and reserve a range of free ports on ``host`` for a cluster of ``nodes`` nodes.
 
     :return: the base port, and a socket that reserves it against other callers until it is closed.
     :raises OSError: if no base port is free.
@@ -82,14 +82,17 @@ def signals_as_interrupt() -> Iterator[None]:
 
 
 def _environment(program: Path | None) -> dict[str, str] | None:
-    """Return the environment for running the txvbcast version in the directory ``program``, or None for this one."""
+    """Return environment variables that make Python import txvbcast from the directory ``program``.
+
+    Return None if ``program`` is None.
+    """
     # Without PYTHONSAFEPATH, a checkout in the working directory would take precedence.
     other = {"PYTHONPATH": str(program), "PYTHONSAFEPATH": "1"}
     return {**os.environ, **other} if program else None
 
 
 def _write_by(program: Path, directory: Path, nodes: int, host: str, base_port: int, name: str) -> list[Path]:
-    """Run ``vbcast init`` of the version in ``program``, so that the configurations are valid for that version.
+    """Write the configuration files by running ``vbcast init`` from the txvbcast version in ``program``.
 
     :raises RuntimeError: if the command fails.
     """
@@ -98,7 +101,7 @@ def _write_by(program: Path, directory: Path, nodes: int, host: str, base_port: 
     command = [sys.executable, "-c", begin, *words, "--name", name, "--insecure"]
     done = subprocess.run(command, env=_environment(program), capture_output=True, text=True)
     if done.returncode:
-        raise RuntimeError(f"vbcast init of the version in {program} failed: {done.stderr.strip()}")
+        raise RuntimeError(f"vbcast init failed for the txvbcast version in {program}: {done.stderr.strip()}")
     return [directory / f"node{number}.yaml" for number in range(1, nodes + 1)]
 
 

@@ -89,7 +89,7 @@ def forbid(session: CommandSession, name: str, key: str | None, prefix: str | No
 
 def _key_range(key: str | None, prefix: str | None) -> Mapping[str, str]:
     if (key is None) == (prefix is None):
-        raise click.UsageError("give either KEY or --prefix")
+        raise click.UsageError("specify either KEY or --prefix")
     if key is not None:
         return {"key": text_argument(key, "key")}
     return {"prefix": text_argument(prefix or "", "prefix")}

@@ -182,7 +182,7 @@ def read_input(argument: str | None, file: str | None, what: str) -> bytes:
     :raises click.UsageError: unless exactly one source is given and can be read.
     """
     if (argument is None) == (file is None):
-        raise click.UsageError(f"give the {what} either as an argument (- for stdin) or with --file")
+        raise click.UsageError(f"specify the {what} either as an argument (- for stdin) or with --file")
     if argument == "-" or file == "-":
         if sys.stdin is None:
             raise click.UsageError(f"cannot read the {what}: stdin is closed")

@@ -38,12 +38,12 @@ def fetch_from(api: Api, wait_s: float | None = None) -> ApiResponse:
     response.field("quorum", dict)
     for member in response.field("members", list):
         if not isinstance(member, dict):
-            raise response.not_understood("a member is not a JSON object")
+            raise response.not_understood("an item in the member list is not a JSON object")
     return response
 
 
 def others(api: Api, document: dict[str, Any]) -> dict[int, Api]:
-    """Return a client for each other member whose HTTP address is in the status ``document``, by node id."""
+    """Return an API client for each of the other members that a node's status lists, keyed by node id."""
     found = document.get("http")  # older versions do not report it
     known = [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
     return {each["node_id"]: api.for_address(each["address"]) for each in known}
@@ -61,7 +61,7 @@ def view(document: dict[str, Any]) -> RenderableType:
 
 
 def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
-    """Return the lines about adapters, hooks, links, security and the disk that accompany the member table.
+    """Return the status lines about adapters, hooks, peer connections, security and the disk.
 
     :param only_troubles: omit adapters that are connected.
     """
@@ -175,8 +175,9 @@ def standing(member: dict[str, Any], master: object) -> object:
 
 
 def refusals(document: dict[str, Any]) -> dict[object, str]:
-    """Return, by node id, why this node is not connected to a member: one side rejects the other, or their logs have
-    diverged.
+    """Return the reason for each rejected peer connection, keyed by node id.
+
+    Either one node has rejected the other, or their logs have diverged.
     """
     return _rejections(document, are_linked=False) | diverged(document)
 
@@ -188,7 +189,7 @@ def diverged(document: dict[str, Any]) -> dict[object, str]:
 
 
 def differences(document: dict[str, Any]) -> dict[object, str]:
-    """Return, by node id, the settings in which a connected member differs from this node."""
+    """Return a description of each connected member's mismatched settings, keyed by node id."""
     return _rejections(document, are_linked=True)
 
 
@@ -243,7 +244,7 @@ def _failing_hooks(documents: object) -> list[str]:
 
 
 def _held_leases(document: object) -> list[str]:
-    """Return a line for each absent member that suspends lease expiry, with the affected keys."""
+    """Return a line for each absent member whose leases are suspended, listing the keys attached to those leases."""
     held = document.get("held") if isinstance(document, dict) else None
     return [
         f"leases are suspended while node {each.get('member')} is absent ({each.get('kind')}): "

@@ -33,7 +33,7 @@ _HEADINGS: Final = (">id", "name", "standing", "absence", ">queue", "vms")
 
 @attrs.frozen
 class PolledStatus:
-    """A status, the node that sent it, and the monotonic time at which it arrived."""
+    """A status response, with the node that sent it and the monotonic time at which it arrived."""
 
     document: dict[str, Any]
     api: Api
@@ -107,10 +107,9 @@ class StatusScreen:
         return PolledStatus(document, api, self._clock())
 
     def _follow_master(self, seen: PolledStatus) -> None:
-        """Poll the master from now on if it is reachable, because only the master reports how many entries each member
-        lacks.
+        """Switch to polling the master, if it is reachable.
 
-        The switch is attempted only once for each new master.
+        Only the master reports how far each member lags behind. The switch is attempted once for each new master.
         """
         master = seen.document.get("master")
         if master in (seen.document["node_id"], self._tried):
@@ -123,7 +122,7 @@ class StatusScreen:
                 self._nodes.prefer(api)
 
     def _note_backlogs(self, members: list[dict[str, Any]]) -> None:
-        """Track the largest backlog of each member that is catching up, which scales its progress bar."""
+        """Record the peak backlog of each member that is catching up, to scale the member's progress bar."""
         self._peak_backlog = {
             member.get("node_id"): max(
                 member.get("queue_entries") or 0, self._peak_backlog.get(member.get("node_id"), 0)

@@ -76,9 +76,7 @@ def submit(
 
 
 def _refusal(document: Mapping[str, Any]) -> str:
-    """Return why the key-value store rejected a committed transaction, or an empty string if the result is no
-    rejection.
-    """
+    """Return the reason why the key-value store rejected a committed transaction, or an empty string if it did not."""
     try:
         result = decode_result(base64.b64decode(document["result_b64"]))
     except (KeyError, ValueError):

@@ -1,4 +1,4 @@
-"""Run child commands, and end the absence that ``vbcast inactive run`` announced, however its command exits."""
+"""Run child commands. For ``vbcast inactive run``, also end the announced absence when the command exits."""
 
 from __future__ import annotations
 

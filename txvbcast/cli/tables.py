@@ -27,7 +27,7 @@ _STYLES = {
 
 
 class _Plain(Console):
-    """A console that raises BrokenPipeError, so that ``main`` handles it as it does for all other output."""
+    """A rich console that lets BrokenPipeError propagate to ``main`` instead of handling it."""
 
     def on_broken_pipe(self) -> None:
         """Re-raise the BrokenPipeError that rich is handling."""

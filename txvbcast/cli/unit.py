@@ -27,7 +27,9 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
     """
     twistd = Path(sys.executable).with_name("twistd")
     if not twistd.exists():
-        raise ConfigError(f"the unit needs {twistd}, which does not exist: install txvbcast with this Python")
+        raise ConfigError(
+            f"cannot write a systemd unit: {twistd} does not exist; install txvbcast in this Python environment"
+        )
     words = [str(twistd), "-n", "vbcast", "--config", str(config)]
     head = _HEAD.format(
         name=node_name,

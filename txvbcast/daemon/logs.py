@@ -145,7 +145,7 @@ def _open_for_append(path: Path, before: int | None) -> int:
 
 
 def _demote_routine(event: LogEvent) -> LogEvent:
-    """Return a debug-level copy of one of Twisted's routine events, and any other event unchanged."""
+    """Lower Twisted's routine start and stop messages to debug level. Return any other event unchanged."""
     if event.get("log_level") is not LogLevel.info:
         return event
     if event.get("log_namespace") == "log_legacy":

@@ -1,4 +1,4 @@
-"""The process that ``twistd`` runs around a node: signal handling, exit status and startup reporting."""
+"""Signal handling, exit status and startup reporting for a node that runs under ``twistd``."""
 
 from __future__ import annotations
 
@@ -173,7 +173,9 @@ def freeze_heap() -> None:
 
 @implementer(IObserver)
 class NodeProcess(service.MultiService):
-    """The service that hosts a node, and reports errors that an operator can fix as one line and exit status 1.
+    """The Twisted service that runs a node.
+
+    If an error occurs that an operator can fix, the service logs one line and exits with status 1.
 
     If the disk fills up, the node is closed and restarted once there is free space. If its data is corrupt, it is
     restarted immediately and attempts a repair.
@@ -236,7 +238,7 @@ class NodeProcess(service.MultiService):
         super().setServiceParent(parent)  # type: ignore[no-untyped-call]
 
     def privilegedStartService(self) -> None:
-        """Begin reporting the daemon's startup, before twistd drops privileges."""
+        """Start forwarding startup warnings to the operator's terminal. This runs before twistd drops privileges."""
         if self._launch is not None:
             self._launch.begin()
         super().privilegedStartService()  # type: ignore[no-untyped-call]

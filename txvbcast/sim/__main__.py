@@ -73,9 +73,9 @@ class DiagramWindow:
     to_s: float | None
 
     def of(self, result: Result) -> tuple[float, float]:
-        """Return the start and end time of the diagram of a run.
+        """Return the time range to draw for a simulation run.
 
-        By default it ends at the violation, if there is one.
+        By default, the range ends at the violation, if there is one.
         """
         if self.to_s is not None:
             to_s = self.to_s
@@ -129,7 +129,7 @@ class DiagramWindow:
     help="Longest stall of a node for --noise.",
 )  # fmt: skip
 @click.option(
-    "--cost", is_flag=True, help="Count the messages per flight and per heartbeat in clusters of 2 to 101 nodes."
+    "--cost", is_flag=True, help="Count the messages per log entry and per heartbeat in clusters of 2 to 101 nodes."
 )
 @click.pass_context
 def main(

@@ -100,7 +100,7 @@ class CampaignResult:
         return sum(result.cpu_s for result in self.results)
 
     def total(self, what: Callable[[Result], Mapping[str, int]]) -> Counter[str]:
-        """Sum the counters that ``what`` selects from each result."""
+        """Call ``what`` on each seed's result, and return the sum of the counters that it returns."""
         counts: Counter[str] = Counter()
         for result in self.results:
             counts.update(what(result))

@@ -1,4 +1,7 @@
-"""Simulated connections between clients and the nodes' production client-port code, with delays, resets and stalls."""
+"""Simulated connections between clients and nodes, with delays, resets and stalls.
+
+The node's end of each connection runs the production code of the client port.
+"""
 
 from __future__ import annotations
 

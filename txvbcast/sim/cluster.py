@@ -101,16 +101,16 @@ class Cluster:
         return node
 
     def config_of(self, node_id: int) -> ProtocolConfig:
-        """Return a node's configuration. Its member list is the one from when the configuration was created."""
+        """Return a node's configuration. Its member list does not reflect later membership changes."""
         members = self._joined.get(node_id, self.config.members)
         return attrs.evolve(self.config, node_id=node_id, members=members, witness=node_id in self.witnesses)
 
     def next_incarnation(self) -> int:
-        """Return the next value of a counter of process starts that all nodes share."""
+        """Return a unique, increasing number for a node process that is starting."""
         return next(self._starts)
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
-        """Return a function that draws the duration of the next write to a node's log store."""
+        """Return a function that picks a random duration for each write to a node's log store."""
         shortest_s, longest_s = self._disk_s
         return lambda: self._disk_random.uniform(shortest_s, longest_s) * self.disk_factor[node_id]
 
@@ -217,18 +217,16 @@ class Cluster:
         self.disks[node_id] = disk
 
     def change_member(self, asked: int, change: ChangeMember) -> Deferred[None]:
-        """Request a membership change through the node with ID ``asked``. An added member is started once the change
-        succeeds.
-        """
+        """Request a membership change through node ``asked``. If a member is added, start it afterwards."""
         done = self.nodes[asked].driver.change_member(change)
         if change.what is MemberChange.ADD:
             done.addCallback(lambda _: self.begin_member(asked, change.member))
         return done
 
     def begin_member(self, asked: int, node_id: int) -> None:
-        """Start a new member, configured with the member list of the node with ID ``asked``.
+        """Start the new member ``node_id``, unless it was already started.
 
-        Do nothing if it exists.
+        Its configuration gets the member list of node ``asked``.
         """
         if node_id in self.nodes:
             return
@@ -290,7 +288,10 @@ class Cluster:
         return not any(self._unsettled())
 
     def _unsettled(self) -> Sequence[str]:
-        """Return the reasons why the nodes are not yet all normal, under one master and at the same applied seq."""
+        """Return the reasons why the cluster has not settled.
+
+        In a settled cluster, all nodes are normal, follow the same master and have applied the same entries.
+        """
         replicas = {node.node_id: node.driver.replica for node in self.alive}
         found = [f"node {node_id} is not running" for node_id in self.present if node_id not in replicas]
         if not self.master():
@@ -312,10 +313,7 @@ class Cluster:
         return found
 
     def waiting_for(self) -> Sequence[str]:
-        """Describe everything that is still in progress, such as catch-up or unanswered requests.
-
-        Empty if all is idle.
-        """
+        """Describe all work in progress, such as catch-up or unanswered requests. An idle cluster has none."""
         found = list(self._unsettled())
         waiting = [outcome.payload for outcome in self.outcomes if outcome.answer is None]
         if waiting:

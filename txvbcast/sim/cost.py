@@ -1,4 +1,4 @@
-"""Count the messages, bytes and replica steps that a log entry or a heartbeat round costs at various cluster sizes."""
+"""Measure the cost of a log entry and of a heartbeat round, in messages, bytes and steps, at several cluster sizes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Traffic(Watcher):
         self.steps: Counter[int] = Counter()
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-        """Count a delivered message against its sender.
+        """Add a delivered message to its sender's totals.
 
         This network loses nothing, so every sent message is counted.
         """
@@ -100,7 +100,7 @@ class Cost:
 
 
 class QuietCluster:
-    """An idle cluster whose only traffic is the traffic being measured."""
+    """A simulated cluster without background load, used to count the messages that one operation needs."""
 
     def __init__(self, nodes: int, seed: int = 1) -> None:
         self._flights, self._beats = Traffic(beats=False), Traffic(beats=True)

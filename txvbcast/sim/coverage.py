@@ -1,4 +1,4 @@
-"""Track which coverage probes, markers in rare code paths, a series of simulation runs has hit.
+"""Track which coverage probes the simulation runs have hit. A coverage probe is a marker in a rare code path.
 
 Simulation proves nothing about a branch that it never takes. Each run yields the set of probes that it hit, and the
 final report lists the probes that no run hit. The idea comes from FoundationDB's code probes.
@@ -29,7 +29,7 @@ class CoverageWatcher(Watcher):
         self._probe_sets: list[Set[CoverageProbe]] = []
 
     def on_life(self, node: SimNode) -> None:
-        """Keep a reference to the set in which a starting node records the coverage probes that it hits."""
+        """Start collecting the coverage probes that a newly started node hits."""
         self._probe_sets.append(node.driver.replica.context.reached)
 
     @property
@@ -40,7 +40,7 @@ class CoverageWatcher(Watcher):
 
 @attrs.define
 class CoverageReport:
-    """The number of runs of a multi-seed simulation that hit each coverage probe.
+    """A report of how many simulation runs hit each coverage probe.
 
     :ivar kinds: the enums that define the probes, in reporting order.
     :ivar runs: the total number of runs.

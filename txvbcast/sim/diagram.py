@@ -207,13 +207,13 @@ class _Part:
 
 
 def _latest_s(times: Iterable[float], count: int) -> float:
-    """Return the earliest time from which the diagram can start if it may show at most ``count`` of ``times``."""
+    """Return a cutoff time that keeps only the latest ``count`` values in ``times``, or 0 if all of them fit."""
     ordered = sorted(times)
     return math.nextafter(ordered[-count - 1], math.inf) if len(ordered) > count else 0.0
 
 
 def _rows(trace_events: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
-    """Yield the events to describe in text.
+    """Yield the events that get a text description in the diagram.
 
     If several nodes report the same status change, yield only the first report.
     """

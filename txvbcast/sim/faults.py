@@ -44,7 +44,7 @@ def _swallow(failure: Failure, *expected: type[Exception]) -> None:
 
 
 def _log_of(node: SimNode) -> tuple[int, int]:
-    """Return the log epoch and length of a node's log, by which logs are compared."""
+    """Return a sort key that orders nodes by how up to date their logs are: (log epoch, length)."""
     return (node.disk.log_epoch, len(node.disk.entries))
 
 
@@ -60,7 +60,7 @@ class AppliedWatermark(Watcher):
 
 
 class FaultInjector:
-    """An injector of faults that end automatically after a while."""
+    """Injects faults into a simulated cluster. Each fault ends automatically after a while."""
 
     def __init__(self, world: World, random: Random) -> None:
         self.world = world
@@ -104,8 +104,9 @@ class FaultInjector:
                 self.end(node_id, int(str(record["change_id"])))
 
     def operate(self) -> None:
-        """Do what an operator would: start newly added members, and declare lost any missing disk that blocks an
-        election.
+        """Act as the cluster's operator.
+
+        Start newly added members. If a missing disk blocks an election, declare that disk lost.
         """
         known = self.newest.driver.replica.journal.applied_table
         for node_id in {member.node_id for member in known.members} - self.world.nodes.keys():
@@ -195,10 +196,11 @@ class FaultInjector:
             self.world.restart(node_id)
 
     def is_expendable(self, node_id: int) -> bool:
-        """Return whether a node's disk may be lost, because another member's registered disk has every applied entry.
+        """Return whether a node's disk can be destroyed without losing an applied entry.
 
-        A removed node keeps its disk, since with an empty one it might bootstrap a second cluster. A witness's disk
-        does not count, since an operator would first have to make the witness a full member.
+        Another member's registered disk must hold every applied entry. A witness's disk does not count, since an
+        operator would first have to make the witness a full member. A removed node always keeps its disk, because with
+        an empty disk it might bootstrap a second cluster.
         """
         if node_id in self.world.removed or not self._is_member(node_id):
             return False
@@ -220,7 +222,7 @@ class FaultInjector:
 
     @property
     def disks_are_registered(self) -> bool:
-        """Whether the most up-to-date log lists every node's current disk as that node's registered disk."""
+        """Whether every node is running on its registered disk, according to the most up-to-date log."""
         newest = self.newest.driver.replica.journal.table
         return all(newest[node_id].disk_id == self.world.disks[node_id].disk_id for node_id in self.world.present)
 
@@ -260,7 +262,10 @@ class FaultInjector:
 
 @_fault
 def announced(injector: FaultInjector, node_id: int) -> None:
-    """Announce an absence, wait for the response, then pause for a shorter or much longer time than announced."""
+    """Announce an absence, wait for the response, and pause the node.
+
+    The pause may be shorter or longer than planned.
+    """
     random = injector.random
     expected_s = random.uniform(0.3, 4.0)
     actual_s = expected_s * random.choice([0.2, 0.9, 1.2, 3.0])
@@ -327,7 +332,7 @@ def cancelled(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def overlapping(injector: FaultInjector, node_id: int) -> None:
-    """Announce two overlapping absences of one node, which update their expected durations and end independently."""
+    """Announce two overlapping absences of one node. Each absence is updated and ended independently."""
     random = injector.random
 
     def begin(expected_s: float) -> None:
@@ -406,7 +411,10 @@ def _hold(injector: FaultInjector, node_id: int, expected_s: float) -> None:
 
 @_fault
 def told(injector: FaultInjector, node_id: int) -> None:
-    """Make another node announce this node's absence. The node may not pause, and the absence may never be ended."""
+    """Make another node announce an absence on this node's behalf.
+
+    Sometimes the node does not actually pause, and sometimes the absence is never ended.
+    """
     random = injector.random
     proxy, expected_s = random.choice(injector.others(node_id)), random.uniform(0.2, 3.0)
     away_s = expected_s * random.choice([0.0, 0.2, 0.9, 2.0])
@@ -724,7 +732,10 @@ def moved(injector: FaultInjector, node_id: int) -> None:
 
 @_fault
 def restless(injector: FaultInjector, node_id: int) -> None:
-    """Crash a node, then change masters so often that the epochs it missed do not fit in the master's START message."""
+    """Crash a node, then change masters many times while it is down.
+
+    The node misses more epochs than the master can list in one START message.
+    """
     if injector.restless or not injector.world.nodes[node_id].running:
         return
     injector.restless = True

@@ -188,7 +188,7 @@ def _action(asked: ClientCall, values: Mapping[tuple[str, int], bytes | None]) -
     elif (request.key, request.if_version) in values:
         expected = values[request.key, request.if_version]
     else:
-        raise ValueError(f"{asked} expects a version that no client had found")
+        raise ValueError(f"{asked} is conditional on a key version that no client had read")
     return RegisterSwap(expected, request.value, answer.ok if isinstance(answer, SetResult) else None)
 
 

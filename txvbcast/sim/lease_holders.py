@@ -1,4 +1,4 @@
-"""Simulated lease holders, one on each node's machine, and checks that no lease expires early.
+"""Simulate a lease-holding client on each node's machine, and check that no lease expires early.
 
 A holder is paused, killed and restarted together with its machine. After a successful grant or renewal, it may rely on
 its lease for one TTL from the time at which it sent the request.

@@ -52,8 +52,9 @@ class Host(Protocol):
         """Call ``handle`` for incoming data now or, if the process is frozen, when it resumes."""
 
     def deliver_datagram(self, handle: Callable[..., None], *args: Any) -> None:
-        """Call ``handle`` for a datagram now or, if the process is frozen, when it resumes, unless it discards the
-        datagram.
+        """Call ``handle`` for an incoming datagram.
+
+        If the process is frozen, the call is postponed until it resumes. The process may then discard the datagram.
         """
 
     def on_message(self, peer: int, message: Message) -> None:
@@ -72,7 +73,7 @@ class Host(Protocol):
         """Handle a link that was rejected because the peer's log conflicts with this host's."""
 
     def dismisses(self, peer: int) -> bool:
-        """Return whether this host tells the peer that it was removed from the cluster."""
+        """Return whether this host would notify ``peer`` that the peer has been removed from the cluster."""
 
     def on_dismissal(self) -> None:
         """Handle the notice that this host was removed from the cluster."""
@@ -184,7 +185,7 @@ class SimNetwork:
     def _is_unwanted(self, one: Host, other: Host) -> bool:
         """Return whether either node rejects the link.
 
-        If their logs conflict or one was removed, notify them of that.
+        If the reason is diverged logs or a removed member, notify the affected nodes.
         """
         sides = ((one, other, other.identity()), (other, one, one.identity()))
         for host, peer, identity in sides:

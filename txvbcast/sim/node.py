@@ -48,7 +48,7 @@ class NodeWorld(Protocol):
         """Return a node's configuration."""
 
     def next_incarnation(self) -> int:
-        """Return the next value of a counter of process starts that all nodes share."""
+        """Return a unique, increasing number for a node process that is starting."""
 
     def retire(self, node_id: int) -> None:
         """Terminate a node that has been notified of its removal from the cluster."""
@@ -57,7 +57,7 @@ class NodeWorld(Protocol):
         """Kill a node whose log has diverged, and give it an empty disk for its next start."""
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
-        """Return a function that draws the duration of the next write to a node's log store."""
+        """Return a function that picks a random duration for each write to a node's log store."""
 
     def notify_watchers(self, what: str, subject: object) -> None:
         """Call the method named ``what`` on the watchers, with ``subject`` as its argument."""
@@ -96,7 +96,7 @@ class WatchedResourceManagers(ResourceManagers):
 
 
 class WatchedWitness(Witness):
-    """A witness's stand-in for resource managers, which notifies the watchers of each apply and restore."""
+    """A witness that notifies the simulator's watchers whenever it processes an entry or restores a snapshot."""
 
     def __init__(self, watch: Callable[[Entry, bool], None], watch_restore: Callable[[int], None]) -> None:
         super().__init__()

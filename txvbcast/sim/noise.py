@@ -96,7 +96,7 @@ class Silences(Watcher):
         self.nearest = 0.0
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """At each timer tick, when timeouts are detected, record how long the node has not heard from each peer."""
+        """On each timer tick, record the time since the node last heard from each peer that it monitors."""
         if not isinstance(event, TimerFired) or event.key != TICK:
             return
         replica = node.driver.replica

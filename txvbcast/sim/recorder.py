@@ -1,4 +1,4 @@
-"""The resource manager of a simulated node, which records its calls and can reject or delay votes."""
+"""A resource manager for simulated nodes. It records its calls, and can reject transactions or delay its votes."""
 
 from __future__ import annotations
 

@@ -47,9 +47,7 @@ class _Windows(Watcher):
         node.driver.replica.server.window = self._entries
 
     def stop_faults(self) -> None:
-        """Restore the production defaults for the entries per log transfer, and for the log retained for absent
-        members.
-        """
+        """Restore the production defaults for the log transfer size and for log retention."""
         self._entries, queue = WINDOW_ENTRIES, QueueConfig()
         self.world.config = attrs.evolve(self.world.config, queue=queue)
         for node in self.world.nodes.values():

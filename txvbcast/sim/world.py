@@ -51,10 +51,16 @@ class World(Cluster):
         reference = logs[min(logs)]
         for node_id, log in logs.items():
             if log != reference:
-                raise Violation(f"invariant 15: the log of node {node_id} ({len(log)} entries) differs from the others")
+                raise Violation(
+                    f"invariant 15: after the faults ended, the log of node {node_id} ({len(log)} entries) differs "
+                    "from the other nodes' logs"
+                )
         for node in self.serving.values():
             if node.recorder.prepared:
-                raise Violation(f"invariant 18: node {node.node_id} still holds {list(node.recorder.prepared)[:3]}")
+                raise Violation(
+                    f"invariant 18: node {node.node_id} has prepared transactions that were never committed or "
+                    f"aborted: {list(node.recorder.prepared)[:3]}"
+                )
             check_outcomes(self.outcomes, node.recorder.applied)
         for hook in self.watchers.of("on_end"):
             hook()

@@ -85,7 +85,7 @@ def changed_logs(before: Mapping[int, Sequence[Entry]], after: Mapping[int, Sequ
 
 
 def _first_difference(one: Sequence[Entry], other: Sequence[Entry]) -> int:
-    """Return the first seq at which two logs differ or only one has an entry, or 0 if they are equal."""
+    """Return the first seq at which two logs differ, or 0 if they are equal. A missing entry is a difference."""
     for seq, (left, right) in enumerate(zip(one, other, strict=False), 1):
         if left != right or left.seq != seq:
             return seq
@@ -133,7 +133,7 @@ def _lost(committed: Iterable[DemoWrite], positions: Mapping[str, list[int]], st
 
 
 def _unexpected(by_outcome: Mapping[WriteOutcome, Iterable[DemoWrite]], states: Mapping[int, State]) -> list[str]:
-    """Describe keys that exist although no client wrote them, or although their write was reported as failed."""
+    """Describe the keys that should not exist, because no client wrote them or their write was reported as failed."""
     failed = {write.key for write in by_outcome[WriteOutcome.FAILED]}
     known = failed.union(*({write.key for write in writes} for writes in by_outcome.values()))
     found = []

@@ -92,9 +92,7 @@ class Demo:
             self._poller.end()
 
     def compare_stopped(self) -> None:
-        """After the nodes have exited, check that their logs on disk still match the logs read while they were
-        running.
-        """
+        """Check that the logs on disk after shutdown match the logs that were read from the running nodes."""
         if self.comparison is None:
             return
         try:

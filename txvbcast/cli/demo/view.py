@@ -190,7 +190,10 @@ def _in_words(row: Sequence[object]) -> str:
 
 
 def _member_entry(node_id: int, fresh: Mapping[int, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return a member's entry from the status with the newest epoch, preferring the status that the master sent."""
+    """Return the most authoritative information about a member from the nodes' status responses.
+
+    The response with the newest epoch is used. Among those, the master's response is preferred.
+    """
     documents = sorted(
         fresh.values(), key=lambda document: (document["epoch"], document["master"] == document["node_id"])
     )

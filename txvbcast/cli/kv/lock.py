@@ -68,8 +68,9 @@ class CommandLock:
         return position.token
 
     def _position(self, conditions: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]) -> LockPosition:
-        """Run the operations in ``steps`` if ``conditions`` hold, and return this key's position in the lock's
-        queue.
+        """Run a transaction that lists the lock's queue, and return this client's position in the queue.
+
+        If ``conditions`` hold, the transaction first runs the operations in ``steps``.
         """
         list_queue = {"list": f"{self._name}/"}
         body = {"if": conditions, "then": [*steps, list_queue], "else": [list_queue]}
@@ -102,7 +103,7 @@ class CommandLock:
         )
 
     def _wait(self, key: str, first: int, left_s: float | None) -> None:
-        """Wait until ``key`` may have been deleted at or after seq ``first``, the lease is lost, or time runs out."""
+        """Watch ``key`` from seq ``first`` until it may have been deleted, the lease is lost, or the wait times out."""
         over = threading.Event()
 
         def follow() -> None:
@@ -164,7 +165,7 @@ def _without_dashes(command: tuple[str, ...]) -> tuple[str, ...]:
     :raises click.UsageError: if the command is missing or starts with an option.
     """
     if command[0] != "--" and command[0].startswith("-"):
-        raise click.UsageError(f"{command[0]} follows the lock name: put options before the name")
+        raise click.UsageError(f"the option {command[0]} follows the lock name: put options before the name")
     words = command[1:] if command[0] == "--" else command
     if not words:
         raise click.UsageError("the command is missing after --")
@@ -172,5 +173,5 @@ def _without_dashes(command: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _end(number: int, frame: FrameType | None) -> NoReturn:
-    """Exit on SIGTERM while waiting for the lock, so that this process leaves the lock's queue as it does on Ctrl-C."""
+    """Handle SIGTERM by raising SystemExit, so that this process removes its key from the lock's queue."""
     sys.exit(128 + number)

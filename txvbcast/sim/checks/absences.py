@@ -52,8 +52,9 @@ class Announcement:
 
 @attrs.define
 class ObservedAnnouncements:
-    """A record of when a node last heard from each peer, and of the absence announcements that it has received. It
-    covers one incarnation of the node, and uses the node's local clock.
+    """Records when a node last heard from each peer, and which absence announcements it has received.
+
+    The record covers one incarnation of the node, and uses the node's local clock.
 
     :ivar awake_s: the time since which the node has run without a long pause.
     """
@@ -110,8 +111,9 @@ class AbsenceCheck(Check):
         self._observed[to].heard_s[sender] = self.world.nodes[to].clock.seconds()
 
     def on_fault(self, what: str) -> None:
-        """Track whether all faults injected so far were ideal announced absences, which must not cause failure
-        reports.
+        """Track whether every fault injected so far was an announced absence that ended on time.
+
+        In such a run, no member may be marked as failed.
         """
         kind = what.split(" ", 1)[0]
         if kind != "peace":
@@ -169,7 +171,7 @@ class AbsenceCheck(Check):
         self._record_over(node, effect.message)
 
     def _record_over(self, node: SimNode, message: AbsenceOver) -> None:
-        """End an absence that another node announced for a member, unless the member has also announced it itself."""
+        """Record the end of an absence that was announced only by another node, on the member's behalf."""
         known = self._observed[node.node_id].announcement(message.member)
         if known.by_proxy and known.key[:2] == (message.incarnation, message.change_id):
             known.deadline_s = None
@@ -220,22 +222,29 @@ class AbsenceCheck(Check):
         observed, now_s = self._observed[node.node_id], node.clock.seconds()
         deadline_s = observed.announcement(standing.node_id).deadline_s
         if deadline_s is not None and now_s < deadline_s:
-            raise Violation(f"invariant 11: {entry} is ordered {deadline_s - now_s:.3f} s before that node is overdue")
+            raise Violation(
+                f"invariant 11: node {standing.node_id} was marked as failed {deadline_s - now_s:.3f} s before its "
+                f"announced absence expired: {entry}"
+            )
         since_s = max(observed.awake_s, observed.heard_s.get(standing.node_id, 0.0))
         if now_s - since_s <= self.world.config.heartbeat.timeout_s:
             raise Violation(
-                f"invariant 11: {entry} is ordered although node {node.node_id} has been running without "
-                f"contact to that member for only {now_s - since_s:.3f} s"
+                f"invariant 11: node {node.node_id} marked node {standing.node_id} as failed after only "
+                f"{now_s - since_s:.3f} s of silence, before the heartbeat timeout expired: {entry}"
             )
         if self._is_calm():
-            raise Violation(f"invariant 11: {entry} is ordered although all absences are announced and short")
+            raise Violation(
+                f"invariant 11: node {standing.node_id} was marked as failed, although the only faults were announced "
+                f"absences that ended on time: {entry}"
+            )
 
     def _on_claim(self, node: SimNode, effect: Send) -> None:
         assert isinstance(effect.message, Claim)
         if effect.message.why is ClaimWhy.SILENCE and self._has_settled() and self._is_calm():
             raise Violation(
-                f"invariant 20: node {node.node_id} claims epoch {epochs.text(effect.message.epoch)} because of "
-                "silence, although all absences are announced and short"
+                f"invariant 20: node {node.node_id} timed out the master and started an election for epoch "
+                f"{epochs.text(effect.message.epoch)}, although the only faults were announced absences that ended on "
+                "time"
             )
 
     def _has_settled(self) -> bool:

@@ -32,7 +32,8 @@ class Agreement(Watcher):
         before = self.applied.get((node.node_id, node.start_number), 0)
         if seq < before:
             raise Violation(
-                f"invariant 2: node {node.node_id} restores a snapshot at seq {seq} after applying {before}"
+                f"invariant 2: node {node.node_id} restored a snapshot at seq {seq}, although it had already applied "
+                f"seq {before}"
             )
         self.applied[node.node_id, node.start_number] = seq
 
@@ -43,15 +44,20 @@ class Agreement(Watcher):
         """
         before = self.applied.get((node_id, start), 0)
         if entry.seq != before + 1:
-            raise Violation(f"invariant 2: node {node_id} applies {entry.seq} after {before}")
+            raise Violation(
+                f"invariant 2: node {node_id} applied entries out of order: seq {entry.seq} after seq {before}"
+            )
         self.applied[node_id, start] = entry.seq
         known = self.canonical.setdefault(entry.seq, (entry, dead))
         if known != (entry, dead):
             raise Violation(
-                f"invariant 1: node {node_id} applies {entry} (fenced: {dead}) at {entry.seq}, "
-                f"but others applied {known}"
+                f"invariant 1: nodes applied different entries at seq {entry.seq}: node {node_id} applied {entry} "
+                f"(fenced: {dead}), but another node applied {known}"
             )
         if entry.flight is not None:
             at = self.flights.setdefault(entry.flight.id, entry.seq)
             if at != entry.seq:
-                raise Violation(f"invariant 5: flight {entry.flight.id} is in the log at {at} and at {entry.seq}")
+                raise Violation(
+                    f"invariant 5: transaction batch {entry.flight.id} is in the log twice, at seq {at} and seq "
+                    f"{entry.seq}"
+                )

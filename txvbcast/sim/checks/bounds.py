@@ -16,7 +16,7 @@ from txvbcast.wire.messages import Forward, Order, Propose
 
 
 class LimitCheck(Check):
-    """A check that a replica's queues stay within their limits, made at every step that can add to one."""
+    """A check that a replica's queues stay within their limits. It runs whenever a queue may have grown."""
 
     def input_handlers(self) -> Mapping[type, StepHandler]:
         return {
@@ -43,7 +43,7 @@ class LimitCheck(Check):
         forwarded = submissions.forwarding.waiting_clients
         _check(node, "clients' transactions", gathered + flying + forwarded, node.driver.config.limits.pending)
         if (gathered, gathered_bytes) != (submissions.queued_count, submissions.queued_bytes):
-            raise Violation(f"node {node.node_id} has miscounted its queued transactions")
+            raise Violation(f"the queue counters of node {node.node_id} do not match its queued transactions")
 
     def _on_read(self, node: SimNode, event: ReadRequested) -> None:
         reads = node.driver.replica.reads
@@ -69,7 +69,7 @@ class LimitCheck(Check):
 
 def _check(node: SimNode, what: str, length: int, limit: int) -> None:
     if length > limit:
-        raise Violation(f"invariant 19: node {node.node_id} has {length} {what}, more than {limit}")
+        raise Violation(f"invariant 19: node {node.node_id} has {length} {what}, which exceeds the limit of {limit}")
 
 
 class EqualSnapshots(Watcher):

@@ -22,7 +22,7 @@ from txvbcast.wire.messages import NEW_DISK, Entry, Standing
 
 @attrs.frozen
 class MembersView:
-    """The membership that a log describes: each member's status, voter flag and the ID of its registered disk.
+    """The cluster membership according to one log: each member's status, voter flag and registered disk ID.
 
     :ivar are_named: whether the log, rather than the configuration, lists the members.
     """
@@ -68,13 +68,11 @@ class MembersView:
         return disk_id == named if named else not disk_id.startswith(NEW_DISK)
 
     def has_quorum(self, disks: Iterable[tuple[int, Disk]]) -> bool:
-        """Return whether these (node ID, disk) pairs include the registered disks of a majority of the voters."""
+        """Return whether the given disks form a quorum. A disk counts only if it is a voter's registered disk."""
         return 2 * self._votes(disks) > len(self.voters)
 
     def are_half(self, disks: Iterable[tuple[int, Disk]]) -> bool:
-        """Return whether these (node ID, disk) pairs cover at least half of the voters, leaving no majority without
-        them.
-        """
+        """Return whether the given disks belong to at least half of the voters, so that every quorum includes one."""
         return 2 * self._votes(disks) >= len(self.voters)
 
     def _votes(self, disks: Iterable[tuple[int, Disk]]) -> int:
@@ -127,7 +125,7 @@ class LogView:
         return frozenset() if last.founding and last.seq == self.tail else last.members.voters
 
     def members_in(self, step: int) -> Iterator[MembersView]:
-        """Yield every membership that this log had during the simulation step ``step``, latest first."""
+        """Yield each version of the membership that was in effect during simulation step ``step``, latest first."""
         for change in reversed(self.changes):
             yield change.members
             if change.step < step:
@@ -241,8 +239,9 @@ class Observations:
 
     @property
     def disks(self) -> list[tuple[int, Disk]]:
-        """All disks with their node IDs, including replaced ones, whose earlier acknowledgements still count for a
-        quorum.
+        """All current and replaced disks, each with its node ID.
+
+        Replaced disks are included because their earlier acknowledgements still count towards a quorum.
         """
         return [*self.world.disks.items(), *self.world.lost_disks]
 

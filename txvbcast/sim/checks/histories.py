@@ -35,9 +35,7 @@ class SingleHistory(Watcher):
         self._compare()
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
-        """Check that this node applied the same transactions before ``entry`` as the master that committed the
-        entry.
-        """
+        """Check that this node and the master had applied the same transactions before ``entry``."""
         if entry.flight is None or node.node_id not in self.world.serving:
             return
         history, known = (
@@ -48,13 +46,12 @@ class SingleHistory(Watcher):
             known.add(history)
         elif known and history not in known:
             raise Violation(
-                f"invariant 23: node {node.node_id} applies {entry} on a history that differs from its master's"
+                f"invariant 23: node {node.node_id} applied {entry}, although its earlier entries have diverged from "
+                "the master's log"
             )
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
-        """Check that two nodes have not accepted a connection although their logs had diverged at the time of the
-        handshake.
-        """
+        """When two nodes connect, check that their logs had not diverged at the time of the handshake."""
         if type(event) is not PeerUp or not event.identity.log:
             return
         peer = self.world.nodes[event.peer]
@@ -65,7 +62,9 @@ class SingleHistory(Watcher):
         # After a snapshot, a node no longer has the hashes of all earlier entries to compare.
         journals = (node.driver.replica.journal, peer.driver.replica.journal)
         if not any(journal.marks or journal.snapshot_seq for journal in journals) and _differ(node, peer, seq):
-            raise Violation(f"invariant 23: nodes {node.node_id} and {peer.node_id} link with different histories")
+            raise Violation(
+                f"invariant 23: nodes {node.node_id} and {peer.node_id} connected although their logs have diverged"
+            )
 
     def _compare(self) -> None:
         world = self.world
@@ -76,7 +75,10 @@ class SingleHistory(Watcher):
         self._differ_since_s = {pair: self._differ_since_s.get(pair, now_s) for pair in pairs}
         for (one, other), since_s in self._differ_since_s.items():
             if now_s - since_s > NOTICE_TIMEOUTS * timeout_s:
-                raise Violation(f"invariant 23: nodes {one.node_id} and {other.node_id} serve different histories")
+                raise Violation(
+                    f"invariant 23: nodes {one.node_id} and {other.node_id} both kept serving clients although their "
+                    "logs have diverged"
+                )
 
     def _in_contact(self, one: SimNode, other: SimNode) -> bool:
         return self.world.network.cut.isdisjoint({(one.node_id, other.node_id), (other.node_id, one.node_id)})
@@ -88,7 +90,10 @@ class NoFalseAlarm(Watcher):
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if type(effect) is Notify and effect.kind == "log_diverged" and not self.world.given_up:
-                raise Violation(f"invariant 23: node {node.node_id} falsely reports that {effect.reason}")
+                raise Violation(
+                    f"invariant 23: node {node.node_id} reported diverged logs although no committed entry was lost: "
+                    f"{effect.reason}"
+                )
 
 
 def _serves_clients(node: SimNode) -> bool:

@@ -20,13 +20,14 @@ def check_outcomes(outcomes: Sequence[Outcome], applied: Sequence[tuple[int, byt
     seqs: dict[bytes, int] = {payload: seq for seq, payload in applied}
     twice = [payload for payload, count in Counter(payload for _, payload in applied).items() if count > 1]
     if twice:
-        raise Violation(f"invariant 5: applied more than once: {twice[:3]}")
+        raise Violation(f"invariant 5: transactions were applied more than once: {twice[:3]}")
     attempts: dict[object, list[Outcome]] = defaultdict(list)
     for outcome in outcomes:
         attempts[outcome.request_id or outcome.payload].append(outcome)
         if isinstance(outcome.answer, (Aborted, NoQuorum, Overloaded)) and outcome.payload in seqs:
             raise Violation(
-                f"invariant 4: {outcome.payload!r} was reported as {outcome.kind} but is at {seqs[outcome.payload]}"
+                f"invariant 4: {outcome.payload!r} was reported as {outcome.kind} but was applied at seq "
+                f"{seqs[outcome.payload]}"
             )
     for request, tries in attempts.items():
         _check_request(request, tries, seqs)
@@ -36,9 +37,10 @@ def _check_request(request: object, attempts: Sequence[Outcome], seqs: dict[byte
     """Check that a retried request was applied at most once, and that every successful attempt reports the same seq."""
     there = [seqs[attempt.payload] for attempt in attempts if attempt.payload in seqs]
     if len(there) > 1:
-        raise Violation(f"invariant 5: request {request!r} was applied {len(there)} times: at {there}")
+        raise Violation(f"invariant 5: request {request!r} was applied {len(there)} times, at seqs {there}")
     for attempt in attempts:
         if isinstance(attempt.answer, Committed) and [attempt.answer.seq] != there:
             raise Violation(
-                f"invariant 3: {attempt.payload!r} was reported as committed at {attempt.answer.seq} but is at {there}"
+                f"invariant 3: {attempt.payload!r} was reported as committed at seq {attempt.answer.seq} but was "
+                f"applied at seqs {there}"
             )

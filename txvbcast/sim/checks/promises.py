@@ -20,7 +20,9 @@ from txvbcast.wire.messages import Entry, Grant, Handoff, HeartbeatReply, Stored
 
 @attrs.define
 class DiskPromises:
-    """The highest incarnation, promised epoch and acknowledged log of a node on one disk, across all its restarts.
+    """The highest values that a node has reached on one disk: incarnation, promised epoch and acknowledged log.
+
+    The record is kept across restarts of the node.
 
     :ivar stored: the (log epoch, seq) of the longest acknowledged log.
     """
@@ -66,16 +68,20 @@ class Promises(Check):
         disk, promises = node.disk, self._promises_of(node)
         who = f"incarnation {node.incarnation} of node {node.node_id}"
         if node.incarnation <= promises.incarnation:
-            raise Violation(f"invariant 7: {who} comes after incarnation {promises.incarnation}")
+            raise Violation(
+                f"invariant 7: the incarnation of node {node.node_id} did not increase on restart: it went from "
+                f"{promises.incarnation} to {node.incarnation}"
+            )
         if (disk.log_epoch, len(disk.entries)) < promises.stored:
             raise Violation(
-                f"invariant 17: {who} keeps its disk ID with a log of {len(disk.entries)} entries of epoch "
-                f"{epochs.text(disk.log_epoch)}, but had acknowledged {promises.stored}"
+                f"invariant 17: {who} lost acknowledged entries but kept its disk ID: the disk has {len(disk.entries)} "
+                f"entries in log epoch {epochs.text(disk.log_epoch)}, but the node had acknowledged (epoch, seq) "
+                f"{promises.stored}"
             )
         if disk.promised_epoch < promises.promised:
             raise Violation(
-                f"invariant 7: {who} has promised {epochs.text(disk.promised_epoch)}, "
-                f"but an earlier incarnation promised {epochs.text(promises.promised)}"
+                f"invariant 7: the promised epoch of node {node.node_id} decreased from "
+                f"{epochs.text(promises.promised)} to {epochs.text(disk.promised_epoch)} across a restart"
             )
         promises.incarnation = node.incarnation
         self._marks[node.node_id] = Watermarks(disk.promised_epoch, disk.log_epoch, 0)
@@ -93,26 +99,35 @@ class Promises(Check):
         journal, marks = node.driver.replica.journal, self._marks[node.node_id]
         now = Watermarks(journal.promised, journal.log_epoch, journal.committed)
         if now.promised < marks.promised or now.log_epoch < marks.log_epoch or now.committed < marks.committed:
-            raise Violation(f"invariant 7: the watermarks of node {node.node_id} decrease from {marks} to {now}")
+            raise Violation(
+                f"invariant 7: an epoch or the committed seq of node {node.node_id} decreased from {marks} to {now}"
+            )
         self._marks[node.node_id] = now
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:
         view = self.facts.views[node.node_id]
-        who = f"node {node.node_id}, having promised epoch {epochs.text(view.promised)},"
+        who = f"node {node.node_id}, which had voted in epoch {epochs.text(view.promised)},"
         if persist.promised_epoch is not None and persist.promised_epoch < view.promised:
-            raise Violation(f"invariant 7: {who} promises epoch {epochs.text(persist.promised_epoch)}")
+            raise Violation(f"invariant 7: {who} voted in the older epoch {epochs.text(persist.promised_epoch)}")
         if persist.log_epoch is not None:
             if persist.log_epoch < view.promised:
-                raise Violation(f"invariant 6: {who} adopts the log of epoch {epochs.text(persist.log_epoch)}")
+                raise Violation(
+                    f"invariant 6: {who} adopted the log of the older epoch {epochs.text(persist.log_epoch)}"
+                )
         elif persist.entries and persist.promised_epoch is None and view.promised != view.log_epoch:
-            raise Violation(f"invariant 6: {who} accepts orders of epoch {epochs.text(view.log_epoch)}")
+            raise Violation(
+                f"invariant 6: {who} accepted entries from the master of the older epoch {epochs.text(view.log_epoch)}"
+            )
         if (persist.entries or persist.state is not None) and persist.promised_epoch is not None:
             self._begun[node.node_id] = persist.promised_epoch
         self._check_dropped(node, persist)
         for entry in persist.entries:
             known = self._ordered.setdefault((entry.epoch, entry.seq), entry)
             if known is not entry and known != entry:
-                raise Violation(f"invariant 1: {who} writes {entry}, but the master ordered {known}")
+                raise Violation(
+                    f"invariant 1: node {node.node_id} wrote {entry}, but the master's entry with the same seq and "
+                    f"epoch is {known}"
+                )
 
     def _check_dropped(self, node: SimNode, persist: Persist) -> None:
         """Check that a write does not truncate an entry that any node has applied."""
@@ -122,7 +137,7 @@ class Promises(Check):
         kept = {entry.seq: entry.epoch for entry in persist.entries}
         for held, entry in zip(node.disk.entries[persist.truncate_from - 1 :], applied, strict=False):
             if held.epoch == entry.epoch != kept.get(entry.seq):
-                raise Violation(f"invariant 3: node {node.node_id} drops {entry}, which was committed")
+                raise Violation(f"invariant 3: node {node.node_id} removed a committed entry from its log: {entry}")
 
     # --- outgoing messages ---------------------------------------------------------------------------
 
@@ -140,13 +155,14 @@ class Promises(Check):
         view = self.facts.views[node.node_id]
         if view.promised > epoch:
             raise Violation(
-                f"invariant 6: node {node.node_id}, having promised epoch {epochs.text(view.promised)}, acknowledges "
-                f"{seq} entries of epoch {epochs.text(epoch)}"
+                f"invariant 6: node {node.node_id} acknowledged {seq} entries in epoch {epochs.text(epoch)} after "
+                f"voting in the later epoch {epochs.text(view.promised)}"
             )
         if disk.log_epoch != epoch or len(disk.entries) < seq:
             raise Violation(
-                f"invariant 6: node {node.node_id} acknowledges {seq} entries of epoch {epochs.text(epoch)}, "
-                f"but its disk has {len(disk.entries)} of {epochs.text(disk.log_epoch)}"
+                f"invariant 6: node {node.node_id} acknowledged {seq} entries in epoch {epochs.text(epoch)} before "
+                f"they were durable: its disk has {len(disk.entries)} entries in log epoch "
+                f"{epochs.text(disk.log_epoch)}"
             )
         promises = self._promises_of(node)
         promises.stored = max(promises.stored, (epoch, seq))
@@ -160,17 +176,24 @@ class Promises(Check):
         self._check_grant(node, effect.to, effect.message.grant)
 
     def _check_grant(self, node: SimNode, to: int, grant: Grant) -> None:
-        disk, who = node.disk, f"node {node.node_id} grants epoch {epochs.text(grant.epoch)} to node {to}"
+        disk, who = node.disk, f"node {node.node_id} voted for node {to} in epoch {epochs.text(grant.epoch)}"
         if epochs.master_of(grant.epoch) != to:
-            raise Violation(f"invariant 6: {who}, which does not own that epoch")
+            raise Violation(
+                f"invariant 6: {who}, but only node {epochs.master_of(grant.epoch)} may be master of that epoch"
+            )
         if disk.promised_epoch < grant.epoch:
-            raise Violation(f"invariant 6: {who}, but its disk has promised {epochs.text(disk.promised_epoch)}")
+            raise Violation(
+                f"invariant 6: {who} before the vote was durable: the promised epoch on its disk is "
+                f"{epochs.text(disk.promised_epoch)}"
+            )
         view = self.facts.views[node.node_id]
         # The candidate may have won without this grant, and its log or a later one may already have replaced this log.
         stale = view.log_epoch > grant.log_epoch or self._begun.get(node.node_id, 0) >= grant.epoch
         if not stale and (disk.log_epoch, len(disk.entries)) < (grant.log_epoch, grant.stored):
-            raise Violation(f"invariant 6: {who} for a log that is not on its disk: {grant}")
+            raise Violation(f"invariant 6: {who}, but the vote reports log entries that are not on its disk: {grant}")
         if not stale and frozenset(grant.voters) != view.voters:
-            raise Violation(f"invariant 9: {who} with voters that differ from its log's: {grant.voters}")
+            raise Violation(
+                f"invariant 9: {who}, but the voter list in the vote does not match its log: {grant.voters}"
+            )
         promises = self._promises_of(node)
         promises.promised = max(promises.promised, grant.epoch)

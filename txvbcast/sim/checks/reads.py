@@ -44,8 +44,8 @@ class ReadCheck(Watcher):
         before = bisect_left(self._seen_s, read.began_s)
         if before and read.seq < self._seen[before - 1]:
             raise Violation(
-                f"invariant 16: a read at node {read.node_id} begins at {read.began_s:.3f} s and sees {read.seq} "
-                f"entries, but a client had already seen {self._seen[before - 1]}"
+                f"invariant 16: stale read on node {read.node_id}: it began at {read.began_s:.3f} s and saw the log up "
+                f"to seq {read.seq}, but a client had already seen seq {self._seen[before - 1]}"
             )
         self._record_seen(read.ended_s, read.seq)
 
@@ -80,8 +80,8 @@ class ReadCheck(Watcher):
             expected = values[read.key][before - 1] if before else None
             if expected != read.value:
                 raise Violation(
-                    f"invariant 16: a read of {read.key!r} at node {read.node_id} finds {read.value!r}, "
-                    f"but after {read.seq} entries the value is {expected!r}"
+                    f"invariant 16: a read of {read.key!r} on node {read.node_id} returned {read.value!r}, but the "
+                    f"value at seq {read.seq} was {expected!r}"
                 )
 
     def _calls(self, applied: Sequence[tuple[int, bytes]]) -> list[ClientCall]:

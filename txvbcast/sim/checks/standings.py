@@ -18,7 +18,7 @@ _AWAY = (Standing.INACTIVE, Standing.CATCHING_UP)
 
 
 class StandingCheck(Check):
-    """A check of each change to a member's status or vote, and of each handover back to the preferred master."""
+    """A check that the master changes members' status and voting rights safely, and hands mastership back safely."""
 
     def effect_handlers(self) -> Mapping[type, StepHandler]:
         return {Persist: self._on_persist, Apply: self._on_apply, Notify: self._on_notify}
@@ -35,23 +35,25 @@ class StandingCheck(Check):
                     self._check_ordered(node, entry)
 
     def _check_registration_committed(self, node: SimNode, entry: Entry) -> None:
-        """Check that the master appends no entry while an earlier entry that registers a member's disk is
-        uncommitted.
-        """
+        """Check that the master appends no entries while the registration of a member's disk is uncommitted."""
         last = self.facts.views[node.node_id].changes[-1]
         if last.names_disks and last.seq > node.driver.replica.journal.committed:
-            raise Violation(f"invariant 22: {entry} follows {last}, which is not committed")
+            raise Violation(
+                f"invariant 22: the master appended {entry} before the preceding disk registration was committed: "
+                f"{last}"
+            )
 
     def _check_new_disk_vote(self, node: SimNode, entry: Entry) -> None:
-        """Check that the entry that registers a member's new disk does not also make it a voter, except at
-        bootstrap.
-        """
+        """Check that no entry both registers a member's new disk and makes that member a voter, except at bootstrap."""
         members = self.facts.views[node.node_id].members
         if not entry.members or entry.members.founding:
             return
         for row in entry.members.rows:
             if row.voter and row.disk_id != NO_DISK and not members.is_registered(row.node_id, row.disk_id):
-                raise Violation(f"invariant 22: {entry} gives node {row.node_id} both a new disk and a vote")
+                raise Violation(
+                    f"invariant 22: a single entry both registered a new disk for node {row.node_id} and made that "
+                    f"node a voter: {entry}"
+                )
 
     def _check_ordered(self, node: SimNode, entry: Entry) -> None:
         """Check that the master changes the membership table for only one member at a time.
@@ -63,8 +65,8 @@ class StandingCheck(Check):
         for change in view.changes:
             if change.seq > node.driver.replica.journal.committed and change.about - about:
                 raise Violation(
-                    f"invariant 14: {entry} is ordered while the change of {sorted(change.about)} at {change.seq} "
-                    f"is not committed"
+                    f"invariant 14: the master appended {entry} while an earlier membership change was uncommitted "
+                    f"(nodes {sorted(change.about)}, seq {change.seq})"
                 )
         began = len(self.facts.terms[view.log_epoch].epochs)
         if view.changes[-1].seq > began:
@@ -76,14 +78,13 @@ class StandingCheck(Check):
         ]
         if not view.members.has_quorum(holders):
             raise Violation(
-                f"invariant 14: {entry} is ordered when only {_nodes(holders)}, of the voters "
-                f"{sorted(view.members.voters)}, have the log with which epoch {epochs.text(view.log_epoch)} began"
+                f"invariant 14: the master of epoch {epochs.text(view.log_epoch)} appended the membership change "
+                f"{entry} before a majority had stored its initial log (stored by {_nodes(holders)}; voters: "
+                f"{sorted(view.members.voters)})"
             )
 
     def _check_vote(self, node: SimNode, entry: Entry, standing: StandingEntry) -> None:
-        """Check that a member becomes a voter again only if it is normal and has stored the log with which the epoch
-        began.
-        """
+        """Check that a member becomes a voter again only if it is normal and has stored the master's initial log."""
         view, node_id = self.facts.views[node.node_id], standing.node_id
         if not standing.voter or node_id in view.members.voters:
             return
@@ -94,15 +95,15 @@ class StandingCheck(Check):
         if standing.standing is not Standing.NORMAL or not caught_up:
             held = [(len(disk.entries), epochs.text(disk.log_epoch)) for disk in named]
             raise Violation(
-                f"invariant 17: {entry} gives a vote to a node whose disk holds (entries, epoch) {held}, "
-                f"epoch {epochs.text(view.log_epoch)} began with {began}"
+                f"invariant 17: {entry} made node {node_id} a voter before it had caught up and become normal: its "
+                f"disk holds (entries, epoch) {held}, and epoch {epochs.text(view.log_epoch)} began with {began} "
+                "entries"
             )
 
     def _on_apply(self, node: SimNode, apply: Apply) -> None:
-        """Check that a majority of the voters' disks can supply the entries that a returning member missed.
+        """Check that a majority of the voters can supply the entries that a returning member missed.
 
-        A disk that was lost or rolled back since is no longer registered, so it is not counted among the disks that
-        lack those entries.
+        A disk that was lost or rolled back is no longer registered, so the check ignores it.
         """
         entry = apply.entry
         if entry.seq != len(self.facts.log) + 1 or entry.standing is None:
@@ -117,8 +118,9 @@ class StandingCheck(Check):
         members = self.facts.views[node.node_id].members
         if missed and self.facts.members.are_half(lacking) and members.are_half(lacking):
             raise Violation(
-                f"invariant 13: node {entry.standing.node_id} comes back and lacks entries {first + 1} to "
-                f"{entry.seq - 1}, which {_nodes(lacking)} lack too, of the voters {sorted(self.facts.members.voters)}"
+                f"invariant 13: node {entry.standing.node_id} returned and needs entries {first + 1} to "
+                f"{entry.seq - 1}, but no majority of the voters has them (missing on {_nodes(lacking)}; voters: "
+                f"{sorted(self.facts.members.voters)})"
             )
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
@@ -129,7 +131,8 @@ class StandingCheck(Check):
         away = [node_id for node_id, standing in standings.items() if standing in _AWAY]
         if plan is not None and plan.why is HandoverWhy.HANDBACK and away:
             raise Violation(
-                f"invariant 12: node {node.node_id} hands mastership back to {plan.to} while {away} are away"
+                f"invariant 12: node {node.node_id} began to hand mastership back to node {plan.to} while nodes {away} "
+                "were inactive or catching up"
             )
 
 

@@ -41,15 +41,16 @@ class Promise:
         return cls(grant.log_epoch, grant.stored, last_epoch, voters, named, grant.disk_id)
 
     def elects(self, promises: Mapping[int, Promise]) -> bool:
-        """Return whether ``promises`` has votes from a majority of this log's voters, each cast with its registered
-        disk.
+        """Return whether the votes in ``promises`` come from a majority of the voters that this node's log lists.
+
+        A vote counts only if it was cast with the voter's registered disk.
         """
         able = {peer for peer, promise in promises.items() if self._is_registered(peer, promise.disk_id)}
         return 2 * len(self.voters & able) > len(self.voters)
 
     @property
     def owners(self) -> set[int]:
-        """The members that must have data, according to this log: its voters, and all members with a disk on record."""
+        """The members that are expected to hold data: the voters, and all members with a registered disk."""
         return {node_id for node_id, disk_id in self.named.items() if disk_id != NO_DISK or node_id in self.voters}
 
     def _is_registered(self, peer: int, disk_id: str) -> bool:
@@ -67,9 +68,7 @@ class ObservedClaim:
 
 
 class Terms(Check):
-    """A check that independently recounts the votes of every election, and the disks that hold every committed
-    entry.
-    """
+    """A check that every master was elected by a quorum, and that every committed entry is stored on a quorum."""
 
     def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
@@ -123,21 +122,28 @@ class Terms(Check):
         epoch, disk = node.driver.replica.journal.log_epoch, node.disk
         who = f"node {node.node_id}, master of epoch {epochs.text(epoch)},"
         if epochs.master_of(epoch) != node.node_id or epoch in self.facts.terms:
-            raise Violation(f"invariant 6: {who} is not the only one: {self.facts.terms.get(epoch)}")
+            raise Violation(
+                f"invariant 6: node {node.node_id} became master of epoch {epochs.text(epoch)}, which belongs to "
+                f"another node or already had a master: {self.facts.terms.get(epoch)}"
+            )
         if disk.log_epoch != epoch or disk.promised_epoch < epoch:
             raise Violation(
-                f"invariant 6: {who} starts before its term is durable: its disk has the log of epoch "
-                f"{epochs.text(disk.log_epoch)} and has promised {epochs.text(disk.promised_epoch)}"
+                f"invariant 6: {who} took over before that epoch was durable: its disk has log epoch "
+                f"{epochs.text(disk.log_epoch)} and promised epoch {epochs.text(disk.promised_epoch)}"
             )
         self._check_elected(node, epoch, who)
         # A term may start long after it was superseded, so it need not contain entries committed in later epochs.
         committed = self.facts.committed_before(epoch)
         for entry, held in zip(committed, disk.entries, strict=False):
             if held.epoch != entry.epoch:
-                raise Violation(f"invariant 3: {who} holds an entry of epoch {held.epoch} instead of {entry}")
+                raise Violation(
+                    f"invariant 3: {who} has an entry from epoch {held.epoch} in place of the committed entry {entry}"
+                )
         if len(disk.entries) < len(committed):
             lacking = committed[len(disk.entries)]
-            raise Violation(f"invariant 3: {who} holds {len(disk.entries)} entries and lacks {lacking}")
+            raise Violation(
+                f"invariant 3: {who} has only {len(disk.entries)} entries and lacks the committed entry {lacking}"
+            )
         held_epochs = array("Q", (entry.epoch for entry in disk.entries))
         self.facts.terms[epoch] = ObservedTerm(node.node_id, node.incarnation, held_epochs)
         self._newest = max(self._newest, epoch)
@@ -145,7 +151,7 @@ class Terms(Check):
     def _check_elected(self, node: SimNode, epoch: int, who: str) -> None:
         candidacy = self._candidacies.get(node.node_id)
         if candidacy is None or candidacy.epoch != epoch or candidacy.own is None:
-            raise Violation(f"invariant 6: {who} has not promised that epoch itself")
+            raise Violation(f"invariant 6: {who} took over without recording its own vote for that epoch")
         promises = {node.node_id: candidacy.own}
         best = self._elected(promises)
         for peer, promise in candidacy.others:
@@ -154,16 +160,20 @@ class Terms(Check):
             promises[peer] = promise
             best = self._elected(promises)
         if best is None:
-            raise Violation(f"invariant 9: {who} was not elected by the voters of the best log: {promises}")
+            raise Violation(
+                f"invariant 9: {who} was not elected by a majority of the voters in the most up-to-date log: {promises}"
+            )
         entries = node.disk.entries
         adopts = best is not candidacy.own and best.stored > 0
         if adopts and (len(entries) < best.stored or entries[best.stored - 1].epoch != best.last_epoch):
-            raise Violation(f"invariant 3: {who} has not adopted the best log of those who elected it: {promises}")
+            raise Violation(
+                f"invariant 3: {who} did not adopt the most up-to-date log among the nodes that elected it: {promises}"
+            )
 
     def _elected(self, promises: Mapping[int, Promise]) -> Promise | None:
-        """Return the vote with the most up-to-date log if the votes decide the election, and None otherwise.
+        """Return the vote that reports the most up-to-date log, or None if there are too few votes to win.
 
-        They decide it if they come from a majority of that log's voters, or from every member.
+        A candidate needs votes from a majority of the voters in that log, or from every member.
         """
         best = max(promises.values(), key=lambda promise: (promise.log_epoch, promise.stored))
         members = (best.owners or self.facts.views.keys()) - self.facts.world.given_up
@@ -177,14 +187,14 @@ class Terms(Check):
             return
         epoch = node.driver.replica.journal.log_epoch
         if epochs.master_of(epoch) != node.node_id:
-            raise Violation(f"invariant 6: node {node.node_id} applies {entry}, which no master has committed")
+            raise Violation(f"invariant 6: node {node.node_id} applied {entry}, which no master has committed")
         holders = self.facts.holders(entry, epoch)
         view = self.facts.views[node.node_id]
         if not any(members.has_quorum(holders) for members in view.members_in(self.facts.step)):
             raise Violation(
-                f"invariant 9: node {node.node_id}, master of epoch {epochs.text(epoch)}, counts {entry} as committed, "
-                f"which only {sorted(node_id for node_id, _ in holders)} hold in that epoch, of the voters "
-                f"{sorted(view.members.voters)}"
+                f"invariant 9: node {node.node_id}, master of epoch {epochs.text(epoch)}, committed {entry} without a "
+                f"quorum (stored in that epoch by {sorted(node_id for node_id, _ in holders)}; voters: "
+                f"{sorted(view.members.voters)})"
             )
         if entry.members and entry.members.founding:
             # A bootstrap means that no member has seen a later epoch, so any disk that had was declared lost.
@@ -199,6 +209,6 @@ class Terms(Check):
             lacks = len(term.epochs) < entry.seq or term.epochs[entry.seq - 1] != entry.epoch
             if later > epoch and lacks:
                 raise Violation(
-                    f"invariant 3: {entry} is committed in epoch {epochs.text(epoch)}, and node {term.node_id}, "
-                    f"master of epoch {epochs.text(later)}, has begun without it"
+                    f"invariant 3: {entry} was committed in epoch {epochs.text(epoch)}, but is missing from the log of "
+                    f"node {term.node_id}, master of the later epoch {epochs.text(later)}"
                 )

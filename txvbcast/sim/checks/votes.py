@@ -83,9 +83,7 @@ class Votes(Check):
             ballot.refused[peer] = frozenset(refusal.index for refusal in refused)
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
-        """Stop requiring a member's vote on a transaction if it is absent, or returned only after the proposal was
-        sent.
-        """
+        """Stop requiring a member's vote if the member is absent, or returned after the transaction was proposed."""
         for flight, ballot in self._ballots.items():
             is_late = notify.kind == "node_normal" and ballot.step == self.facts.step
             if flight.origin == node.node_id and (notify.kind in _ABSENT or is_late):
@@ -110,11 +108,17 @@ class Votes(Check):
             return  # already applied: this master does not yet know that it was replaced
         silent = ballot.needed - ballot.refused.keys()
         if silent:
-            raise Violation(f"invariant 8: {flight.id} is in the log at {entry.seq} without a vote of {sorted(silent)}")
+            raise Violation(
+                f"invariant 8: transaction batch {flight.id} was appended at seq {entry.seq} before nodes "
+                f"{sorted(silent)} had voted on it"
+            )
         offsets = set(range(len(flight.items)) if flight.indices is None else flight.indices)
         for member in sorted(ballot.refused):
             if offsets & ballot.refused[member]:
-                raise Violation(f"invariant 8: {flight.id} is in the log at {entry.seq}, but node {member} rejected it")
+                raise Violation(
+                    f"invariant 8: transaction batch {flight.id} was appended at seq {entry.seq}, although node "
+                    f"{member} rejected it"
+                )
 
 
 class Everywhere(Check):
@@ -131,6 +135,6 @@ class Everywhere(Check):
             serves = other.driver.replica.own.state in ("normal", "leaving")
             if serves and self.facts.members.normal(other.node_id) and not self.facts.holds(other.node_id, entry):
                 raise Violation(
-                    f"invariant 10: a client of node {node.node_id} is notified of {entry}, "
-                    f"which node {other.node_id} does not hold"
+                    f"invariant 10: node {node.node_id} reported a 3pc transaction as committed before node "
+                    f"{other.node_id} had stored it: {entry}"
                 )

@@ -1,4 +1,4 @@
-"""The model checker's checks of the invariants in docs/design/replication.md, run after every step.
+"""Invariant checks for the model checker, run after every step. docs/design/replication.md lists the invariants.
 
 Some invariants refer to earlier events, such as responses and commits, so each global state includes a record of those
 events (:class:`Past`).
@@ -45,7 +45,7 @@ class Past:
 
 
 class InvariantChecker:
-    """Checks the protocol's invariants after each model checker step that could affect one.
+    """Checks the protocol's invariants after each relevant step of the model checker.
 
     Every method raises :class:`~txvbcast.sim.checks.Violation` if an invariant is violated.
     """
@@ -77,23 +77,25 @@ class InvariantChecker:
     def _check_monotonic(self, was: Local, now: Local, facts: NodeSummary) -> None:
         for name in ("promised_epoch", "log_epoch"):
             if getattr(now.durable, name) < getattr(was.durable, name):
-                raise Violation(f"invariant 7: the durable {name} of node {now.node_id} decreases")
+                raise Violation(f"invariant 7: the durable {name} of node {now.node_id} decreased")
         if was.facts is None:
             return
         for name in ("promised", "log_epoch", "committed", "applied"):
             if getattr(facts, name) < getattr(was.facts, name):
-                raise Violation(f"invariant 7: {name} of node {now.node_id} decreases within an incarnation")
+                raise Violation(f"invariant 7: the value of {name!r} on node {now.node_id} decreased without a restart")
         if (facts.log_epoch, len(facts.log)) < (was.facts.log_epoch, len(was.facts.log)):
             # Elections compare logs by (log epoch, length), so the node would appear to have lost entries.
-            raise Violation(f"invariant 7: the log of node {now.node_id} gets shorter without a higher log epoch")
+            raise Violation(
+                f"invariant 7: the log of node {now.node_id} became shorter although its log epoch did not increase"
+            )
         new = (entry for entry in facts.log[len(was.facts.log) :] if entry.epoch == facts.term)
         # A bootstrap entry requires the disks of all members, so it may safely follow uncommitted changes.
         ordered = [entry for entry in new if not (entry.flight or (entry.members and entry.members.founding))]
         about = set(facts.open_standings)
         if ordered and len(about) > 1:
             raise Violation(
-                f"invariant 14: master {now.node_id} orders entries about {sorted(about)} "
-                "before the first of them is committed"
+                f"invariant 14: master {now.node_id} has uncommitted membership changes for more than one node at a "
+                f"time: {sorted(about)}"
             )
 
     # --- the past ----------------------------------------------------------------------------
@@ -117,22 +119,28 @@ class InvariantChecker:
     def _check_installed(self, past: Past, now: Local, seq: int, applied: int) -> None:
         if seq < applied:
             raise Violation(
-                f"invariant 2: node {now.node_id} restores a snapshot at seq {seq} after applying {applied}"
+                f"invariant 2: node {now.node_id} restored a snapshot at seq {seq}, although it had already applied "
+                f"seq {applied}"
             )
         if now.durable.entries[:seq] != tuple(entry for entry, _ in past.log[:seq]):
-            raise Violation(f"invariant 1: node {now.node_id} restores a snapshot of a different log at seq {seq}")
+            raise Violation(
+                f"invariant 1: node {now.node_id} restored a snapshot at seq {seq} that does not match the committed "
+                "log"
+            )
 
     def _on_applied(self, past: Past, now: Local, note: Applied, expected: int) -> Past:
         node_id, entry = now.node_id, note.entry
         assert now.facts is not None
         if entry.seq != expected:
-            raise Violation(f"invariant 2: node {node_id} applies {entry.seq} after {expected - 1}")
+            raise Violation(
+                f"invariant 2: node {node_id} applied entries out of order: seq {entry.seq} after seq {expected - 1}"
+            )
         if entry.seq <= len(past.log):
             if past.log[entry.seq - 1] != (entry, note.skipped):
                 known = past.log[entry.seq - 1]
                 raise Violation(
-                    f"invariant 1: node {node_id} applies {entry} (fenced: {note.skipped}) where another applied "
-                    f"{known[0]} (fenced: {known[1]})"
+                    f"invariant 1: nodes applied different entries at seq {entry.seq}: node {node_id} applied {entry} "
+                    f"(fenced: {note.skipped}), but another node applied {known[0]} (fenced: {known[1]})"
                 )
             return past
         if entry.flight is not None and not note.skipped:
@@ -144,21 +152,23 @@ class InvariantChecker:
         payloads = _payloads(entry)
         for earlier, skipped in past.log:
             if not skipped and set(payloads) & set(_payloads(earlier)):
-                raise Violation(f"invariant 5: {payloads} takes effect at {earlier.seq} and at {entry.seq}")
+                raise Violation(
+                    f"invariant 5: transactions {payloads} took effect twice, at seq {earlier.seq} and seq {entry.seq}"
+                )
         for payload in payloads:
             if payload in past.aborted:
-                raise Violation(f"invariant 4: node {node_id} applies {payload!r}, which was reported as aborted")
+                raise Violation(f"invariant 4: node {node_id} applied {payload!r}, which was reported as aborted")
 
     def _on_client_result(self, past: Past, node_id: int, note: ClientResult) -> Past:
         effective = {payload: entry.seq for entry, skipped in past.log if not skipped for payload in _payloads(entry)}
         for payload in note.payloads:
             if note.seq is not None and effective.get(payload) != note.seq:
                 raise Violation(
-                    f"invariant 3: a client of node {node_id} is told that {payload!r} committed at {note.seq}, "
-                    f"but it is at {effective.get(payload)}"
+                    f"invariant 3: node {node_id} reported {payload!r} as committed at seq {note.seq}, but its seq in "
+                    f"the log is {effective.get(payload)}"
                 )
             if note.seq is None and payload in effective:
-                raise Violation(f"invariant 4: node {node_id} reports {payload!r} as aborted, but it was applied")
+                raise Violation(f"invariant 4: node {node_id} reported {payload!r} as aborted, but it was applied")
         if note.seq is not None:
             return past
         return attrs.evolve(past, aborted=tuple(sorted({*past.aborted, *note.payloads})))
@@ -166,11 +176,11 @@ class InvariantChecker:
     def _on_term(self, past: Past, node_id: int, facts: NodeSummary) -> Past:
         text = epochs.text(facts.term)
         if facts.term in past.terms:
-            raise Violation(f"invariant 6: epoch {text} has a master for the second time")
+            raise Violation(f"invariant 6: a second master took over in epoch {text}")
         for (entry, _), committed_in in zip(past.log, past.committed_in, strict=True):
             if committed_in < facts.term and entry not in facts.log[entry.seq - 1 : entry.seq]:
                 raise Violation(
-                    f"invariant 3: node {node_id} becomes master of epoch {text} without entry {entry.seq}, "
+                    f"invariant 3: node {node_id} became master of epoch {text} without entry {entry.seq}, "
                     f"which was committed in epoch {epochs.text(committed_in)}"
                 )
         return attrs.evolve(past, terms=tuple(sorted((*past.terms, facts.term))))
@@ -189,9 +199,8 @@ class InvariantChecker:
         # The step that commits may have ordered entries that change the voters, before or after.
         if not any(_has_quorum(table, holders) for table in self._tables_meanwhile(was, now)):
             raise Violation(
-                f"invariant 9: entry {now.committed} is committed in epoch {epochs.text(now.term)} while only "
-                f"{sorted({node_id for node_id, _ in holders})} hold it durably in that epoch; "
-                f"the voters are {now.voters}"
+                f"invariant 9: entry {now.committed} was committed in epoch {epochs.text(now.term)} without a quorum "
+                f"(stored in that epoch by {sorted({node_id for node_id, _ in holders})}; voters: {now.voters})"
             )
 
     def _tables_meanwhile(self, was: NodeSummary, now: NodeSummary) -> Iterator[MembershipTable]:
@@ -215,7 +224,9 @@ class InvariantChecker:
                 continue
             for one, two in zip(now.facts.log, log, strict=False):
                 if one.epoch == two.epoch and one != two:
-                    raise Violation(f"invariant 6: epoch {epochs.text(one.epoch)} has two entries {one.seq}")
+                    raise Violation(
+                        f"invariant 6: two different entries have seq {one.seq} and epoch {epochs.text(one.epoch)}"
+                    )
             self._matched.add(pair)
 
     def _check_everywhere(self, past: Past, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
@@ -229,7 +240,10 @@ class InvariantChecker:
             normal = _table(self.scope, past).ids_of(Standing.NORMAL)
             without = [local.node_id for local in nodes if local.node_id in normal and not _holds(local, entry)]
             if without:
-                raise Violation(f"invariant 10: {note.payloads} is reported while normal nodes {without} lack it")
+                raise Violation(
+                    f"invariant 10: the 3pc transactions {note.payloads} were reported as committed before the normal "
+                    f"members {without} had stored them"
+                )
 
 
 def _payloads(entry: Entry) -> tuple[bytes, ...]:

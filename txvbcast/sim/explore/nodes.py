@@ -85,7 +85,7 @@ class Durable:
         return attrs.evolve(self, entries=kept + write.entries, **numbers)
 
     def is_self_registered(self, node_id: int) -> bool:
-        """Return whether the log on this disk names this disk as the node's registered one.
+        """Return whether this disk is the node's registered disk, according to the log that it holds.
 
         For a replacement disk this is false until the cluster has re-admitted the node.
         """
@@ -108,7 +108,7 @@ class Durable:
         )
 
     def copy(self, disk_id: str) -> Durable:
-        """Return a copy of this disk with a new ID and a record of the original's ID."""
+        """Return a copy of this disk that has a new ID and remembers the ID of the original disk."""
         return attrs.evolve(self, disk_id=disk_id, was=renamed(self.was, self.disk_id))
 
 
@@ -117,7 +117,7 @@ Lost = tuple[tuple[int, Durable], ...]
 
 @attrs.frozen
 class NodeSummary:
-    """The properties of a running node that the invariant checks need, without decoding its state.
+    """A summary of a running node, so that the invariant checks need not decode the node's full state.
 
     :ivar term: the epoch in which the node is master, or 0 if it is not.
     :ivar opened: whether a majority has stored the log with which that epoch began.
@@ -165,7 +165,7 @@ class Packet:
 
 @attrs.frozen
 class Applied:
-    """An observation for the invariant checks: the node applied an entry."""
+    """A record that a node applied an entry, for the invariant checks."""
 
     entry: Entry
     skipped: bool
@@ -173,14 +173,14 @@ class Applied:
 
 @attrs.frozen
 class InstalledSnapshot:
-    """An observation for the invariant checks: the node restored a snapshot taken at ``seq``."""
+    """A record that a node restored a snapshot taken at ``seq``, for the invariant checks."""
 
     seq: int
 
 
 @attrs.frozen
 class ClientResult:
-    """An observation for the invariant checks: clients were told that these payloads committed at ``seq``.
+    """A record that a node reported these payloads as committed at ``seq``, for the invariant checks.
 
     If ``seq`` is None, they were reported as aborted.
     """
@@ -218,9 +218,9 @@ class StepOutcome:
 
     @property
     def complex(self) -> bool:
-        """Whether the event needs more handling than a state change and queued packets.
+        """Whether the event requires an invariant check, resets links or delivers packets immediately.
 
-        That is the case if it needs an invariant check, resets links or delivers packets immediately.
+        Any other event only changes the node's state and queues packets.
         """
         return self.notable or self.resets or bool(self.prompt)
 
@@ -429,9 +429,9 @@ class Locals:
         return number
 
     def begin(self, settled: bool) -> None:
-        """Switch between bringing up the cluster (``settled`` is false) and the actual search, and clear the cache.
+        """Enter the search phase if ``settled`` is true, or the cluster startup phase otherwise. Clear the cache.
 
-        The scope's rules for dropping messages or delivering them immediately apply only during the search.
+        The rules for dropping messages or delivering them immediately apply only in the search phase.
         """
         self.settled = settled
         self._outcomes.clear()
@@ -439,7 +439,7 @@ class Locals:
     # --- transitions -----------------------------------------------------------------------
 
     def outcome(self, number: int, event: Event | int) -> StepOutcome:
-        """Return the cached or computed result of an event in the node state with index ``number``.
+        """Return the result of applying ``event`` to the node state with index ``number``. Results are cached.
 
         An integer ``event`` is the index of a packet to deliver.
         """

@@ -119,7 +119,7 @@ class HeldDisk:
         self._enqueue(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
 
     def remember(self, record: PastAbsence) -> None:
-        """Discard the absence record, which does not affect the protocol."""
+        """Ignore a record of a past absence. Such records do not affect the protocol."""
 
     def _enqueue(self, operation: Persist | ReadLog, complete: Callable[[], None]) -> None:
         self.pending.append((operation, complete))
@@ -187,13 +187,13 @@ class ReplayNode:
         self.send(to, message)
 
     def drop_datagrams(self) -> None:
-        """Do nothing, because any datagram may still arrive late."""
+        """Ignore the request to discard queued datagrams. In a replay, any datagram may still arrive late."""
 
     def reset_links(self, reason: str) -> None:
-        """Do nothing, because the trace controls the links."""
+        """Ignore the request to reset peer connections. In a replay, only the trace opens and closes them."""
 
     def know(self, members: tuple[MemberLine, ...]) -> None:
-        """Do nothing, because the trace controls the links."""
+        """Ignore the new member list. In a replay, only the trace opens and closes peer connections."""
 
     # --- trace events ------------------------------------------------------------------------
 
@@ -344,7 +344,7 @@ class Replay:
         node_id, how, number = (line.node_id, *line.event[1:])
         another = another_disk(node_id, how, number, self.settled_disks[node_id], self._past.lost)
         if another is None:
-            raise TraceError(f"line {line.number}: node {node_id} has lost no disk")
+            raise TraceError(f"line {line.number}: cannot restore the disk of node {node_id}, which was never replaced")
         lost = (*self._past.lost, (node_id, self.durable[node_id]))
         self._past = attrs.evolve(self._past, lost=lost)
         self.durable[node_id] = another
@@ -387,7 +387,7 @@ class Replay:
         if node is None:
             return
         if node.error:
-            raise Violation(f"a node stops: {node.error}")
+            raise Violation(f"a node stopped with an error: {node.error}")
         notes, now = tuple(node.notes), node.local()
         node.notes.clear()
         self._past = self._checker.alone(self._past, was, now, notes)

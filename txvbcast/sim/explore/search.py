@@ -46,7 +46,7 @@ _SETTLE_MAX = 2000
 
 @attrs.frozen
 class Option:
-    """An action that a node can take in its current state, unless the scope's limit on such actions is used up.
+    """An action that the search may try in a node's current state, if the action's budget allows it.
 
     :ivar shift: the bit offset of the action's remaining count (its budget) in the global state, or None if the action
         is unlimited.
@@ -229,7 +229,7 @@ class Search:
                 self.locals.settled_disks = {local.node_id: local.durable for local in self.nodes(state)}
                 return (*state[: self._count], NO_PACKETS, state[-2], state[-1])
             state = self.apply(state, action)
-        raise Violation("the cluster does not settle")
+        raise Violation("the cluster did not settle before the search began")
 
     def _settling_action(self, state: State, delivered: set[int]) -> Action | None:
         for number in state[: self._count]:
@@ -250,7 +250,7 @@ class Search:
     # --- actions -------------------------------------------------------------------------------
 
     def apply(self, state: State, action: Action) -> State:
-        """Return the state after an action, without counting it against the scope's limit on such actions.
+        """Return the state that results from an action, without using up the action's budget.
 
         :raises Violation: if an invariant is violated afterwards.
         """
@@ -264,8 +264,9 @@ class Search:
         return self._act(state, int(action[1]), (action[0], *action[2:]))
 
     def _claim(self, state: State, node_id: int) -> State:
-        """Make a node start an election, by timing out the master on it and on as many other nodes as its pre-vote
-        needs.
+        """Make a node start an election.
+
+        The heartbeat timeout expires on that node, and on enough other nodes for its pre-vote to succeed.
         """
         before, recorded = state, len(self._recording or ())
         claimed = self._claimed(state, node_id)
@@ -360,7 +361,7 @@ class Search:
     def _check_invariants(self, past: int, nodes: Sequence[int], before: int, outcome: StepOutcome) -> int:
         """Check the invariants after a step, and return the index of the updated history variables (:class:`Past`)."""
         if outcome.error:
-            raise Violation(f"a node stops: {outcome.error}")
+            raise Violation(f"a node stopped with an error: {outcome.error}")
         states = self.locals.states
         was, now = states[before], states[outcome.to]
         key = (past, before, outcome)
@@ -434,7 +435,10 @@ class Search:
             yield Option(("end", me, change_id), ("end", change_id), _SHIFTS["ends"])
 
     def _deliveries_of(self, number: int, inbox: int) -> tuple[tuple[int, StepOutcome], ...]:
-        """Return the action index and outcome of each packet in a node's inbox whose delivery has an effect."""
+        """Return the possible deliveries from a node's inbox, as (action index, outcome) pairs.
+
+        Packets that would have no effect are left out.
+        """
         key = (number, inbox)
         found = self._deliveries.get(key)
         if found is None and self.locals.states[number].state is None:

@@ -53,7 +53,7 @@ _CODE = (types.FunctionType, types.MethodType)
 
 
 def quantised(relative_s: float, exact: bool = False) -> float:
-    """Round a time, given relative to the present, to the precision that can affect a replica's decisions.
+    """Round a relative time to the coarsest precision that leaves a replica's decisions unchanged.
 
     :param exact: round only times that are more than three timeouts ago.
     """
@@ -71,7 +71,7 @@ def quantised(relative_s: float, exact: bool = False) -> float:
 
 
 class _Value(int):
-    """The number of an interned immutable value."""
+    """An encoded immutable value, as its index in the :class:`InternTable`."""
 
 
 class _Dict(tuple[Any, ...]):
@@ -220,7 +220,7 @@ class RestorableReplica:
     # --- the fixed parts ---------------------------------------------------------------
 
     def _find_parts(self, thing: Any) -> None:
-        """Collect the mutable objects that make up a new replica, which it never replaces."""
+        """Recursively collect the mutable objects that make up the replica."""
         if id(thing) in self._indices:
             return
         self._indices[id(thing)] = len(self._parts)
@@ -232,7 +232,7 @@ class RestorableReplica:
                     self._find_parts(each)
 
     def _state_of(self, part: Any) -> tuple[str, ...]:
-        """Return the names of the fields of a replica component that can change and can affect its behaviour."""
+        """Return the names of the fields to encode for a replica component, omitting constant and diagnostic ones."""
         return tuple(
             name
             for name in _field_names(part)
@@ -357,7 +357,7 @@ class RestorableReplica:
 
 
 def _set_machine(holder: Any, at: _Machine) -> None:
-    """Recreate the Automat machine of ``holder`` in the state encoded in ``at``, reusing its existing core object."""
+    """Set the Automat state machine of ``holder`` to the state encoded in ``at``."""
     kind, state = at
     machine, states = _MACHINES[kind]
     holder.machine = machine(holder.core, states[state])
