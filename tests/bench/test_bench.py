@@ -574,7 +574,7 @@ class TargetTests(unittest.TestCase):
         found = TargetResults([measured(rate=rate, outstanding=64) for rate in (300.0, 130.0, 150.0)])
         found.rates += [measured("client", 100.0, outstanding=64, system=OTHER) for _ in range(3)]
         target = targets_of(found, ("rates",))[-1]
-        self.assertEqual((target.measured, target.bound, target.rounds), (1.5, 1.3, (3.0, 1.3, 1.5)))
+        self.assertEqual((target.measured, target.bound, target.rounds), (1.5, 0.9, (3.0, 1.3, 1.5)))
 
     def test_each_kind_of_absence_has_its_own_targets(self) -> None:
         found = TargetResults(costs=[cost(how=how, who=who) for how in absence.HOWS for who in absence.WHOS])

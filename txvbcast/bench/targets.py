@@ -44,8 +44,8 @@ from txvbcast.cli.tables import console, table
 OUTSTANDING = (ALONE, SOME, MOST)
 #: The system name under which the version given with ``--beside`` is reported.
 OTHER = "other version"
-#: Minimum throughput relative to the release at commit 639538e, by number of outstanding transactions.
-GAINS = {ALONE: 1.4, SOME: 1.3, MOST: 1.0}
+#: Minimum throughput relative to that version. A smaller difference cannot be told from noise.
+OTHER_RATIO_MIN = 0.9
 LOADS: tuple[float | None, ...] = (None, RATE_PER_S)
 ABSENCES = (("announced", "master"), ("announced", "follower"), ("unannounced", "master"))
 #: Number of times that the master is killed, and minimum number of times that a follower is frozen. Many repetitions
@@ -234,11 +234,11 @@ def _rate_targets(found: TargetResults) -> list[PerformanceTarget]:
             "via another node at 1024, times via the master", rates(OURS, "other", "broadcast"), ours[MOST], 0.7
         ),
     ]
-    for outstanding, gain in GAINS.items():
+    for outstanding in (ALONE, SOME, MOST):
         theirs = rates(OTHER, "master", "broadcast", outstanding)
         if theirs:
             figure = f"broadcast at {outstanding} outstanding, times the {OTHER}"
-            wanted.append(ratio_target(figure, ours[outstanding], theirs, gain))
+            wanted.append(ratio_target(figure, ours[outstanding], theirs, OTHER_RATIO_MIN))
     return wanted
 
 
