@@ -164,7 +164,7 @@ class VmwareAdapter:
             raise PlatformUnreachable("the host accepted the registration but returned no token")
         await self._in_thread(_save_token, self._token_path, reply.unique_token)
         log.info(
-            "registered with the host as {name!r}: notification timeout {wait_s} s, guaranteed: {guaranteed}",
+            "registered with the host as {name!r}: notification timeout {wait_s} s (timeout guaranteed: {guaranteed})",
             name=self._app_name,
             wait_s=reply.notification_timeout_in_sec,
             guaranteed=reply.guaranteed,

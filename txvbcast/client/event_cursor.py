@@ -37,9 +37,9 @@ class EventDetails(msgspec.Struct, frozen=True):
 class EventCursor:
     """The position of one subscriber in the event stream.
 
-    :ivar place: the position up to which events were delivered. Its ``life`` field (the node's incarnation) is empty
-        until the current node has confirmed the subscription.
-    :ivar since: the position from which the current node resumed the stream.
+    :ivar place: the position of the last delivered event. It names no node incarnation until the connected node has
+        confirmed the subscription.
+    :ivar since: the position at which the connected node resumed the stream. Later events do not change it.
     :ivar by_clock: whether duplicates must be detected by timestamp, because no log position was known at the last
         failover.
     :ivar reported_by: the node that reported the last delivered event.

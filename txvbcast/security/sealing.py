@@ -182,7 +182,7 @@ class Seals:
             allowed = f"{OVERHEAD_BYTES + 1} to {SEALED_BYTES_MAX}"
             raise RemoteProtocolError(f"sealed datagram is {len(datagram)} bytes; expected {allowed}")
         if not datagram.startswith(MAGIC):
-            raise RemoteProtocolError("datagram is not sealed: it does not start with VS")
+            raise RemoteProtocolError("datagram is not sealed: it lacks the magic bytes 'VS'")
         key_id = datagram[_KEY_ID_START:_NUMBER_START]
         opener = self._openers.get(key_id)
         if opener is None:

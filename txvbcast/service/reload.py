@@ -15,7 +15,8 @@ from txvbcast.service.running_node import trace_flights
 def reload_config(components: Components, started: Started | None) -> Reloaded:
     """Read the configuration file and the credentials again, and apply the settings that can change at run time.
 
-    :raises ConfigError: if they cannot be used, or would lock out a plaintext connection.  Nothing is changed then.
+    :raises ConfigError: if the files are invalid, or would lock out a connected plaintext member or client. The node
+        then keeps its current settings.
     """
     before = components.config
     on_disk = before if before.file is None else load(before.file)

@@ -21,8 +21,8 @@ class Reader:
     """A thread that serves log reads in order.
 
     :param connection: a connection to the database at ``path`` that is used only by this reader.
-    :param deliver: called in the reader's thread with the callback of each completed read.
-    :param fail: called in the reader's thread with an error that fails the store.
+    :param deliver: schedules a completed read's callback in the reactor thread. Called in the reader's thread.
+    :param fail: reports a fatal store error. Called in the reader's thread.
     """
 
     def __init__(
