@@ -39,7 +39,7 @@ class EventCursor:
 
     :ivar place: the position of the last delivered event. It names no node incarnation until the connected node has
         confirmed the subscription.
-    :ivar since: the position at which the connected node resumed the stream. Later events do not change it.
+    :ivar since: the position at which the connected node resumed the stream. Older events are duplicates.
     :ivar by_clock: whether duplicates must be detected by timestamp, because no log position was known at the last
         failover.
     :ivar reported_by: the node that reported the last delivered event.
