@@ -37,7 +37,7 @@ def permissions_page() -> str:
     ]
     clients = (
         "A key-value transaction requires `read` and `write` on the keys involved. Any other transaction requires "
-        "`write` on all keys. The [wire protocol](wire-protocol.md) describes the queries below."
+        "`write` on all keys. The [client protocol](../protocol/clients.md) describes the queries below."
     )
     for heading, about, found in (
         ("HTTP API", "The [HTTP API reference](http-api.md) describes these endpoints.", http),

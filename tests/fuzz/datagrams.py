@@ -38,7 +38,7 @@ _DEFAULTS_BYTES_MAX: Final = 64
 def wanted(data: bytes) -> type[Message] | None:
     """Return the message type that ``data`` must decode to, or None if its header must be rejected.
 
-    This follows ``docs/reference/wire-protocol.md``, independently of the decoder.
+    This follows ``docs/protocol/datagrams.md``, independently of the decoder.
     """
     if not HEADER_BYTES < len(data) <= DATAGRAM_BYTES_MAX:
         return None

@@ -47,7 +47,7 @@ REPORTED_MESSAGES_MAX: Final = 2
 
 @attrs.frozen
 class Stream:
-    """The frames in a byte stream according to ``docs/reference/wire-protocol.md``, independently of the decoder.
+    """The frames in a byte stream according to ``docs/protocol/framing.md``, independently of the decoder.
 
     :ivar frames: the type number and body of each complete frame.
     :ivar ends: the offset at which each frame ends.

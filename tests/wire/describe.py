@@ -1,4 +1,4 @@
-"""Generate the tables of ``docs/reference/wire-protocol.md`` from the message classes and their docstrings."""
+"""Generate the tables of ``docs/protocol/messages.md`` from the message classes and their docstrings."""
 
 from __future__ import annotations
 
@@ -99,7 +99,9 @@ def _shape(hint: Any) -> str:
         return f"int {limits.ge} to {'2^63-1' if limits.le == U64_MAX else limits.le}"
     if hint in _PLAIN:
         return _PLAIN[hint]
-    kind = "str" if issubclass(hint, enum.Enum) else "map"
+    if issubclass(hint, enum.Enum):
+        return f"str {_link(hint)}"
+    kind = "tuple" if hint.__struct_config__.array_like else "map"
     return f"{kind} {_link(hint)}"
 
 

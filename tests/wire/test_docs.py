@@ -1,6 +1,6 @@
-"""Check that ``docs/reference/wire-protocol.md`` matches the code.
+"""Check that the specification in ``docs/protocol/`` matches the code.
 
-``TXVBCAST_REWRITE_DOCS=1`` regenerates its tables.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates the tables of ``messages.md``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import OPCODES
 
-PAGE = ROOT / "docs" / "reference/wire-protocol.md"
+FOLDER = ROOT / "docs" / "protocol"
+PAGE = FOLDER / "messages.md"
 END = "<!-- generated: end -->\n"
 
 #: The marker before each generated section, and the function that generates it.
@@ -80,6 +81,7 @@ class PageTests(unittest.TestCase):
             "| `flight` | map [FlightId](#flightid) or nil | nil |",
             "| `refused` | array of map [Refusal](#refusal) | [] |",
             "| `mode` | str [Mode](#mode) | required |",
+            "| `times` | array of tuple [LeaseTime](#leasetime) | required |",
             "| `sticky` | bool | false |",
             '| `source` | str | "self" |',
             '`"broadcast"`, `"2pc"`, `"3pc"`',
@@ -87,11 +89,13 @@ class PageTests(unittest.TestCase):
             self.assertIn(row, tables)
 
     def test_annotated_examples_match_encoded_messages(self) -> None:
-        blocks = re.findall(r"```\n(00 .*?)```", self.page, re.DOTALL)
+        pages = (FOLDER / "framing.md").read_text() + (FOLDER / "clients.md").read_text()
+        blocks = re.findall(r"```\n(00 .*?)```", pages, re.DOTALL)
         found = [bytes.fromhex("".join(re.split(r"  +", line)[0] for line in block.splitlines())) for block in blocks]
         self.assertEqual(found, [codec.encode_frame(TYPICAL["Stored"]), codec.encode_frame(CLIENT_TYPICAL["Leaving"])])
 
     def test_limits_sizes_and_digest_match_code(self) -> None:
+        text = " ".join(word for page in sorted(FOLDER.glob("*.md")) for word in page.read_text().split())
         for words in (
             f"1 to {FRAME_BYTES_MAX} ",
             f"at most {DATAGRAM_BYTES_MAX} bytes",
@@ -107,4 +111,4 @@ class PageTests(unittest.TestCase):
             f"{queries.KEYS_MAX} keys",
             f"{queries.SUBSCRIBERS_MAX} subscriptions",
         ):
-            self.assertIn(words, self.page)
+            self.assertIn(words, text)

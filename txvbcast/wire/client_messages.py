@@ -4,7 +4,7 @@ A client numbers its **batches** (of transactions) and its **queries** (all othe
 numbers increase, and are never reused on a connection. Across connections and nodes, a transaction is identified by
 (session, number); see :class:`txvbcast.wire.labels.Request`.
 
-The docstrings of the classes generate the tables in ``docs/reference/wire-protocol.md``.
+The docstrings of the classes generate the tables in ``docs/protocol/messages.md``.
 """
 
 from __future__ import annotations

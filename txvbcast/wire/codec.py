@@ -1,6 +1,6 @@
 """Encode and decode the frames of TCP connections, and the stored form of log entries.
 
-A frame is a 12-byte header and a body. See ``docs/reference/wire-protocol.md`` for the layout.
+A frame is a 12-byte header and a body. See ``docs/protocol/framing.md`` for the layout.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Field names end with their unit. A ``seq`` is a log position (Raft's log index), counted from 1, where 0 means none. An
 ``epoch`` (Raft's term) is a number from :func:`txvbcast.core.epochs.pair`.
 
-``docs/design/replication.md`` describes the protocol. The docstrings of the classes generate the tables in
-``docs/reference/wire-protocol.md``.
+``docs/protocol/README.md`` specifies the protocol. The docstrings of the classes generate the tables in
+``docs/protocol/messages.md``.
 """
 
 from __future__ import annotations
