@@ -42,6 +42,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "doctor": ("txvbcast.cli.doctor", "doctor"),
     "check-corruption": ("txvbcast.cli.check_corruption", "check_corruption"),
     "support": ("txvbcast.cli.support", "support"),
+    "conformance": ("txvbcast.cli.conformance", "conformance"),
     "bench": ("txvbcast.bench.command", "bench"),
 }
 

@@ -1,0 +1,23 @@
+"""The check that precedes all cases: the program starts, listens, and states its feature level in a Hello."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+
+from txvbcast.conformance.cluster import Cluster
+from txvbcast.conformance.loop import Violation
+from txvbcast.conformance.results import Evidence
+from txvbcast.conformance.target import Target
+
+
+@functools.cache
+def check_startup(target: Target) -> int | Evidence:
+    """Start the program once, and return its feature level, or the evidence that it cannot be tested."""
+    with contextlib.closing(Cluster(target)) as cluster:
+        try:
+            cluster.start()
+            cluster[1].connect()
+        except Violation as error:
+            return Evidence.collect(error, cluster)
+        return cluster.hello.level
