@@ -146,7 +146,9 @@ class Member(Follower):
     def wait_stored(self) -> None:
         """Wait until the node has acknowledged this master's whole log."""
         last = self.log.last
-        self._loop.wait_until(f"Stored(epoch={self.epoch}, seq={last}) at {self.name}", lambda: self.node_stored >= last)
+        self._loop.wait_until(
+            f"Stored(epoch={self.epoch}, seq={last}) at {self.name}", lambda: self.node_stored >= last
+        )
 
     def standing_entry(self, node_id: int, standing: m.Standing, **changes: Any) -> m.StandingEntry:
         """Return an entry that sets a member's standing, and keeps the rest of its row unless ``changes`` differ."""

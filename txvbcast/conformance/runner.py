@@ -53,7 +53,7 @@ def run_cases(
     raises.
     """
     started_s = time.monotonic()
-    level = check_startup(target)
+    level = target.level or check_startup(target)
     if isinstance(level, Evidence):
         duration_s = time.monotonic() - started_s
         return Run(target, (Result(STARTUP, STARTUP, (), Outcome.FAILED, round(duration_s, 3), level),), duration_s)

@@ -1,0 +1,43 @@
+"""This version of the node, and the last release, pass the conformance suite."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests.cluster.test_upgrade import WITHOUT_CHAIN, unpack_earlier
+from tests.tiers import extended
+from txvbcast.conformance.catalog import all_cases
+from txvbcast.conformance.report import to_text
+from txvbcast.conformance.requirements import SECTIONS, load_requirements
+from txvbcast.conformance.results import Outcome
+from txvbcast.conformance.runner import run_cases
+from txvbcast.conformance.target import DEFAULT_COMMAND, Target
+
+#: The cases that the release fails, by their full names, each with the bug that has been fixed since.
+RELEASE_FAULTS: dict[str, str] = {}
+
+
+class SampleTests(unittest.SynchronousTestCase):
+    def test_first_case_of_each_section_passes(self) -> None:
+        first = {case.section: case for case in reversed(all_cases())}
+        run = run_cases(Target(), list(first.values()))
+        self.assertEqual(len(run.having(Outcome.PASSED)), len(first), to_text(run))
+        self.assertEqual([section for section in SECTIONS if section not in first], [])
+
+
+@extended
+class WholeSuiteTests(unittest.SynchronousTestCase):
+    def test_this_version_passes_every_case_and_skips_none(self) -> None:
+        run = run_cases(Target(), all_cases(), jobs=2)
+        self.assertEqual(len(run.having(Outcome.PASSED)), len(all_cases()), to_text(run))
+
+    def test_release_fails_only_for_known_faults_and_skips_only_later_feature_levels(self) -> None:
+        code = Path(self.mktemp()).absolute()
+        unpack_earlier(code, WITHOUT_CHAIN)
+        run = run_cases(Target(("env", f"PYTHONPATH={code}", *DEFAULT_COMMAND)), all_cases(), jobs=2)
+        self.assertEqual(run.target.level, 7, to_text(run))
+        self.assertEqual({result.case for result in run.having(Outcome.FAILED)}, set(RELEASE_FAULTS), to_text(run))
+        for result in run.having(Outcome.SKIPPED):
+            self.assertGreater(max(load_requirements()[name].level for name in result.requirements), 7, result.case)
