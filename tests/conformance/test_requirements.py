@@ -64,7 +64,7 @@ class CoverageTests(unittest.SynchronousTestCase):
         for requirement in load_requirements().values():
             if requirement.covered_by:
                 self.assertTrue(requirement.covered_by.startswith("tests."), requirement.id)
-                self.assertEqual(namedAny(requirement.covered_by).__name__.split(".")[-1], _last(requirement))
+                self.assertTrue(requirement.covered_by.endswith(namedAny(requirement.covered_by).__name__))
 
     def test_every_case_names_only_existing_requirements_and_at_least_one(self) -> None:
         known = load_requirements().keys()
@@ -73,7 +73,3 @@ class CoverageTests(unittest.SynchronousTestCase):
     def test_every_module_of_cases_belongs_to_a_section(self) -> None:
         modules = {path.stem for path in (ROOT / "txvbcast" / "conformance").glob("test_*.py")}
         self.assertEqual(modules - set(map(module_of, SECTIONS)), set())
-
-
-def _last(requirement: Requirement) -> str:
-    return requirement.covered_by.rpartition(".")[2]

@@ -247,8 +247,8 @@ class Member(Follower):
         self._unconfirmed = absence = (message.incarnation, message.change_id)
         if absence > self._node_row.absence:
             voter = self._node_row.voter and self._has_quorum_without_node()
-            details = (message.kind, message.expected_ms, message.source)
-            self.order(m.StandingEntry(message.member, m.Standing.INACTIVE, voter, *absence, *details))
+            entry = m.StandingEntry(message.member, m.Standing.INACTIVE, voter, *absence)
+            self.order(replace(entry, kind=message.kind, expected_ms=message.expected_ms, source=message.source))
 
     def _on_resumed(self, message: m.Resumed) -> None:
         row, absence = self._node_row, (message.incarnation, message.change_id)

@@ -30,7 +30,7 @@ def run_case(case: Case) -> Result:
     for _, reason in report.skips:
         outcome, evidence = Outcome.SKIPPED, Evidence(str(reason))
     for _, failure in (*report.errors, *report.failures):
-        outcome, evidence = Outcome.FAILED, test.evidence or Evidence(printable(failure.getTraceback()))
+        outcome, evidence = Outcome.FAILED, test.evidence or Evidence(printable(str(failure)))
     return case.result(outcome, evidence, time.monotonic() - started_s)
 
 
