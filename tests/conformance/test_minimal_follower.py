@@ -1,0 +1,215 @@
+"""Tests of ``examples/minimal_follower.py``, which runs as the third member beside two real nodes."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import json
+import shutil
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import yaml
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
+from tests.tiers import extended
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster
+from txvbcast.store.sqlite import dump
+from txvbcast.wire.messages import Entry
+
+EXAMPLE = ROOT / "examples" / "minimal_follower.py"
+MODES = ("broadcast", "2pc", "3pc")
+#: An adapter command that reports one VM change while the file ``change`` exists, and writes the response to ``go``.
+REPORTER = """
+import json, os, select, sys
+from pathlib import Path
+
+def wait_until(exists):
+    while Path("change").exists() != exists:
+        if select.select([0], [], [], 0.02)[0] and not os.read(0, 4096):
+            sys.exit()
+
+wait_until(True)
+begin = {"event": "begin", "id": "a", "kind": "snapshot", "facts": {"expected_s": 90}, "holdable": True, "hold": "1m"}
+print(json.dumps(begin), flush=True)
+Path("go.new").write_text(input())
+Path("go.new").rename("go")
+wait_until(False)
+print(json.dumps({"event": "end", "id": "a"}), flush=True)
+sys.stdin.read()
+"""
+
+
+class ProgramTests(unittest.SynchronousTestCase):
+    """The example's imports, and its errors for a configuration that it cannot use."""
+
+    def test_example_imports_only_the_standard_library_msgspec_and_yaml(self) -> None:
+        nodes = list(ast.walk(ast.parse(EXAMPLE.read_text())))
+        modules = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+        modules += [node.module or "." for node in nodes if isinstance(node, ast.ImportFrom)]
+        packages = {module.partition(".")[0] for module in modules}
+        self.assertEqual(packages - sys.stdlib_module_names, {"msgspec", "yaml"})
+
+    @extended
+    def test_bad_configuration_exits_with_status_2_and_names_the_key(self) -> None:
+        valid = {
+            "cluster": {"id": "c", "name": "c"},
+            "node": {"id": 2},
+            "listen": {"peer": "127.0.0.1:8420"},
+            "members": [{"id": k, "name": f"node{k}", "peer": f"127.0.0.1:84{k}0"} for k in (1, 2)],
+            "data_dir": "data",
+        }
+        path = Path(self.mktemp())
+        for change, expected in [
+            ({"cluster": None}, "cluster.id is missing"),
+            ({"node": {"id": 1}}, "node.id (1) is the highest"),
+            ({"listen": {"peer": "8420"}}, "listen.peer: '8420' is not an address"),
+            ({"heartbeat": {"timeout": "soon"}}, "heartbeat.timeout: 'soon' is not a duration"),
+            ({"adapters": [{"plugin": "command", "options": {}}]}, "adapters: Object missing required field `argv`"),
+        ]:
+            path.write_text(yaml.safe_dump(valid | change))
+            command = [sys.executable, str(EXAMPLE), "--config", str(path)]
+            done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
+            self.assertEqual((done.returncode, len(done.stderr.splitlines())), (2, 1), done.stderr)
+            self.assertIn(expected, done.stderr)
+
+
+class ThirdMemberTests(unittest.SynchronousTestCase):
+    """Nodes 1 and 2 are real nodes, and node 3 is the example. Each test starts with a bootstrap."""
+
+    def setUp(self) -> None:
+        self.cluster = LocalCluster(Path(self.mktemp()).absolute())
+        self.addCleanup(self.cluster.stop)
+        tolerate_stalls(self.cluster)
+        node = self.cluster[3]
+        adapter = {"plugin": "command", "options": {"argv": [sys.executable, "-c", REPORTER]}}
+        with node.config.open("a") as config:
+            config.write(f"adapters: {json.dumps([adapter])}\n")
+        words = (str(EXAMPLE), "--config", str(node.config))
+        self.follower = ProgramNode(3, node.config, node.data_dir, node.log, node.api, words=words)
+        self.cluster.nodes[3] = self.follower
+        self.count = 0
+        for each in self.cluster.nodes.values():
+            each.start()
+        self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
+
+    def wait_for(self, node_id: int, master: int, standings: dict[int, str]) -> None:
+        """Wait until a real node is normal, and reports this master and these standings."""
+
+        def is_reached() -> bool:
+            status = self.cluster[node_id].status()
+            if status is None or (status["master"], status["state"]) != (master, "normal"):
+                return False
+            return standings.items() <= {row["node_id"]: row["standing"] for row in status["members"]}.items()
+
+        self.cluster.wait(f"node {master} is master, with {standings}", is_reached, interval_s=POLL_INTERVAL_S)
+
+    def put(self, node_id: int, mode: str = "broadcast") -> dict[str, Any]:
+        """Commit a transaction that writes a new key, and return the response."""
+        self.count += 1
+        payload = msgspec.msgpack.encode(["put", f"key{self.count}", b"value", None])
+        body = {"rm": "kv", "payload_b64": msgspec.to_builtins(payload), "mode": mode, "timeout_ms": 20_000}
+        return self.cluster[node_id].api.send("POST", "/v1/tx", body=body, wait_s=TIMEOUT_S).to_json()
+
+    def keys(self, node_id: int) -> set[str]:
+        """Return the keys of a linearizable listing."""
+        return {item["key"] for item in self.cluster[node_id].api.get("/v1/kv", {"prefix": ""}).to_json()["items"]}
+
+    def assert_follower_has_log_of(self, node_id: int) -> None:
+        """Commit a ``3pc`` transaction, stop the follower, and compare the two logs up to that transaction."""
+        seq = self.put(node_id, "3pc")["seq"]
+        process = self.follower.process
+        self.follower.stop()
+        self.assertEqual(process.returncode, 0)
+        with contextlib.closing(sqlite3.connect(self.follower.data_dir / "follower.sqlite3")) as database:
+            rows = database.execute("SELECT entry FROM log WHERE seq <= ? ORDER BY seq", (seq,)).fetchall()
+        entries = [msgspec.msgpack.decode(row[0], type=Entry) for row in rows]
+        self.assertEqual(entries, list(dump(self.cluster[node_id].data_dir))[:seq])
+        for text in ("Traceback", "differs", "lacks"):
+            self.assertNotIn(text, self.follower.log.read_text())
+
+    def test_follower_stores_transactions_of_every_mode_and_coordinator(self) -> None:
+        self.wait_for(2, master=1, standings={2: "normal"})
+        for mode in MODES:
+            for coordinator in (1, 2):
+                self.put(coordinator, mode)
+        self.assert_follower_has_log_of(1)
+
+    @extended
+    def test_follower_makes_the_quorum_when_a_real_node_is_killed(self) -> None:
+        self.cluster[2].kill()
+        self.wait_for(1, master=1, standings={2: "failed", 3: "normal"})
+        for mode in MODES:
+            self.put(1, mode)
+        self.assertEqual(self.keys(1), {"key1", "key2", "key3"})
+        self.assert_follower_has_log_of(1)
+
+    @extended
+    def test_follower_elects_a_new_master_and_follows_the_handback(self) -> None:
+        self.put(1, "3pc")
+        self.cluster[1].kill()
+        self.wait_for(2, master=2, standings={1: "failed", 3: "normal"})
+        self.put(2, "2pc")
+        self.cluster[1].start()
+        self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
+        self.assert_follower_has_log_of(1)
+
+    @extended
+    def test_candidate_fetches_the_entries_that_only_the_restarted_follower_has(self) -> None:
+        self.put(1, "3pc")
+        self.cluster[2].kill()
+        for _ in range(70):  # more than one ENTRIES holds
+            self.put(1)
+        self.follower.kill()
+        self.cluster[1].kill()
+        self.follower.start()
+        self.cluster[2].start()
+        self.wait_for(2, master=2, standings={1: "failed", 2: "normal", 3: "normal"})
+        self.assertEqual(len(self.keys(2)), 71)
+        self.assert_follower_has_log_of(2)
+
+    @extended
+    def test_follower_announces_an_absence_and_catches_up(self) -> None:
+        change, go = self.follower.config.with_name("change"), self.follower.config.with_name("go")
+        change.touch()
+        self.cluster.wait("the change may proceed", go.exists)
+        self.assertEqual(json.loads(go.read_text()), {"event": "go", "id": "a", "confirmed": True, "unsafe": ""})
+        self.follower.freeze()
+        for mode in MODES:
+            self.put(1, mode)
+        self.wait_for(1, master=1, standings={3: "inactive"})
+        self.follower.thaw()
+        change.unlink()
+        self.wait_for(1, master=1, standings={3: "normal"})
+        self.assert_follower_has_log_of(1)
+        standings = [entry.standing for entry in dump(self.cluster[1].data_dir) if entry.standing is not None]
+        absence = [each.standing.value for each in standings if (each.node_id, each.change_id) == (3, 1)]
+        self.assertEqual(absence, ["inactive", "catching_up", "normal"])
+
+    @extended
+    def test_killed_follower_returns_with_the_entries_that_it_missed(self) -> None:
+        self.put(1, "3pc")
+        self.follower.kill()
+        self.wait_for(1, master=1, standings={3: "failed"})
+        for mode in MODES:
+            self.put(1, mode)
+        self.follower.start()
+        self.wait_for(1, master=1, standings={3: "normal"})
+        self.assert_follower_has_log_of(1)
+
+    @extended
+    def test_follower_with_an_empty_data_directory_is_admitted_again(self) -> None:
+        self.put(1, "3pc")
+        self.follower.kill()
+        self.wait_for(1, master=1, standings={3: "failed"})
+        shutil.rmtree(self.follower.data_dir)
+        self.follower.start()
+        self.wait_for(1, master=1, standings={3: "normal"})
+        self.cluster[2].kill()
+        self.assert_follower_has_log_of(1)
