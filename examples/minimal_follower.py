@@ -129,7 +129,10 @@ def decode(number: int, body: bytes) -> tuple[str, Map]:
 
 
 def frame(name: str, /, **message: Any) -> bytes:
-    body = msgpack.encode(message, order="sorted")
+    try:
+        body = msgpack.encode(message, order="sorted")  # FRAME-6
+    except TypeError:  # an unknown field that is passed on has keys that cannot be sorted
+        body = msgpack.encode(message)
     header = struct.pack(">IBBH", len(body), 1, TYPES[name], 0)
     return header + struct.pack(">I", zlib.crc32(header + body)) + body
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import json
+import shlex
 import shutil
 import sqlite3
 import subprocess
@@ -78,6 +79,19 @@ class ProgramTests(unittest.SynchronousTestCase):
             done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
             self.assertEqual((done.returncode, len(done.stderr.splitlines())), (2, 1), done.stderr)
             self.assertIn(expected, done.stderr)
+
+
+class ProfileTests(unittest.SynchronousTestCase):
+    """The conformance suite, with the example as the program under test."""
+
+    @extended
+    def test_example_passes_the_whole_follower_profile(self) -> None:
+        program = shlex.join([sys.executable, str(EXAMPLE), "--config", "{config}"])
+        vbcast = [sys.executable, "-c", "from txvbcast.cli.main import main; main()"]
+        command = [*vbcast, "conformance", "--profile", "follower", "--command", program]
+        done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=300)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        self.assertRegex(done.stdout, r"[1-9]\d* passed")
 
 
 class ThirdMemberTests(unittest.SynchronousTestCase):
