@@ -160,6 +160,16 @@ class Follower(Peer):
         log = self.log
         self.send(m.Resumed(self.id, self.incarnation, self.change_id, log.epoch, log.last, log.committed))
 
+    def restart(self) -> None:
+        """Become a new process with the same disk and log, and wait until the node has accepted its link."""
+        self.disconnect()
+        self.incarnation += 1
+        self._start = secrets.randbits(48) + 1
+        self.change_id = self._flights = 0
+        self.clear()
+        self.connect()
+        self.sync()
+
     # --- automatic behaviour -----------------------------------------------------------
 
     def _on_link(self) -> None:
