@@ -1,0 +1,37 @@
+"""Nodes that violate ``absences.md``."""
+
+from tests.conformance.wrong import WrongNode
+
+WRONG = (
+    WrongNode(
+        name="waits_for_the_vote_of_an_inactive_member",
+        case="test_coordinator_does_not_wait_for_a_member_between_its_announcement_and_its_return",
+        module="txvbcast.core.coordinator",
+        old="self.absent_s[peer] = self.context.now_s if announced else None",
+        new="if not announced:\n            self.absent_s[peer] = None",
+    ),
+    WrongNode(
+        name="does_not_extend_the_heartbeat_timeout",
+        case="test_figure_5_timeouts_change_for_an_inactive_member_and_are_reset_when_it_is_normal",
+        module="txvbcast.core.member_monitor",
+        old="if peer.deadline_s is not None and self.context.now_s < peer.deadline_s:",
+        new="if False:",
+    ),
+    WrongNode(
+        name="reports_normal_while_catching_up",
+        case="test_figure_4_node_announces_a_change_catches_up_and_reports_that_it_is_normal",
+        module="txvbcast.core.absence",
+        old="self.context.send_others(self._resumed())",
+        new=(
+            "self.context.send_others(self._resumed())\n"
+            "            self.context.send_others(Normal(self.context.me, *self._key))"
+        ),
+    ),
+    WrongNode(
+        name="answers_every_repeated_heartbeat_with_resumed",
+        case="test_heartbeat_that_marks_the_node_absent_is_answered_with_resumed_once_per_beat",
+        module="txvbcast.core.absence",
+        old="if (heartbeat.epoch, heartbeat.beat) != self._answered:",
+        new="if True:",
+    ),
+)

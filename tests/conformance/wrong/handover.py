@@ -1,0 +1,27 @@
+"""Nodes that violate ``handover.md``."""
+
+from tests.conformance.wrong import WrongNode
+
+WRONG = (
+    WrongNode(
+        name="hands_back_before_the_delay",
+        case="test_handback_to_the_lowest_member_waits_for_all_members_and_then_for_the_delay",
+        module="txvbcast.core.election",
+        old="self.context.config.master.handback_delay_s + pause_s",
+        new="pause_s",
+    ),
+    WrongNode(
+        name="hands_back_while_a_member_is_absent",
+        case="test_handback_to_the_lowest_member_waits_for_all_members_and_then_for_the_delay",
+        module="txvbcast.core.election",
+        old="lower = self._returned_lower()",
+        new="lower = self.successor()",
+    ),
+    WrongNode(
+        name="hands_over_before_the_successor_has_the_log",
+        case="test_master_records_its_absence_and_hands_over_once_the_successor_has_its_log",
+        module="txvbcast.core.election",
+        old="held = min(term.stored.get(plan.to, -1), self.journal.stored)",
+        new="held = self.journal.stored",
+    ),
+)

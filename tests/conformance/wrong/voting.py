@@ -1,0 +1,34 @@
+"""Nodes that violate ``voting.md``."""
+
+from tests.conformance.wrong import WrongNode
+
+WRONG = (
+    WrongNode(
+        name="votes_before_it_has_applied_what_the_coordinator_saw",
+        case="test_node_votes_on_voted_flights_once_it_has_applied_what_the_coordinator_saw",
+        module="txvbcast.core.participant",
+        old="if self.journal.applied >= held.core.flight.seen:",
+        new="if True:",
+    ),
+    WrongNode(
+        name="decides_with_a_vote_missing",
+        case="test_decision_waits_for_all_votes_and_lists_the_transactions_that_none_rejected",
+        module="txvbcast.core.flight_machines",
+        old="elif not core.waiting:",
+        new="elif len(core.waiting) <= 1:",
+    ),
+    WrongNode(
+        name="reports_3pc_like_2pc",
+        case="test_only_a_3pc_result_waits_until_every_normal_member_has_the_entry",
+        module="txvbcast.core.coordinator",
+        old="if mine.core.flight.mode is Mode.THREE_PHASE:",
+        new="if False:",
+    ),
+    WrongNode(
+        name="keeps_a_withdrawn_flight_prepared",
+        case="test_withdrawn_or_fenced_flight_no_longer_blocks_its_key",
+        module="txvbcast.core.participant",
+        old="if withdraw.seq > self.journal.applied:",
+        new="if True:",
+    ),
+)
