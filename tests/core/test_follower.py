@@ -10,7 +10,7 @@ from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, FetchServer
 from txvbcast.core.context import TICK, TURN
-from txvbcast.core.effects import Apply, DropDatagrams, Effect, Persist, Prepare, ReadLog, Send, SetTimer
+from txvbcast.core.effects import Apply, DropDatagrams, Effect, Persist, Prepare, ReadLog, Release, Send, SetTimer
 from txvbcast.core.inputs import (
     Identity,
     Input,
@@ -48,6 +48,7 @@ from txvbcast.wire.messages import (
     StandingEntry,
     Start,
     Stored,
+    Withdraw,
 )
 
 FIRST = epochs.pair(1, 1)
@@ -386,6 +387,13 @@ class FollowerTests(unittest.SynchronousTestCase):
         voted = Flight(FlightId(1, 1, 2), Mode.TWO_PHASE, 0, 1, (b"x",), seen=1)
         self.assertNotIn(Prepare(voted), self.receive(1, Propose(voted)))
         self.assertIn(Prepare(voted), self.receive(1, Committed(FIRST, 1, 0)))
+
+    def test_only_the_origin_can_withdraw_a_flight(self) -> None:
+        self.replica.own.machine.marked_normal()
+        voted = Flight(FlightId(1, 1, 1), Mode.TWO_PHASE, 0, 1, (b"x",))
+        self.assertIn(Prepare(voted), self.receive(1, Propose(voted)))
+        self.assertNotIn(Release, map(type, self.receive(3, Withdraw(voted.id, 0))))
+        self.assertIn(Release, map(type, self.receive(1, Withdraw(voted.id, 0))))
 
 
 class FetchServerTests(unittest.SynchronousTestCase):

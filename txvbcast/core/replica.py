@@ -197,7 +197,7 @@ class Replica:
             messages.Order: self._on_order,
             messages.Stored: self._on_stored,
             messages.Committed: self._on_committed,
-            messages.Withdraw: lambda peer, message: self.proposals.on_withdraw(message),
+            messages.Withdraw: self._on_withdraw,
             messages.AskFlight: self._on_ask_flight,
             messages.Suspect: self._on_suspect,
             messages.Forward: self._on_forward,
@@ -602,6 +602,10 @@ class Replica:
     def _on_ask_flight(self, peer: int, message: messages.AskFlight) -> None:
         if self.disks.is_self_registered:  # a new disk does not know what the previous one proposed
             self.submissions.on_ask(peer, message.flight)
+
+    def _on_withdraw(self, peer: int, message: messages.Withdraw) -> None:
+        if message.flight.origin == peer:
+            self.proposals.on_withdraw(message)
 
     def _on_decide(self, peer: int, message: messages.Decide) -> None:
         if self.term is not None and message.flight.origin == peer:
