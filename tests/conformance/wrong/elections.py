@@ -24,8 +24,8 @@ WRONG = (
         name="forgets_its_promise_in_a_crash",
         case="test_inactive_node_without_a_vote_grants_a_claim_and_keeps_its_promise_through_a_crash",
         module="txvbcast.core.journal",
-        old="self.promised = stored.promised_epoch",
-        new="self.promised = stored.log_epoch",
+        old="self._persist(promised_epoch=epoch)",
+        new="self._persist()",
     ),
     WrongNode(
         name="prefers_the_longest_log",
