@@ -16,7 +16,17 @@ from txvbcast.conformance.runner import run_cases
 from txvbcast.conformance.target import DEFAULT_COMMAND, Target
 
 #: The cases that the release fails, by their full names, each with the bug that has been fixed since.
-RELEASE_FAULTS: dict[str, str] = {}
+RELEASE_FAULTS: dict[str, str] = {
+    "test_catch_up.AdoptionTests.test_log_that_ends_before_a_committed_entry_is_not_adopted": (
+        "it acknowledges the log of a new master that ends before its own committed entries"
+    ),
+    "test_catch_up.AdoptionTests.test_log_with_another_epoch_at_a_committed_seq_is_not_adopted": (
+        "it acknowledges the log of a new master that differs in a committed entry"
+    ),
+    "test_voting.ParticipantTests.test_withdraw_from_another_member_than_the_origin_is_ignored": (
+        "it accepts a WITHDRAW from any member"
+    ),
+}
 
 
 class SampleTests(unittest.SynchronousTestCase):

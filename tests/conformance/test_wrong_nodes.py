@@ -20,6 +20,8 @@ from txvbcast.wire.messages import LEVEL
 ALL = [(section, wrong) for section in SECTIONS for wrong in wrong_nodes(section)]
 #: Many wrong nodes fail by never sending a message, and this is how long each of them takes.
 TIMEOUT_S = 5.0
+#: A stall can hide a message that is too early or forbidden, because the cases only ever err towards passing.
+ATTEMPTS = 3
 
 
 class TableTests(unittest.SynchronousTestCase):
@@ -46,7 +48,11 @@ class DetectionTests(unittest.SynchronousTestCase):
 
 def _make_test(wrong: WrongNode) -> Callable[[DetectionTests], None]:
     def test(self: DetectionTests) -> None:
-        (result,) = run_cases(Target(wrong.command, timeout_s=TIMEOUT_S, level=LEVEL), select([wrong.case])).results
+        target = Target(wrong.command, timeout_s=TIMEOUT_S, level=LEVEL)
+        for _ in range(ATTEMPTS):
+            (result,) = run_cases(target, select([wrong.case])).results
+            if result.outcome is not Outcome.PASSED:
+                break
         self.assertIs(result.outcome, Outcome.FAILED)
         # A node that does not even reach the starting point, or a bug in the case, would prove nothing.
         evidence = result.evidence
