@@ -25,6 +25,7 @@ from txvbcast.wire.kv_operations import (
     DeleteRangeOp,
     ExpireLeases,
     GrantLease,
+    LeaseCheckpoint,
     PutOp,
     RangeOp,
     Relation,
@@ -32,10 +33,11 @@ from txvbcast.wire.kv_operations import (
     Target,
     Txn,
     TxnCommand,
+    UpdateLeases,
     decode_outcome,
     encode_command,
 )
-from txvbcast.wire.messages import LEVEL, MEMBERS_LEVEL, Mode
+from txvbcast.wire.messages import KV_LIMITS_LEVEL, LEVEL, MEMBERS_LEVEL, Mode
 
 EPOCH = 65537
 #: Keys that are likely to collide: prefixes of each other, invalid UTF-8, and the lowest and highest bytes.
@@ -327,10 +329,42 @@ class LeaseTests(StoreCase):
         self.assertEqual((ended, sorted(self.contents())), ([("a", revision), ("b", revision)], [b"stays"]))
         self.assertEqual(self.do(RevokeLease(7)).failure, CommandFailure.NO_SUCH_LEASE)
 
+    def test_update_does_not_affect_a_later_lease_with_the_same_id(self) -> None:
+        for command in (GrantLease(7, 20), GrantLease(8, 20), RevokeLease(7), GrantLease(7, 60)):
+            self.do(command)
+        self.kv = self.restarted()
+        self.do(UpdateLeases(EPOCH, 0, 2, expired=(7, 8), checkpoints=((7, LeaseCheckpoint(5, 0)),)))
+        self.assertEqual((self.kv.lease_times(), self.kv.store.checkpoints.now), ({7: 60}, {}))
+
+    def test_delayed_duplicate_does_not_restore_a_cleared_checkpoint(self) -> None:
+        checkpoint = UpdateLeases(EPOCH, 0, 1, checkpoints=((7, LeaseCheckpoint(5, 1)),))
+        self.do(GrantLease(7, 20))
+        self.do(checkpoint)
+        self.kv = self.restarted()
+        self.assertEqual(self.kv.store.checkpoints.now, {"7": LeaseCheckpoint(5, 1)})
+        self.do(UpdateLeases(EPOCH, 1, 1, cleared=(7,)))
+        self.do(checkpoint)
+        self.assertEqual(self.kv.store.checkpoints.now, {})
+
+    def test_revision_jump_discards_checkpoints(self) -> None:
+        self.do(GrantLease(7, 20))
+        self.do(UpdateLeases(EPOCH, 0, 1, checkpoints=((7, LeaseCheckpoint(5, 1)),)))
+        self.kv.jump_revision(0, self.seq + 1)
+        self.assertEqual((self.kv.lease_times(), self.kv.store.checkpoints.now), ({7: 20}, {}))
+
+    def test_update_is_malformed_and_grants_are_not_recorded_below_its_feature_level(self) -> None:
+        self.kv = KeyValueManager()
+        self.kv.on_level(KV_LIMITS_LEVEL - 1, 1)
+        self.do(GrantLease(7, 20))
+        update, unknown = self.apply(encode_command(UpdateLeases(EPOCH, 0, 1, expired=(7,))), b"unknown")
+        self.assertEqual((update, self.kv.lease_times(), self.kv.tables["lease_grants"].now), (unknown, {7: 20}, {}))
+
     def test_expiry_from_another_epoch_is_ignored(self) -> None:
-        """The new master has reset the lease to its full TTL."""
+        """The new master may have renewed the lease."""
         self.do(GrantLease(7, 20))
         self.do(ExpireLeases(EPOCH, (7,)), epoch=EPOCH + 1)
+        self.assertEqual(self.kv.lease_times(), {7: 20})
+        self.do(UpdateLeases(EPOCH, 0, 1, expired=(7,)), epoch=EPOCH + 1)
         self.assertEqual(self.kv.lease_times(), {7: 20})
         self.do(ExpireLeases(EPOCH, (5, 7)))
         self.assertEqual(self.kv.lease_times(), {})

@@ -158,6 +158,15 @@ TYPICAL: dict[str, m.Message] = {
     "ChangeRefused": m.ChangeRefused(m.ChangeMember(m.MemberChange.REMOVE, 1), "node 1 is the only one with a vote"),
     "KeepLeases": m.KeepLeases(numbers=(7, 8), leases=(7587870338424342016, 5), renews=True),
     "LeasesKept": m.LeasesKept(numbers=(7, 8), times=(m.LeaseTime(20, 20000), m.LeaseTime(0, 0))),
+    "LeaseDeadlines": m.LeaseDeadlines(
+        epoch=OLD_EPOCH,
+        grants=12,
+        now_ms=90000,
+        absent_ms=4000,
+        leases=(7587870338424342016, 5),
+        due_ms=(105000, 89000),
+        absent_before_ms=(4000, 0),
+    ),
     "Doubt": m.Doubt(disk_id="d3", reason="node 3 has forgotten a promise"),
     "Inactive": m.Inactive(
         member=3,

@@ -13,8 +13,7 @@ from txvbcast.wire.messages import (
     Flight,
     FlightId,
     Forward,
-    KeepLeases,
-    LeasesKept,
+    LeaseMessage,
     MemberLine,
     Message,
     SnapshotChunk,
@@ -169,10 +168,10 @@ class LevelReached(msgspec.Struct, frozen=True):
 
 
 class LeaseMessageReceived(msgspec.Struct, frozen=True):
-    """Pass a lease keep-alive message to the lessor. These messages bypass the log."""
+    """Pass a message about leases to the lessor. These messages bypass the log."""
 
     peer: int
-    message: KeepLeases | LeasesKept
+    message: LeaseMessage
 
 
 class SubmissionSlice(msgspec.Struct, frozen=True):

@@ -214,6 +214,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
             set(candidacy.bootstrap_members),
             core.journal.founding,
             candidacy.sticky,
+            follows=max(grant.log_epoch for grant in candidacy.grants.values()),
         )
         core.context.send_others(core.term.start_message())
         core.context.signal(TermBegun(candidacy.epoch))

@@ -190,6 +190,7 @@ class Replica:
     def _message_handlers(self) -> dict[type, Callable[[int, Any], None]]:
         return {
             messages.KeepLeases: self._on_lease_message,
+            messages.LeaseDeadlines: self._on_lease_message,
             messages.LeasesKept: self._on_lease_message,
             messages.Propose: self._on_propose,
             messages.Vote: self.submissions.on_vote,
@@ -706,7 +707,7 @@ class Replica:
         self.membership.on_applied()
         self._apply()
 
-    def _on_lease_message(self, peer: int, message: messages.KeepLeases | messages.LeasesKept) -> None:
+    def _on_lease_message(self, peer: int, message: messages.LeaseMessage) -> None:
         self.context.out.append(LeaseMessageReceived(peer, message))
 
     def _on_stored(self, peer: int, message: messages.Stored) -> None:

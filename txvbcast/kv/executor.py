@@ -28,6 +28,7 @@ from txvbcast.wire.kv_operations import (
     Target,
     Txn,
     TxnCommand,
+    UpdateLeases,
 )
 from txvbcast.wire.kv_values import StoredValue
 
@@ -201,8 +202,7 @@ class CommandExecutor:
         """Create a lease."""
         if command.lease in self.store.held:
             raise CommandRejected(CommandFailure.LEASE_EXISTS)
-        self.store.held[command.lease] = set()
-        self.store.leases.put(str(command.lease), command.ttl_s)
+        self.store.grant_lease(command.lease, command.ttl_s)
 
     def revoke(self, command: RevokeLease) -> None:
         """Revoke a lease and delete its keys."""
@@ -219,11 +219,25 @@ class CommandExecutor:
             if lease in self.store.held:
                 self._end(lease)
 
+    def update_leases(self, command: UpdateLeases) -> None:
+        """Expire leases, and set and clear checkpoints, unless the command is a duplicate or from another epoch."""
+        store = self.store
+        if command.epoch != self.epoch or command.updates != store.lease_updates:
+            return
+        store.count_lease_update()
+        for lease in command.cleared:
+            store.checkpoints.remove(str(lease))
+        for lease, checkpoint in command.checkpoints:
+            if store.has_lease(lease, command.grants):
+                store.checkpoints.put(str(lease), checkpoint)
+        for lease in command.expired:
+            if store.has_lease(lease, command.grants):
+                self._end(lease)
+
     def _end(self, lease: int) -> None:
         self.revision = self.store.revision + 1
         self.remove(sorted(self.store.held[lease], key=key_of))
-        del self.store.held[lease]
-        self.store.leases.remove(str(lease))
+        self.store.end_lease(lease)
 
 
 @attrs.frozen
@@ -260,4 +274,5 @@ _HANDLERS: Final[Mapping[type, Callable[[CommandExecutor, Any], OpResponse | Non
     GrantLease: CommandExecutor.grant,
     RevokeLease: CommandExecutor.revoke,
     ExpireLeases: CommandExecutor.expire,
+    UpdateLeases: CommandExecutor.update_leases,
 }

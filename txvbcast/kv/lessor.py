@@ -23,7 +23,7 @@ from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import ExpireLeases, encode_command
-from txvbcast.wire.messages import KeepLeases, LeasesKept, LeaseTime, Mode, Standing
+from txvbcast.wire.messages import KeepLeases, LeaseMessage, LeasesKept, LeaseTime, Mode, Standing
 
 log = Logger()
 
@@ -238,11 +238,13 @@ class Lessor:
         else:
             self._send(to, message)
 
-    def received(self, peer: int, message: KeepLeases | LeasesKept) -> None:
+    def received(self, peer: int, message: LeaseMessage) -> None:
         """Handle a lease request or response from a node."""
         if isinstance(message, KeepLeases):
             self._peer_requests[peer, message.renews] = message  # it includes the peer's earlier outstanding requests
             self._confirm()
+            return
+        if not isinstance(message, LeasesKept):
             return
         for number, time in zip(message.numbers, message.times, strict=False):
             request = self._outstanding.pop(number, None)

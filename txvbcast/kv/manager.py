@@ -38,11 +38,13 @@ from txvbcast.kv.store import KvStore
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
-from txvbcast.wire.kv_operations import Command, CommandResult, TxnCommand, encode_outcome
+from txvbcast.wire.kv_operations import Command, CommandResult, TxnCommand, UpdateLeases, encode_outcome
 from txvbcast.wire.kv_values import StoredValue
-from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL
 
 _MALFORMED = "the payload is not an operation of the key-value store"
+#: The commands that are malformed below ``KV_LIMITS_LEVEL``, as they are for the versions that do not know them.
+_KV_LIMITS_COMMANDS = (UpdateLeases,)
 
 
 @implementer(
@@ -232,6 +234,8 @@ class KeyValueManager:
             return encode_result(True, 0, found)
         if operation is None or isinstance(operation, Put) or not self.store.revision:
             return encode_result(False, 0, 0, _MALFORMED)
+        if isinstance(operation, _KV_LIMITS_COMMANDS) and not self.store.has_kv_limits:
+            return encode_result(False, 0, 0, _MALFORMED)
         return encode_outcome(execute(self.store, operation, seq, epoch))
 
     def abort(self, tx: Tx) -> None:
@@ -278,11 +282,13 @@ class KeyValueManager:
         self._notify()
 
     def on_level(self, level: int, seq: int) -> None:
-        """Enable revisions and the compact snapshot format once the cluster's feature level supports them."""
+        """Enable the features of the store that the cluster's feature level supports."""
         if level >= MEMBERS_LEVEL:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:
             self.store.begin_brief_history()
+        if level >= KV_LIMITS_LEVEL:
+            self.store.begin_kv_limits()
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
         """Increase the revision by a large amount, and discard the key history.

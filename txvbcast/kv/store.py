@@ -5,20 +5,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, groupby, islice
 from typing import Any, Final
 from weakref import WeakSet
 
 import attrs
-from zope.interface import implementer
 
-from txvbcast.interfaces import IScannableRows, ITable
 from txvbcast.kv.dirty_keys import STEP_KEYS, DirtyKeys
 from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
 from txvbcast.kv.sorted_keys import SortedKeys
+from txvbcast.kv.table import Table
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
+from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.kv_values import StoredValue
 
 #: The minimum increase of the revision after a restore or a forced quorum, so that no earlier revision is reused.
@@ -38,38 +38,6 @@ class OpenListing:
     before: dict[str, StoredValue | None] = attrs.field(factory=dict)
 
 
-@implementer(ITable, IScannableRows)
-@attrs.define(eq=False)
-class Numbers:
-    """A table of named integers that is saved in snapshots, such as the store's counters or the leases' TTLs."""
-
-    row_type = int
-    now: dict[str, int] = attrs.field(factory=dict)
-    _changed: dict[str, int | None] = attrs.field(factory=dict)
-
-    def put(self, name: str, number: int) -> None:
-        """Set the integer called ``name``."""
-        self.now[name] = self._changed[name] = number
-
-    def remove(self, name: str) -> None:
-        """Delete the integer called ``name``."""
-        del self.now[name]
-        self._changed[name] = None
-
-    def changed_rows(self) -> dict[str, Any]:
-        """Return the integers that were set or deleted since the last call."""
-        changed, self._changed = self._changed, {}
-        return changed
-
-    def all_rows(self) -> Iterator[tuple[str, int]]:
-        """Return a copy of all names and integers, for a full snapshot."""
-        return iter(self.now.copy().items())
-
-    def restore_rows(self, rows: dict[str, int], seq: int) -> None:
-        """Replace all integers with ``rows``."""
-        self.now, self._changed = rows, {}
-
-
 class KvStore:
     """The keys, history and leases of a key-value store. Keys are indexed by their names from ``wire.key_names``.
 
@@ -77,7 +45,9 @@ class KvStore:
         no revisions.
     :ivar last_applied: the seq of the last applied log entry.
     :ivar leases: the TTL of each lease in seconds, by its ID as a string.
+    :ivar checkpoints: the last recorded remaining time of long leases, by ID as a string.
     :ivar held: the names of the keys attached to each lease.
+    :ivar on_lease: called with a lease's ID after it was granted or has ended, but not when a snapshot is restored.
     :ivar listings: the open listings, which must receive a key's old value before it changes.
     """
 
@@ -88,15 +58,24 @@ class KvStore:
         self.order = SortedKeys(self.values)
         self.history = KeyHistory()
         self.revision = 0
-        self.leases = Numbers()
+        self.leases = Table(int)
+        self.checkpoints = Table(LeaseCheckpoint)
         self.held: dict[int, set[str]] = {}
+        self.on_lease: Callable[[int], None] = lambda lease: None
         self.listings: WeakSet[OpenListing] = WeakSet()
-        self._counters = Numbers()
+        self._grants = Table(int)
+        self._counters = Table(int)
 
     @property
     def tables(self) -> Mapping[str, Any]:
         """The tables that a snapshot holds in addition to the keys."""
-        return {"history": self.history, "leases": self.leases, "counters": self._counters}
+        return {
+            "history": self.history,
+            "leases": self.leases,
+            "lease_grants": self._grants,
+            "lease_checkpoints": self.checkpoints,
+            "counters": self._counters,
+        }
 
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
         """Replace all keys with the rows of the snapshot at ``seq``.
@@ -137,6 +116,15 @@ class KvStore:
         self.history.is_brief = True
         self._counters.put("brief", 1)
 
+    def begin_kv_limits(self) -> None:
+        """Enable the commands and tables of ``KV_LIMITS_LEVEL``. Call this once every member supports them."""
+        self._counters.put("kv_limits", 1)
+
+    @property
+    def has_kv_limits(self) -> bool:
+        """Whether the cluster has reached ``KV_LIMITS_LEVEL``, as of the last applied entry."""
+        return "kv_limits" in self._counters.now
+
     def compact(self, revision: int) -> None:
         """Make the revisions before ``revision`` unreadable."""
         self._counters.put("compacted", revision)
@@ -144,7 +132,7 @@ class KvStore:
     def jump_revision(self, min_revision: int, seq: int) -> None:
         """Increase the store's revision by a large amount at entry ``seq``, and compact all earlier history.
 
-        Existing keys keep their revisions.
+        Existing keys keep their revisions. Lease checkpoints are discarded, because a lost write may have cleared them.
         """
         self.begin_revisions(seq)
         self.revision = max(self.revision + REVISION_JUMP, min_revision)
@@ -153,6 +141,8 @@ class KvStore:
         self._counters.put("revision", self.revision)
         self._counters.put("history_origin", self.history.origin)
         self._counters.put("jump_seq", seq)
+        for name in tuple(self.checkpoints.now):
+            self.checkpoints.remove(name)
 
     def write(self, name: str, content: bytes, lease: int, seq: int, revision: int) -> None:
         """Set a key to ``content`` at ``revision``, and attach it to ``lease`` unless that is 0."""
@@ -212,6 +202,45 @@ class KvStore:
         part.after.append(after)
         part.before.append(before)
         part.size_bytes += CHANGE_BYTES + (0 if before is None else len(before.value))
+
+    # --- leases -------------------------------------------------------------------------------
+
+    def grant_lease(self, lease: int, ttl_s: int) -> None:
+        """Create a lease with an unused ID."""
+        self.held[lease] = set()
+        self.leases.put(str(lease), ttl_s)
+        if self.has_kv_limits:
+            self._counters.put("grants", self.grants + 1)
+            self._grants.put(str(lease), self.grants)
+        self.on_lease(lease)
+
+    def end_lease(self, lease: int) -> None:
+        """Remove a lease whose keys have been deleted."""
+        del self.held[lease]
+        for table in (self.leases, self._grants, self.checkpoints):
+            table.remove(str(lease))
+        self.on_lease(lease)
+
+    @property
+    def grants(self) -> int:
+        """The number of leases that were granted since the cluster reached ``KV_LIMITS_LEVEL``."""
+        return self._counters.now.get("grants", 0)
+
+    def has_lease(self, lease: int, grants: int) -> bool:
+        """Return whether a lease exists, and already existed when :attr:`grants` had the given value.
+
+        This tells a lease from a later one with the same ID.
+        """
+        return lease in self.held and self._grants.now.get(str(lease), 0) <= grants
+
+    @property
+    def lease_updates(self) -> int:
+        """The number of ``UpdateLeases`` commands that have taken effect."""
+        return self._counters.now.get("lease_updates", 0)
+
+    def count_lease_update(self) -> None:
+        """Record that an ``UpdateLeases`` command takes effect."""
+        self._counters.put("lease_updates", self.lease_updates + 1)
 
     # --- reading ------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry
 
 #: The backup format version. All versions have the same layout, but the number keeps older releases from misreading the
-#: content: version 2 may hold data of feature level 7, and version 3 data of feature level 8.
+#: content: version 2 may hold data of feature level 7, and version 3 data of feature levels 8 and 9.
 VERSION: Final = 3
 _FIRST_LINES: Final = tuple(b"txvbcast backup %d\n" % version for version in range(1, VERSION + 1))
 #: The first line of a backup below feature level 8, which the previous release can restore.

@@ -34,8 +34,7 @@ from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.wire.messages import (
     Entry,
-    KeepLeases,
-    LeasesKept,
+    LeaseMessage,
     MemberLine,
     Message,
     Refusal,
@@ -129,7 +128,7 @@ class Driver:
         self.resource_managers = resource_managers
         self.events = events or EventLog()
         self.node_metrics = NodeMetrics()
-        self.on_lease_message: Callable[[int, KeepLeases | LeasesKept], None] = lambda peer, message: None
+        self.on_lease_message: Callable[[int, LeaseMessage], None] = lambda peer, message: None
         self.on_step = on_step
         self.halted = False
         self._stored = stored

@@ -181,14 +181,48 @@ class RevokeLease(_Operation, frozen=True, tag="revoke"):
 class ExpireLeases(_Operation, frozen=True, tag="expire"):
     """Revokes leases that have expired according to the clock of the master of ``epoch``.
 
-    The command takes effect only if that same master appended it to the log, because a new master renews every lease.
+    The command takes effect only if that same master appended it to the log, because another may have renewed them.
+    From feature level 9 on, masters use :class:`UpdateLeases` instead.
     """
 
     epoch: Count
     leases: tuple[Signed, ...]
 
 
-Command = Union[PutOp, DeleteRangeOp, TxnCommand, Compact, GrantLease, RevokeLease, ExpireLeases]
+class LeaseCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The remaining time of a lease, from which a new master continues.
+
+    :ivar left_ms: the time until the lease's TTL has passed since its last renewal; negative if it has passed.
+    :ivar held_ms: the time that announced absences have added to that.
+    """
+
+    left_ms: Signed
+    held_ms: Count
+
+
+class UpdateLeases(_Operation, frozen=True, tag="leases"):
+    """Records the decisions of the master of ``epoch`` about leases. It needs feature level 9.
+
+    The command takes effect only if that same master appended it to the log.
+
+    :ivar updates: the number of these commands that had taken effect when the master decided. The command is ignored if
+        there have been more, so a delayed duplicate cannot restore a checkpoint that was cleared.
+    :ivar grants: the store's count of grants when the master decided. Leases that were granted later are not expired or
+        checkpointed, even if they have a listed ID.
+    :ivar expired: the leases to revoke.
+    :ivar checkpoints: the checkpoints to set, each with its lease.
+    :ivar cleared: the leases whose checkpoints to remove, so that they can be renewed.
+    """
+
+    epoch: Count
+    updates: Count
+    grants: Count
+    expired: tuple[Signed, ...] = ()
+    checkpoints: tuple[tuple[Signed, LeaseCheckpoint], ...] = ()
+    cleared: tuple[Signed, ...] = ()
+
+
+Command = Union[PutOp, DeleteRangeOp, TxnCommand, Compact, GrantLease, RevokeLease, ExpireLeases, UpdateLeases]
 
 
 class CommandFailure(StrEnum):

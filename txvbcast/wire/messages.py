@@ -22,7 +22,7 @@ SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
-LEVEL = 8
+LEVEL = 9
 #: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
 #: From this feature level on, the log defines the members, and membership can change.
@@ -35,6 +35,9 @@ SEGMENTS_LEVEL = 6
 BRIEF_HISTORY_LEVEL = 7
 #: From this feature level on the log has a hash chain, and nodes check their disks and compare their data.
 INTEGRITY_LEVEL = 8
+#: From this feature level on, the log holds lease checkpoints and the limits of the key-value store, and a master
+#: passes its lease deadlines to its successor.
+KV_LIMITS_LEVEL = 9
 
 
 class Mode(enum.Enum):
@@ -1191,6 +1194,31 @@ class LeasesKept(msgspec.Struct, frozen=True):
     times: tuple[LeaseTime, ...]
 
 
+class LeaseDeadlines(msgspec.Struct, frozen=True):
+    """Passes lease deadlines from a former master to its successor, from feature level 9 on.
+
+    Times are readings of the sender's lease clock, so only their differences have a meaning for the receiver.
+
+    :ivar epoch: the epoch in which the sender was the master. It renews no more leases in that epoch.
+    :ivar grants: the key-value store's count of grants. The message does not apply to leases that were granted later.
+    :ivar now_ms: the current time.
+    :ivar absent_ms: the total time so far during which a member was absent.
+    :ivar leases: the lease IDs.
+    :ivar due_ms: for each of ``leases``, the time of its last renewal plus its TTL.
+    :ivar absent_before_ms: for each of ``leases``, the value of ``absent_ms`` at its last renewal.
+    """
+
+    epoch: Positive
+    grants: Count
+    now_ms: Count
+    absent_ms: Count
+    leases: tuple[Signed, ...]
+    due_ms: tuple[Signed, ...]
+    absent_before_ms: tuple[Signed, ...]
+
+
+LeaseMessage = Union[KeepLeases, LeasesKept, LeaseDeadlines]
+
 Message = Union[
     Hello, HelloRefused, StillThere, StartTls,
     Propose, Vote, Decide, Order, Stored, Committed, Withdraw, AskFlight, Suspect,
@@ -1198,7 +1226,7 @@ Message = Union[
     Probe, ProbeReply, Claim, Grant, Refuse, Start, WantStart, Fetch, Entries, FetchRefused, Handoff,
     MoveMaster, MoveRefused, Doubt, FetchSnapshot, SnapshotChunk, ChangeMember, ChangeRefused,
     Inactive, Confirmed, Unsafe, Resumed, Normal, AbsenceOver, Heartbeat, HeartbeatReply,
-    QuorumCheck, QuorumCheckReply, Read, ReadAt, KeepLeases, LeasesKept,
+    QuorumCheck, QuorumCheckReply, Read, ReadAt, KeepLeases, LeasesKept, LeaseDeadlines,
 ]  # fmt: skip
 
 #: Type numbers on the wire: never reused, never renumbered.
@@ -1212,7 +1240,7 @@ OPCODES: dict[int, type[Message]] = {
     43: Doubt, 44: FetchSnapshot, 45: SnapshotChunk, 46: ChangeMember, 47: ChangeRefused,
     50: Inactive, 51: Confirmed, 52: Unsafe, 53: Resumed, 54: Normal, 55: AbsenceOver,
     60: Heartbeat, 61: HeartbeatReply, 62: QuorumCheck, 63: QuorumCheckReply, 64: Read, 65: ReadAt,
-    70: KeepLeases, 71: LeasesKept,
+    70: KeepLeases, 71: LeasesKept, 72: LeaseDeadlines,
 }  # fmt: skip
 
 #: The messages that may be sent as datagrams. Every message may be sent over a link.
