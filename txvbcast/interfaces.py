@@ -7,7 +7,7 @@ notification module.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Union
 
@@ -170,6 +170,34 @@ class IBatchResourceManager(IResourceManager):
 
         This is called instead of ``commit``, and must have the same effect as calling that for each transaction.
         """
+
+
+class ISlicedResourceManager(IResourceManager):
+    """A resource manager that spreads long transactions over several reactor turns, so that heartbeats continue.
+
+    Until the log entry is complete, the node applies no later entry, asks for no vote, takes no snapshot and serves no
+    linearizable read. If the node stops meanwhile, it applies the whole entry again when it restarts.
+    """
+
+    def commit_in_slices(run: Run) -> Generator[None, None, list[bytes]]:
+        """Apply the transactions of ``run`` in order, and return one result for each.
+
+        This is called instead of ``commit`` and ``commit_many``. The generator yields after every few milliseconds of
+        work, and not at all for short transactions. Where it yields must affect neither the state nor the results.
+        """
+
+    def suspend(seq: int) -> None:
+        """Show readers the state before log entry ``seq``, which is partly applied, until :meth:`resume` is called.
+
+        The node calls this after each slice on all sliced managers that the entry addresses. An entry can contain
+        several runs for one manager, so the changes to hide may include those of completed runs.
+        """
+
+    def resume() -> None:
+        """Undo :meth:`suspend`, because the next slice is about to run."""
+
+    def publish() -> None:
+        """Notify readers that the log entry for which :meth:`suspend` was called is now complete."""
 
 
 #: One record of a resource manager's state, as stored in snapshots: a tuple, or a :class:`msgspec.Struct` that is
@@ -477,6 +505,7 @@ __all__ = [
     "IResourceManagerFactory",
     "IRevisionedResourceManager",
     "IScannableRows",
+    "ISlicedResourceManager",
     "PrepareAnswer",
     "Refused",
     "Row",

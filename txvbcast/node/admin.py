@@ -57,6 +57,10 @@ class AdminHost(Protocol):
     absence_history: AbsenceHistory
     halted: bool
 
+    @property
+    def applied(self) -> int:
+        """The seq of the last entry that the resource managers have applied."""
+
 
 class Admin:
     """The operator's interface to one node.
@@ -151,6 +155,7 @@ class Admin:
         facts = self._node_facts()
         checked = self._host.replica.sums.checks.last
         known = {
+            "applied": self._host.applied,
             "corruption_check": None if checked is None else checked.to_json(),
             "state_on_disk": self._host.snapshotter.to_json(),
             "absences": self._host.absence_history.counters.documents(),

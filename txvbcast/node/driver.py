@@ -22,16 +22,19 @@ from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.node.absences import Absences
 from txvbcast.node.admin import AbsenceHistory, Admin
+from txvbcast.node.apply_backlog import HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.metrics import NodeMetrics
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.pacer import PAUSE_S
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.node.snapshot_storage import SnapshotFileStore
 from txvbcast.node.snapshotter import Snapshotter
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.messages import (
     Entry,
     LeaseMessage,
@@ -42,6 +45,8 @@ from txvbcast.wire.messages import (
 
 log = Logger()
 
+#: The key of the timer for the next slice of the apply backlog.
+_SLICE: Final = "slice"
 _ELECTION_EVENTS: Final = frozenset({"mastership", "master_changed", "quorum_lost", "quorum_regained"})
 _ABSENCE_EVENTS: Final = frozenset(
     {"node_inactive", "node_catching_up", "node_normal", "node_failed", "own_standing", "lease_held"}
@@ -105,6 +110,8 @@ class Driver:
     :param turn: the queue of calls for the end of a reactor turn, if it is shared.
     :param events: the event log to continue, or None to start a new one.
     :ivar snapshotter: takes, loads and transfers snapshots.
+    :ivar backlog: the log entry that is being applied in slices, and the effects that wait for it.
+    :ivar slice_pause_s: the time between two slices.
     :ivar halted: whether :meth:`halt` has been called.
     """
 
@@ -161,7 +168,10 @@ class Driver:
         tickets = itertools.count(1)
         self._submissions = Submissions(self, clock, self._step, network.send, tickets)
         self._admin = Admin(self, self._step, wall_s, node_facts, tickets)
-        self._effects = self._effect_handlers()
+        self._effects = self._direct_effects = self._effect_handlers()
+        self.backlog = ApplyBacklog(self._direct_effects)
+        self.slice_pause_s = PAUSE_S
+        self._backlog_effects = self._direct_effects | dict.fromkeys(HELD_EFFECTS, self._hold)
         self._delegate()
 
     def _delegate(self) -> None:
@@ -265,6 +275,7 @@ class Driver:
         """Replay the stored entries after the seq that :meth:`load` returned, in chunks, and start the replica."""
         for chunk in chunks:
             self._step(inputs.Restored(chunk, last=False))
+            self._work_off(self.backlog.finish)
         self._step(inputs.Restored((), last=True, unix_s=self._wall_s()))
         self.absences.resume(self._stored.absences)
         self._check.reschedule()
@@ -293,6 +304,7 @@ class Driver:
             if timer.active():
                 timer.cancel()
         self._timers.clear()
+        self.backlog.abandon()
         self._submissions.halt()
         self._admin.halt()
         self.absences.halt()
@@ -321,15 +333,17 @@ class Driver:
                     self.on_step(event, produced)
                 if produced:
                     self._execute(produced)
-        except errors.StateDiffers as error:
-            self._stop_with(error)
         except BaseException as error:  # noqa: BLE001
-            # This is a bug in the core, or a resource manager has diverged from the other
-            # replicas.  Continuing could violate safety, so the node halts.
-            log.failure("halting the node after an unexpected error: {reason}", reason=errors.reason_of(error))
-            self._stop_with(error)
+            self._on_error(error)
         finally:
             self._stepping = False
+
+    def _on_error(self, error: BaseException) -> None:
+        # This is a bug in the core, or a resource manager has diverged from the other
+        # replicas.  Continuing could violate safety, so the node halts.
+        if not isinstance(error, errors.StateDiffers):
+            log.failure("halting the node after an unexpected error: {reason}", reason=errors.reason_of(error))
+        self._stop_with(error)
 
     def _stop_with(self, error: BaseException) -> None:
         if not self.halted:
@@ -404,8 +418,11 @@ class Driver:
         self._step(inputs.TimerFired(TURN))
 
     def _install(self, effect: effects.Install) -> None:
-        self._check.abandon()
-        self.snapshotter.install()
+        # The installation cannot wait in the backlog, because the next write to the log store refers to its files.
+        self.backlog.finish()
+        if not self.halted:
+            self._check.abandon()
+            self.snapshotter.install()
 
     def _read_log(self, effect: effects.ReadLog) -> None:
         def done(entries: tuple[Entry, ...]) -> None:
@@ -426,8 +443,8 @@ class Driver:
 
     @property
     def applied(self) -> int:
-        """The seq of the last entry that this node has applied."""
-        return self.replica.journal.applied
+        """The seq of the last entry that this node has applied. The core is ahead of it during a backlog."""
+        return self.backlog.applied if self.backlog.is_active else self.replica.journal.applied
 
     @property
     def serves_local_reads(self) -> bool:
@@ -445,6 +462,49 @@ class Driver:
 
     def _apply(self, effect: effects.Apply) -> None:
         result = self.resource_managers.apply(effect.entry, effect.skipped)
+        if isinstance(result, ApplyResult):
+            self._on_applied(effect, result)
+            return
+        self.backlog.begin(effect.entry.seq, self._apply_rest(effect, result))
+        if self._effects is self._direct_effects:
+            self._effects = self._backlog_effects
+            self._schedule_slice()
+
+    def _apply_rest(self, effect: effects.Apply, steps: Steps[ApplyResult]) -> Steps[None]:
+        self._on_applied(effect, (yield from steps))
+
+    def _hold(self, effect: effects.Effect) -> None:
+        if self.backlog.is_active:
+            self.backlog.hold(effect)
+        else:  # the backlog was worked off ahead of its timer
+            self._direct_effects[type(effect)](effect)
+
+    def _schedule_slice(self) -> None:
+        self._timers[_SLICE] = self._clock.callLater(self.slice_pause_s, self._work_off, self._run_slice)
+
+    def _run_slice(self) -> None:
+        self.backlog.run_slice()
+        self._submissions.expire_overdue()
+        if not self.backlog.is_active:
+            self._effects = self._direct_effects
+        elif not self.halted:
+            self._schedule_slice()
+
+    def _work_off(self, work: Callable[[], None]) -> None:
+        """Execute effects from the backlog. As in :meth:`_step`, the resulting inputs are run afterwards."""
+        if self.halted:
+            return
+        self._stepping = True
+        try:
+            work()
+        except BaseException as error:  # noqa: BLE001
+            self._on_error(error)
+        finally:
+            self._stepping = False
+        if self._inputs:
+            self._step(self._inputs.pop())
+
+    def _on_applied(self, effect: effects.Apply, result: ApplyResult) -> None:
         flight = effect.entry.flight
         if flight is None or effect.skipped:
             return

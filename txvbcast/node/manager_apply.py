@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from twisted.logger import Logger
 
@@ -13,12 +13,16 @@ from txvbcast.interfaces import (
     ILevelManager,
     IResourceManager,
     IRevisionedResourceManager,
+    ISlicedResourceManager,
     Run,
     Tx,
 )
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.labels import NOBODY
 
 log = Logger()
+
+T = TypeVar("T")
 
 _Apply = Callable[[Run], list[bytes]]
 _ONLY_BYTES = {bytes}
@@ -37,6 +41,9 @@ class Applier:
         self._managers = managers
         self._held_at_start = held_at_start
         self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
+        self._sliced: dict[str, Any] = {
+            name: each for name, each in managers.items() if ISlicedResourceManager.providedBy(each)
+        }
         self._invalid_logged: set[str] = set()  # managers whose invalid result has been logged
 
     def on_level(self, level: int, seq: int) -> None:
@@ -51,7 +58,18 @@ class Applier:
             if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
                 cast(Any, manager).jump_revision(min_revision, seq)
 
-    def apply_run(self, run: Run) -> Sequence[bytes]:
+    def isolated(self, steps: Steps[T], runs: Iterable[Run], seq: int) -> Steps[T]:
+        """Hide the partly applied entry ``seq`` now, and return steps that reveal it only while they run.
+
+        :param steps: the remaining steps of applying the entry.
+        :param runs: all of the entry's transactions.
+        """
+        managers = [self._sliced[name] for name in sorted({run.rm for run in runs} & self._sliced.keys())]
+        for manager in managers:
+            manager.suspend(seq)
+        return _isolated(steps, managers, seq)
+
+    def apply_run(self, run: Run) -> Steps[Sequence[bytes]]:
         """Apply a batch of transactions to its resource manager, and return one result for each transaction."""
         manager = self._managers.get(run.rm)
         if manager is None:
@@ -62,7 +80,14 @@ class Applier:
             return [b""] * len(run)
         if run.seq <= self._held_at_start[run.rm]:
             return [b""] * len(run)
-        results = self._apply[run.rm](run)
+        if run.rm in self._sliced:
+            try:
+                results = yield from self._sliced[run.rm].commit_in_slices(run)
+            except Exception as error:
+                _add_run_position(error, run)
+                raise
+        else:
+            results = self._apply[run.rm](run)
         if len(results) != len(run):
             raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
         return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)
@@ -80,6 +105,21 @@ class Applier:
         return [bytes(result) if isinstance(result, (bytes, bytearray)) else b"" for result in results]
 
 
+def _isolated(steps: Steps[T], managers: Sequence[Any], seq: int) -> Steps[T]:
+    while True:
+        for manager in managers:
+            manager.resume()
+        try:
+            next(steps)
+        except StopIteration as end:
+            for manager in managers:
+                manager.publish()
+            return cast(T, end.value)
+        for manager in managers:
+            manager.suspend(seq)
+        yield
+
+
 def _apply_function(manager: Any) -> _Apply:
     """Return a function that applies a batch of transactions to ``manager``, adding the log position to any error."""
     if IBatchResourceManager.providedBy(manager):
@@ -91,7 +131,7 @@ def _apply_batch(manager: Any, run: Run) -> list[bytes]:
     try:
         return cast(list[bytes], manager.commit_many(run))
     except BaseException as error:
-        _add_position(error, run, f"one of the transactions {run.indices[0]} to {run.indices[-1]}")
+        _add_run_position(error, run)
         raise
 
 
@@ -106,6 +146,10 @@ def _apply_one(manager: Any, tx: Tx) -> bytes:
         _add_position(error, tx, f"transaction {tx.index}{named}")
         raise
     return cast(bytes, result)
+
+
+def _add_run_position(error: BaseException, run: Run) -> None:
+    _add_position(error, run, f"one of the transactions {run.indices[0]} to {run.indices[-1]}")
 
 
 def _add_position(error: BaseException, what: Tx | Run, which: str) -> None:

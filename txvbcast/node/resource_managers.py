@@ -27,6 +27,8 @@ from txvbcast.node.manager_apply import Applier
 from txvbcast.node.manager_snapshots import ManagerSnapshots, SnapshotPart
 from txvbcast.node.manager_votes import UNLABELLED, VoteCollector
 from txvbcast.node.snapshot_format import Loaded
+from txvbcast.runtime import steps
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import CHECK_MARKER, NOBODY, Request, cut, labels_of, neighbours, requests
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal, SnapshotChecksum
@@ -160,10 +162,13 @@ class ResourceManagers:
         """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
         self._applier.on_level(level, seq)
 
-    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
         """Apply a log entry to the resource managers.
 
         If ``skipped`` is true, the entry's flight is stale or a duplicate: it is aborted instead, and has no results.
+
+        :returns: the result or, if a manager applies the entry in slices, the remaining steps. No other method that
+            calls a manager may be used until they are finished.
         """
         flight = entry.flight
         if flight is None:
@@ -181,14 +186,27 @@ class ResourceManagers:
         grouped = tuple(runs_of(flight, entry.seq, labels, duplicates, entry.epoch))
         if flight.id in self._votes.ballots:
             self._votes.settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in grouped)))
+        outcome = steps.begin(self._apply_runs(entry.seq, flight, grouped, labels, duplicates))
+        if isinstance(outcome, ApplyResult):
+            return outcome
+        return self._applier.isolated(outcome, [run for _, run in grouped], entry.seq)
+
+    def _apply_runs(
+        self,
+        seq: int,
+        flight: Flight,
+        grouped: Iterable[tuple[int, Run]],
+        labels: Sequence[Label],
+        duplicates: frozenset[int],
+    ) -> Steps[ApplyResult]:
         results = [b""] * len(flight.items)
         starts_check = False
         for begin, run in grouped:
             if run.rm == CHECK_MARKER:
                 starts_check = True
             else:
-                results[begin : begin + len(run)] = self._applier.apply_run(run)
-        self._dedup.keep(entry.seq, results, flight.items)
+                results[begin : begin + len(run)] = yield from self._applier.apply_run(run)
+        self._dedup.keep(seq, results, flight.items)
         return ApplyResult(
             results, self._duplicate_results(labels, duplicates, flight.items) if duplicates else {}, starts_check
         )

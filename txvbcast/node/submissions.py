@@ -19,6 +19,7 @@ from txvbcast.core import effects, inputs
 from txvbcast.core.effects import SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.replica import Replica
+from txvbcast.node.apply_backlog import ApplyBacklog
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
@@ -60,6 +61,7 @@ class _Submission(msgspec.Struct):
     """A client's submission that still has transactions without a reported outcome.
 
     :ivar begun_s: the time of submission.
+    :ivar timeout_s: the time within which it must be answered.
     :ivar unanswered: the number of unreported transactions.
     :ivar answered: the offsets of the reported ones.
     """
@@ -67,6 +69,7 @@ class _Submission(msgspec.Struct):
     sink: OutcomeSink
     mode: Mode
     begun_s: float
+    timeout_s: float
     count: int
     unanswered: int
     answered: list[range] = []
@@ -166,7 +169,12 @@ class SubmissionHost(Protocol):
     replica: Replica
     resource_managers: ResourceManagers
     node_metrics: NodeMetrics
+    backlog: ApplyBacklog
     halted: bool
+
+    @property
+    def applied(self) -> int:
+        """The seq of the last entry that the resource managers have applied."""
 
 
 class Submissions:
@@ -191,7 +199,8 @@ class Submissions:
         self._send = send
         self._tickets = tickets
         self._pending: dict[int, _Submission] = {}
-        self._readers: dict[int, Deferred[int]] = {}
+        self._readers: dict[int, tuple[Deferred[int], float]] = {}  # each with its deadline
+        self._expired_s = float("-inf")
         self._results: dict[FlightId, ApplyResult] = {}
 
     def effect_handlers(self) -> dict[type, Callable[[Any], None]]:
@@ -215,6 +224,23 @@ class Submissions:
             submission.sink.failed(submission.open_offsets(), errors.OutcomeUnknown(errors.NODE_STOPPED))
         for ticket in tuple(self._readers):
             self._read_failed(effects.ReadFailed(ticket, errors.NODE_STOPPED))
+
+    def expire_overdue(self) -> None:
+        """Fail the requests that time out while their replies wait in the apply backlog.
+
+        The core has already answered these requests, so it no longer watches their deadlines.
+        """
+        now_s, replica = self._clock.seconds(), self._host.replica
+        if now_s < self._expired_s + replica.liveness.tick_s:
+            return
+        self._expired_s = now_s
+        reason = f"timed out while this node was applying log entry {self._host.applied + 1}"
+        for ticket, submission in tuple(self._pending.items()):
+            if now_s >= submission.begun_s + submission.timeout_s and self._pending.pop(ticket, None):
+                self._report_failed(submission.sink, submission.open_offsets(), errors.OutcomeUnknown(reason))
+        for ticket, (_, deadline_s) in tuple(self._readers.items()):
+            if now_s >= deadline_s:
+                self._read_failed(effects.ReadFailed(ticket, reason))
 
     # --- transactions ------------------------------------------------------------------
 
@@ -272,11 +298,11 @@ class Submissions:
         if self._host.halted:
             self._report_failed(sink, range(len(payloads)), errors.NoQuorum(errors.NODE_STOPPED))
             return ticket
-        overload = self._host.resource_managers.overload(labels)
+        overload = self._host.resource_managers.overload(labels) or self._host.backlog.overload
         if overload:
             self._report_failed(sink, range(len(payloads)), errors.Overloaded(overload))
             return ticket
-        self._pending[ticket] = _Submission(sink, mode, self._clock.seconds(), len(payloads), len(payloads))
+        self._pending[ticket] = _Submission(sink, mode, self._clock.seconds(), timeout_s, len(payloads), len(payloads))
         self._step(inputs.Submitted(ticket, mode, payloads, timeout_s, labels))
         return ticket
 
@@ -310,7 +336,7 @@ class Submissions:
 
         The wait is limited to one heartbeat interval.
         """
-        if effect.seq <= self._host.replica.journal.applied:
+        if effect.seq <= self._host.applied:
             self._report_forwarded(effect)
         else:
             barrier = self.read_barrier(self._host.config.heartbeat.interval_s)
@@ -384,7 +410,7 @@ class Submissions:
             return fail(errors.NoQuorum(errors.NODE_STOPPED))
         ticket = next(self._tickets)
         deferred: Deferred[int] = Deferred(lambda _: self._forget_reader(ticket))
-        self._readers[ticket] = deferred
+        self._readers[ticket] = deferred, self._clock.seconds() + timeout_s
         self._step(inputs.ReadRequested(ticket, timeout_s))
         return deferred
 
@@ -394,9 +420,9 @@ class Submissions:
     def _read_ready(self, effect: effects.ReadReady) -> None:
         reader = self._readers.pop(effect.ticket, None)
         if reader is not None:
-            reader.callback(effect.seq)
+            reader[0].callback(effect.seq)
 
     def _read_failed(self, effect: effects.ReadFailed) -> None:
         reader = self._readers.pop(effect.ticket, None)
         if reader is not None:
-            reader.errback(errors.NoQuorum(effect.reason))
+            reader[0].errback(errors.NoQuorum(effect.reason))

@@ -11,6 +11,7 @@ from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.node.manager_snapshots import SnapshotPart
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers, runs_of
 from txvbcast.node.snapshot_format import Loaded
+from txvbcast.runtime.steps import finish
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 
@@ -62,5 +63,5 @@ class Witness(ResourceManagers):
         if flight is not None and not skipped and any(label.rm in self._managers for label in flight.labels):
             for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
                 if run.rm in self._managers:
-                    self._applier.apply_run(run)
+                    finish(self._applier.apply_run(run))
         return ApplyResult()

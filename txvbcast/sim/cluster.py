@@ -20,6 +20,7 @@ from txvbcast.sim.clock import SimClock
 from txvbcast.sim.network import Conditions, SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import ClientRead, Outcome
+from txvbcast.sim.recorder import Recorder
 from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Mode, Standing, StandingEntry
@@ -34,6 +35,7 @@ class Cluster:
     :param upgraded: whether the cluster was bootstrapped by an old version (feature level 1), so that its log records
         no disk IDs.
     :param witnesses: the IDs of the witness nodes.
+    :ivar make_recorder: creates the resource manager that records a node's applied transactions.
     :ivar further_managers: creates the resource managers that each node has in addition to the one that records applied
         transactions.
     :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
@@ -68,6 +70,7 @@ class Cluster:
         members = tuple(MemberConfig(k, f"node{k}", Address("127.0.0.1", 8400 + k)) for k in range(1, nodes + 1))
         self.config = attrs.evolve(config, members=members) if config else ProtocolConfig(1, members)
         self.further_managers: Callable[[], Sequence[IResourceManager]] = tuple
+        self.make_recorder: Callable[[], Recorder] = Recorder
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""
         self.outcomes: list[Outcome] = []
         self.reads: list[ClientRead] = []
@@ -296,6 +299,7 @@ class Cluster:
         found = [f"node {node_id} is not running" for node_id in self.present if node_id not in replicas]
         if not self.master():
             found.append("the nodes do not agree on a master")
+        found += [f"node {node.node_id} has an apply backlog" for node in self.alive if node.driver.backlog.is_active]
         applied = {replica.journal.applied for replica in replicas.values()}
         if len(applied) > 1:
             found.append(f"the nodes have applied different lengths of the log: {sorted(applied)}")

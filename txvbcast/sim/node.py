@@ -17,6 +17,7 @@ from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.node.witness import Witness
 from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.runtime.steps import Steps
 from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.clock import NodeClock, SimClock
 from txvbcast.sim.network import SimNetwork
@@ -43,6 +44,7 @@ class NodeWorld(Protocol):
     lossy: bool
     given_up: set[int]
     further_managers: Callable[[], Sequence[IResourceManager]]
+    make_recorder: Callable[[], Recorder]
 
     def config_of(self, node_id: int) -> ProtocolConfig:
         """Return a node's configuration."""
@@ -90,7 +92,7 @@ class WatchedResourceManagers(ResourceManagers):
         self._watch_restore(loaded.prefix.seq)
         super().restore(loaded)
 
-    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
         self._watch(entry, skipped)
         return super().apply(entry, skipped)
 
@@ -138,7 +140,7 @@ class SimNode:
         self.incarnation = stored.incarnation
         self.start_number = world.next_incarnation()
         stored = msgspec.structs.replace(stored, start=self.start_number)
-        self.recorder = Recorder()
+        self.recorder = world.make_recorder()
         self.recorder.refuse = lambda tx: world.refuse(node_id, tx)
         self.recorder.wrong = self._wrong
         if world.vote_delay is not None:

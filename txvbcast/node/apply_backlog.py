@@ -1,0 +1,114 @@
+"""Apply a long log entry in slices, and hold back the effects that must follow it.
+
+The protocol core counts an entry as applied once it has returned ``Apply``, and knows nothing of slices. Heartbeats,
+replication, elections and announcements therefore continue. The effects that use the resource managers or report their
+state wait here, and are executed in their original order, so the managers receive the same calls as without slices.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from txvbcast.core import effects
+from txvbcast.core.journal import payload_bytes
+from txvbcast.runtime.steps import Steps
+
+#: The effects that wait until all earlier entries are applied.
+HELD_EFFECTS: Final = (
+    effects.Apply,
+    effects.LevelReached,
+    effects.Prepare,
+    effects.Release,
+    effects.TakeSnapshot,
+    effects.ReplyCommitted,
+    effects.ForgetResults,
+    effects.ReadReady,
+    effects.StopAllowed,
+)
+#: The limit on the size of the waiting effects. Above half of it, the node rejects its clients' new transactions. Above
+#: all of it, the node applies entries without pausing.
+BACKLOG_BYTES_MAX: Final = 256 << 20
+#: The size counted for each effect and each of its transactions, in addition to the payloads.
+EFFECT_BYTES: Final = 512
+TRANSACTION_BYTES: Final = 64
+#: A slice applies this many waiting entries more than have arrived since the previous slice.
+SLICE_ENTRIES: Final = 4
+
+
+class ApplyBacklog:
+    """The entry that is partly applied, and the effects that are waiting for it.
+
+    :param handlers: the function that executes each type of effect.
+    :ivar is_active: whether an entry is partly applied or effects are waiting.
+    :ivar applied: while the backlog is active, the seq of the last entry that the resource managers' readers see.
+    :ivar bytes_max: the limit on the size of the waiting effects.
+    """
+
+    def __init__(self, handlers: Mapping[type, Callable[[Any], None]]) -> None:
+        self.is_active = False
+        self.applied = 0
+        self.bytes_max = BACKLOG_BYTES_MAX
+        self.size_bytes = 0
+        self._handlers = handlers
+        self._steps: Steps[None] | None = None
+        self._waiting: deque[effects.Effect] = deque()
+        self._arrived = 0
+
+    @property
+    def overload(self) -> str:
+        """The reason to reject new transactions, or an empty string."""
+        if 2 * self.size_bytes <= self.bytes_max:
+            return ""
+        return f"too many committed transactions are waiting while this node applies log entry {self.applied + 1}"
+
+    def begin(self, seq: int, steps: Steps[None]) -> None:
+        """Take over the remaining ``steps`` of applying entry ``seq``."""
+        self.is_active, self.applied, self._steps = True, seq - 1, steps
+
+    def hold(self, effect: effects.Effect) -> None:
+        """Queue an effect. If that exceeds the limit, work off the backlog until it is within the limit again."""
+        self._waiting.append(effect)
+        self.size_bytes += _size(effect)
+        self._arrived += type(effect) is effects.Apply
+        while self.size_bytes > self.bytes_max:
+            self.run_slice()
+
+    def run_slice(self) -> None:
+        """Run one step of the partly applied entry and, if that completes it, some of the waiting effects."""
+        entries, self._arrived = SLICE_ENTRIES + self._arrived, 0
+        if self._steps is not None:
+            self.applied += 1  # the last step notifies the managers' listeners, which then see the entry
+            for _ in self._steps:
+                self.applied -= 1
+                return
+            self._steps = None
+        while self._waiting and self._steps is None:
+            effect = self._waiting[0]
+            if type(effect) is effects.Apply:
+                if not entries:
+                    return
+                entries -= 1
+                self.applied = effect.entry.seq
+            self.size_bytes -= _size(self._waiting.popleft())
+            self._handlers[type(effect)](effect)
+        self.is_active = self._steps is not None
+
+    def finish(self) -> None:
+        """Work off the whole backlog without pausing."""
+        while self.is_active:
+            self.run_slice()
+
+    def abandon(self) -> None:
+        """Discard the backlog of a node that has halted. :attr:`applied` keeps its value."""
+        self._waiting.clear()
+        self._steps, self.size_bytes = None, 0
+
+
+def _size(effect: effects.Effect) -> int:
+    if type(effect) is effects.Apply and effect.entry.flight is not None:
+        return EFFECT_BYTES + payload_bytes(effect.entry) + TRANSACTION_BYTES * len(effect.entry.flight.items)
+    if type(effect) is effects.Prepare:
+        return EFFECT_BYTES + sum(map(len, effect.flight.items))
+    return EFFECT_BYTES
