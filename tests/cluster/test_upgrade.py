@@ -118,7 +118,7 @@ class UsersAfterUpgradeTests(ClusterCase):
         new = dict(cluster.nodes)
         for node in new.values():
             # Unknown to that version.
-            node.config.write_text(re.sub(r".*bootstrap_permit:.*\n", "", node.config.read_text()))
+            node.config.write_text(re.sub(r"(?m)^(kv| +quota| +bootstrap_permit):.*\n", "", node.config.read_text()))
         self.run_with(lambda node: ("-m", "twisted", "--log-format=text", "vbcast", "--config", str(node.config)), code)
         self.run_cluster()
         for k, node in new.items():

@@ -19,13 +19,16 @@ from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.session import CommandSession, node_command, printable
 from txvbcast.cli.status_text import (
     absence_text,
+    alarms,
     differences,
     diverged,
     fetch,
+    kv_stores,
     master_of,
     needed,
     refusals,
     repairs,
+    store_size,
     voters,
 )
 from txvbcast.cli.tables import percent, short_duration, standing_text
@@ -46,6 +49,13 @@ RATIO_MIN = 0.1
 STEAL_PERCENT_MAX = 1.0
 #: Less total sleep than this since boot counts as no sleep.
 SLEPT_S_MIN = 1.0
+
+#: A key-value store that uses more than this fraction of its quota is reported.
+QUOTA_FRACTION_MAX = 0.9
+#: Key-value stores that need more than this fraction of the node's memory are reported.
+MEMORY_FRACTION_MAX = 0.7
+#: The approximate memory that a key needs in addition to its name and value.
+KEY_OVERHEAD_BYTES = 300
 
 #: Plaintext clients last seen longer ago than this are not reported: they may have been fixed or removed.
 RECENT_MS = 3_600_000
@@ -117,7 +127,7 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
 
 
 def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
-    """Run the doctor's checks on a node's status (cluster, security, disk, adapters, hooks), and return the
+    """Run the doctor's checks on a node's status (cluster, security, disk, stores, adapters, hooks), and return the
     findings.
     """
     identity = f"node {status['node_id']} ({status.get('name')})"
@@ -126,6 +136,8 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
     findings += _security(status.get("security"))
     findings += _plaintext_clients(status)
     findings += _disk(status.get("disk"))
+    findings += map(_store, kv_stores(status))
+    findings += _memory(kv_stores(status), status.get("memory_bytes"))
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
     findings += _corruption_check(status.get("corruption_check"))
     findings += _adapters(status.get("adapters"))
@@ -303,6 +315,34 @@ def _corruption_check(check: object) -> list[Finding]:
         return [Finding(OK, "data", detail)]
     advice = "run vbcast check-corruption when all nodes are up and have the same resource managers"
     return [Finding(WARNING, "data", f"{detail}, but could not compare every node", advice)]
+
+
+# --- key-value stores --------------------------------------------------------------------------
+
+
+def _store(store: dict[str, Any]) -> Finding:
+    """Check a key-value store's alarms, and its size against its quota."""
+    about = f"store {store.get('name')}"
+    if found := alarms(store):
+        details, advice = zip(*found, strict=True)
+        return Finding(PROBLEM, about, "; ".join([store_size(store), *details]), "; ".join(dict.fromkeys(advice)))
+    if store["quota_bytes"] and store["size_bytes"] > QUOTA_FRACTION_MAX * store["quota_bytes"]:
+        detail = f"{store_size(store)}: nearly full"
+        return Finding(WARNING, about, detail, "delete keys, or raise kv.quota on every node and run vbcast reload")
+    return Finding(OK, about, store_size(store))
+
+
+def _memory(stores: list[dict[str, Any]], memory_bytes: object) -> list[Finding]:
+    """Check that the key-value stores fit in the memory of the node's machine."""
+    if not stores or not isinstance(memory_bytes, int):
+        return []
+    used = sum(each["size_bytes"] + each["history_size_bytes"] + KEY_OVERHEAD_BYTES * each["keys"] for each in stores)
+    detail = f"keys and their history need about {format_approximate_size(used)}"
+    detail += f" of the node's {format_approximate_size(memory_bytes)}"
+    if used <= MEMORY_FRACTION_MAX * memory_bytes:
+        return [Finding(OK, "memory", detail)]
+    advice = "delete keys or add memory, and set kv.quota so that writes are rejected before the memory runs out"
+    return [Finding(WARNING, "memory", detail, advice)]
 
 
 # --- adapters ----------------------------------------------------------------------------------

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 import attrs
 
 from txvbcast.cli.unit import unit, unit_name
-from txvbcast.config import Address
+from txvbcast.config import Address, KvConfig
 from txvbcast.config.addresses import check_host, is_wildcard
+from txvbcast.config.units import format_size
 from txvbcast.config.validation import check_name
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
@@ -28,6 +29,9 @@ PORTS_PER_NODE: Final = 10
 
 #: Maximum number of nodes in a generated cluster.
 NODES_MAX: Final = 1000
+
+#: The quota of a new cluster's key-value store.
+QUOTA_BYTES: Final = 2 << 30
 
 #: Name of the certificate directory, next to the configuration files.
 CERTS: Final = "certs"
@@ -109,6 +113,7 @@ class ClusterSpec:
     :ivar mode: the security mode: ``tls``, ``plain`` (no TLS) or ``both``.
     :ivar heartbeat: the YAML text of the ``heartbeat`` section.
     :ivar is_new: whether the cluster has yet to be bootstrapped.
+    :ivar kv: the limits of the key-value store.
     """
 
     name: str
@@ -117,6 +122,7 @@ class ClusterSpec:
     mode: str
     heartbeat: str = DEFAULT_HEARTBEAT
     is_new: bool = False
+    kv: KvConfig = KvConfig(quota_bytes=QUOTA_BYTES)
 
 
 def write_cluster(
@@ -274,12 +280,25 @@ def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
         members=lines,
         access=_MODES[cluster.mode].format(security=f"security: {{{security}}}"),
         heartbeat=cluster.heartbeat,
+        kv=_kv_section(cluster.kv),
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
         permit=_PERMIT_KEY.format(path=f"{node.name}/{PERMIT}") if cluster.is_new and data is None else "",
         data_dir=node.name if data is None else json.dumps(str(data / node.name), ensure_ascii=False),
     )
+
+
+def _kv_section(kv: KvConfig) -> str:
+    """Format the ``kv`` section. Settings that have their default value are written as comments."""
+    default = KvConfig()
+    lines = (
+        ("kv:", kv == default),
+        (f"  quota: {format_size(kv.quota_bytes)}", kv.quota_bytes == default.quota_bytes),
+        (f"  history_changes: {kv.history_changes}", kv.history_changes == default.history_changes),
+        (f"  history_bytes: {format_size(kv.history_bytes)}", kv.history_bytes == default.history_bytes),
+    )
+    return "".join(f"{'#' if is_default else ''}{line}\n" for line, is_default in lines)
 
 
 def _text(name: str) -> str:
@@ -352,6 +371,9 @@ data_dir: {data_dir}
 # Time between two comparisons of all nodes' data; off disables them.
 #corruption_check_interval: 1h
 
+# Above the quota, writes that grow the key-value store are rejected; 0 means no quota. The key history keeps
+# history_changes changes, unless they exceed history_bytes. The master's limits apply on every node.
+{kv}
 # Maximum time for which lease expiry is suspended during a member's announced absence.
 #leases:
 #  hold_max: 1m

@@ -25,8 +25,9 @@ from txvbcast.cli.init_files import (
     certify,
     write_nodes,
 )
+from txvbcast.cli.status_text import kv_stores
 from txvbcast.cli.unit import unit_name
-from txvbcast.config import HEARTBEAT_PRESETS
+from txvbcast.config import HEARTBEAT_PRESETS, KvConfig
 from txvbcast.config.units import format_duration
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
@@ -86,9 +87,8 @@ def join(request: JoinRequest) -> Path:
         MemberSpec(each["node_id"], each["name"], each["peer"]) for each in members if each["node_id"] != node.number
     ]
     lines = sorted([*others, line])
-    cluster = ClusterSpec(
-        response.field("cluster", str), response.field("cluster_id", str), lines, mode, _heartbeat(response)
-    )
+    name, cluster_id = response.field("cluster", str), response.field("cluster_id", str)
+    cluster = ClusterSpec(name, cluster_id, lines, mode, _heartbeat(response), kv=_kv_limits(request.api))
     certs = CertDirectory(request.directory / CERTS)
     has_ca = mode != "plain" and certs.ca_key.exists()
     if has_ca:
@@ -143,6 +143,14 @@ def _heartbeat(response: ApiResponse) -> str:
     if (interval_s, timeout_s) == (usual.interval_s, usual.timeout_s):
         return DEFAULT_HEARTBEAT
     return f"heartbeat:\n  interval: {format_duration(interval_s)}\n  timeout: {format_duration(timeout_s)}\n"
+
+
+def _kv_limits(api: Api) -> KvConfig:
+    """Return the running cluster's key-value limits, so that they do not change when the new node becomes master."""
+    for store in kv_stores(api.get("/v1/status").to_json()):
+        if store.get("history_changes"):
+            return KvConfig(store["quota_bytes"] or 0, store["history_changes"], store["history_bytes"])
+    return KvConfig()
 
 
 def _own_address(url: str) -> str:

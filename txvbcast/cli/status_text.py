@@ -61,9 +61,9 @@ def view(document: dict[str, Any]) -> RenderableType:
 
 
 def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
-    """Return the status lines about adapters, hooks, peer connections, security and the disk.
+    """Return the status lines about adapters, hooks, peer connections, security, the disk and the key-value stores.
 
-    :param only_troubles: omit adapters that are connected.
+    :param only_troubles: omit adapters that are connected, and the sizes of the stores.
     """
     found = document.get("adapters")
     adapters = [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
@@ -81,6 +81,10 @@ def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
         lines.append(Text(printable(str(check["reason"])), style="bold red"))
     if disk := _disk(document.get("disk")):
         lines.append(Text(printable(disk), style="bold red"))
+    for store in kv_stores(document):
+        if not only_troubles:
+            lines.append(Text(printable(f"store {store.get('name')}: {store_size(store)}")))
+        lines += [Text(printable(f"ALARM {detail}; {advice}"), style="bold red") for detail, advice in alarms(store)]
     lines += [Text(printable(f"REPAIRED: {detail}; {advice}"), style="yellow") for detail, advice in repairs(document)]
     return lines
 
@@ -213,6 +217,30 @@ def _repair(folder: dict[str, Any]) -> tuple[str, str]:
     error = str(folder.get("reason")).partition(";")[0]  # without its advice, which the repair has followed
     detail = f"this node set {size} of corrupt files aside and rejoined as a new disk ({error})"
     return detail, f"check the disk; once the node is normal, remove them: rm -r {path}"
+
+
+def kv_stores(document: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the key-value stores in a node's status. Older versions report none."""
+    found = document.get("kv_stores")
+    return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
+
+
+def store_size(store: dict[str, Any]) -> str:
+    """Describe the size of a key-value store, as in "1.5MiB in 1000 keys, quota 2.0GiB"."""
+    keys, quota_bytes = store.get("keys"), store.get("quota_bytes")
+    quota = f"quota {format_approximate_size(quota_bytes)}" if quota_bytes else "no quota"
+    return f"{format_approximate_size(store.get('size_bytes') or 0)} in {keys} key{'' if keys == 1 else 's'}, {quota}"
+
+
+def alarms(store: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return a description and advice for each reason why a key-value store has an alarm."""
+    found = []
+    if store.get("quota_bytes") and store["size_bytes"] > store["quota_bytes"]:
+        detail = f"NOSPACE: store {store.get('name')} is above its quota, and rejects writes that would grow it"
+        found.append((detail, "delete keys, or raise kv.quota on every node and run vbcast reload"))
+    for kind in sorted({alarm["alarm"] for alarm in store.get("alarms") or () if alarm["manual"]}):
+        found.append((f"{kind}: raised through the etcd API", "clear it with: etcdctl alarm disarm"))
+    return found
 
 
 def _disk(disk: object) -> str:

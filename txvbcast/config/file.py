@@ -32,6 +32,7 @@ from txvbcast.config import (
     HeartbeatConfig,
     HookConfig,
     InactivityConfig,
+    KvConfig,
     LeasesConfig,
     LimitsConfig,
     ListenConfig,
@@ -213,6 +214,9 @@ _FILE: Final = section(
         "queue": Key(section({"max_bytes": Key(_SIZE), "max_age": Key(_DURATION, "max_age_s")})),
         "snapshot_every": Key(_SIZE, aliases=("state_every",)),
         "corruption_check_interval": Key(_INTERVAL),
+        "kv": Key(
+            section({"quota": Key(_SIZE, "quota_bytes"), "history_changes": Key(WHOLE), "history_bytes": Key(_SIZE)})
+        ),
         "leases": Key(section({"hold_max": Key(_DURATION, "hold_max_s")})),
         "resource_managers": Key(
             list_of(
@@ -306,6 +310,7 @@ def _build(values: Mapping[str, Any], folder: Path) -> Config:
         insecure=values.get("insecure", False),
         security=_security(folder, values.get("security")),
         queue=QueueConfig(**values.get("queue", {})),
+        kv=KvConfig(**values.get("kv", {})),
         leases=LeasesConfig(**values.get("leases", {})),
         resource_managers=_resource_managers(values.get("resource_managers")),
         adapters=tuple(PluginConfig(name=adapter["plugin"], **adapter) for adapter in values.get("adapters", ())),

@@ -22,6 +22,7 @@ RELOADABLE: Final[Mapping[str, str]] = {
     "quorum": "protocol.quorum",
     "master": "protocol.master",
     "queue": "queue",
+    "kv": "kv",
     "corruption_check_interval": "protocol.check_interval_s",
     "hooks": "hooks",
     "estimates": "protocol.estimates_s",

@@ -148,6 +148,20 @@ class LeasesConfig:
 
 
 @attrs.frozen
+class KvConfig:
+    """Size limits of each key-value store. The master writes its own to the log, and all nodes use those.
+
+    :ivar quota_bytes: the total size of keys and values above which the store may not grow, or 0 for no quota.
+    :ivar history_changes: the number of key changes that the key history keeps.
+    :ivar history_bytes: the size of the key history above which it keeps fewer changes.
+    """
+
+    quota_bytes: int = 0
+    history_changes: int = 100_000
+    history_bytes: int = 256 << 20
+
+
+@attrs.frozen
 class LimitsConfig:
     """Admission and size limits. A flight is a batch of transactions that becomes one log entry.
 
@@ -343,6 +357,7 @@ class Config:
     log: LogConfig = LogConfig()
     file: Path | None = attrs.field(default=None, eq=False)
     bootstrap_permit: Path | None = None
+    kv: KvConfig = KvConfig()
 
     @property
     def node_id(self) -> int:

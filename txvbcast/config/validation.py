@@ -189,9 +189,13 @@ def _limits(config: Config) -> Iterator[ConfigProblem]:
         ("limits.clients", limits.clients),
         ("queue.max_bytes", config.queue.max_bytes),
         ("snapshot_every", config.protocol.state_bytes),
+        ("kv.history_changes", config.kv.history_changes),
+        ("kv.history_bytes", config.kv.history_bytes),
     ):
         if limit < 1:
             yield ConfigProblem(path, f"expected at least 1, got {limit}")
+    if config.kv.quota_bytes < 0:
+        yield ConfigProblem("kv.quota", f"expected a size, or 0 for no quota, got {config.kv.quota_bytes}")
     if limits.flight_bytes > FLIGHT_BYTES_MAX:
         text = f"expected at most {format_size(FLIGHT_BYTES_MAX)}, got {format_size(limits.flight_bytes)}"
         yield ConfigProblem("limits.flight_bytes", text)
