@@ -22,6 +22,7 @@ from txvbcast.cli import doctor
 from txvbcast.cli.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.core.estimator import PAST_MIN
+from txvbcast.kv.manager import KeyValueManager
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.
 STAT = "cpu  100 0 100 700 0 0 0 {stolen} 50 0\ncpu0 1 2 3\n"
@@ -160,6 +161,36 @@ class NodeTests(DoctorCase):
     async def test_unregistered_disk_is_a_warning_whatever_the_standing(self) -> None:
         self.change_status(members=[{"node_id": 3, "name": "n3", "standing": "normal", "has_named_disk": False}])
         await self.expect(WARNING, "node 3", "n3 is not running on its registered disk", "the same version")
+
+
+class StoreTests(DoctorCase):
+    """Tests of the findings about the size of the key-value store."""
+
+    def change(self, size_mib: int, **other: Any) -> None:
+        """Give the node 1 GiB of memory, and a store of this size."""
+        store = {**KeyValueManager().to_json(), "size_bytes": size_mib << 20, "keys": 10, **other}
+        self.change_status(kv_stores=[store], memory_bytes=1 << 30)
+
+    async def test_small_store_is_ok(self) -> None:
+        self.change(5)
+        await self.expect(OK, "store kv", "5MiB in 10 keys, no quota")
+        self.assertIn("store kv: 5MiB in 10 keys, no quota", await self.text("status"))
+
+    async def test_store_that_nears_the_memory_is_a_warning(self) -> None:
+        for size_mib, keys in ((800, 10), (100, 3_000_000)):
+            self.change(size_mib, keys=keys)
+            await self.expect(WARNING, "memory", "of the node's 1.0GiB", "set kv.quota")
+
+    async def test_store_that_nears_its_quota_is_a_warning(self) -> None:
+        self.change(95, quota_bytes=100 << 20)
+        await self.expect(WARNING, "store kv", "quota 100MiB: nearly full", "raise kv.quota")
+
+    async def test_alarms_are_problems(self) -> None:
+        self.change(101, quota_bytes=100 << 20)
+        await self.expect(PROBLEM, "store kv", "NOSPACE", "delete keys")
+        self.assertIn("ALARM NOSPACE: store kv is above its quota", await self.text("status"))
+        self.change(1, alarms=[{"alarm": "CORRUPT", "member": 2, "manual": True}])
+        await self.expect(PROBLEM, "store kv", "CORRUPT", "etcdctl alarm disarm")
 
 
 class SecurityTests(DoctorCase):

@@ -17,7 +17,7 @@ from tests.tiers import extended
 from txvbcast.cli.init import init
 from txvbcast.cli.init_files import DEFAULT_PORT, NODES_MAX, write_cluster
 from txvbcast.cli.unit import package_unit
-from txvbcast.config import Address, Config
+from txvbcast.config import Address, Config, KvConfig
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import hosts_of
@@ -99,6 +99,9 @@ class WriteTests(unittest.TestCase):
         self.assertGreater(shown, 20)
         path.write_text(re.sub(r"estimates:\n(  .*\n)*", "", text))
         self.assertEqual(load(path), config)
+
+    def test_new_cluster_has_a_quota_of_2_gib(self) -> None:
+        self.assertEqual({config.kv for config in self.write()}, {KvConfig(quota_bytes=2 << 30)})
 
     def test_shown_estimates_can_be_used(self) -> None:
         self.write()

@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.config import Config, HookConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
+from txvbcast.config import Config, HookConfig, KvConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
 from txvbcast.config.file import parse
 from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, with_reloadable
 
@@ -44,6 +44,11 @@ class ReloadingTests(unittest.SynchronousTestCase):
         self.assertEqual(differences(self.before, config), ("hooks", "estimates", "limits.pending"))
         self.assertEqual(differences(config, fresh), ("limits.clients",))
         self.assertEqual(with_reloadable(config, self.before), self.before)
+
+    def test_store_limits_are_reloadable_and_have_no_quota_by_default(self) -> None:
+        self.assertEqual(self.before.kv, KvConfig(0, 100_000, 256 << 20))
+        fresh = parse(f"{LEAST}kv: {{quota: 1GiB, history_changes: 7, history_bytes: 1MiB}}\n", "node1.yaml")
+        self.assertEqual(with_reloadable(self.before, fresh).kv, KvConfig(1 << 30, 7, 1 << 20))
 
     def test_snapshot_interval_needs_a_restart_under_either_name(self) -> None:
         new, old = (parse(f"{LEAST}{key}: 1MiB\n", "node1.yaml") for key in ("snapshot_every", "state_every"))

@@ -78,6 +78,11 @@ def written(config: Config) -> str:
             "handback_delay": _duration(protocol.master.handback_delay_s),
         },
         "queue": {"max_bytes": config.queue.max_bytes, "max_age": _duration(config.queue.max_age_s)},
+        "kv": {
+            "quota": config.kv.quota_bytes,
+            "history_changes": config.kv.history_changes,
+            "history_bytes": config.kv.history_bytes,
+        },
         "snapshot_every": protocol.state_bytes,
         "resource_managers": [_plugin(plugin) for plugin in config.resource_managers],
         "adapters": [_adapter(plugin) for plugin in config.adapters],

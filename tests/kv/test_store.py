@@ -16,6 +16,7 @@ from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.key_names import first_text, key_of, name_of
 from txvbcast.wire.kv import KvResult, decode_result, delete_payload, put_payload
+from txvbcast.wire.kv_limits import StoreLimits
 from txvbcast.wire.kv_operations import (
     Command,
     CommandFailure,
@@ -192,12 +193,12 @@ class HistoryTests(StoreCase):
         self.patch(history, "BYTES_MAX", 2000)
         self.patch(history, "PART_BYTES", 300)
         kept: list[list[int]] = []
-        for running in (self.kv, None):
-            self.kv, self.seq = running or KeyValueManager(), 1
+        for restarts in (False, True):
+            self.kv, self.seq = KeyValueManager(), 1
             self.kv.on_level(MEMBERS_LEVEL, 1)
             for number in range(60):
                 self.do(PutOp(b"a", b"v" * (number * 7 % 40)))
-                if running is None and number % 9 == 0:
+                if restarts and number % 9 == 0:
                     self.kv = self.restarted()
             kept.append([part.first for part in self.kv.store.history.parts])
             self.assertLess(sum(part.size_bytes for part in self.kv.store.history.parts), 2000 + 300)
@@ -205,7 +206,7 @@ class HistoryTests(StoreCase):
         self.assertGreater(kept[0][0], 0)
 
     def test_event_larger_than_the_history_still_records_what_was_dropped(self) -> None:
-        self.patch(history, "BYTES_MAX", 1000)
+        self.kv.store.set_limits(StoreLimits(history_bytes=1000))
         self.patch(history, "PART_BYTES", 100)
         for key in (b"a", b"b"):
             self.do(PutOp(key, b"v" * 600))
@@ -226,6 +227,8 @@ class HistoryTests(StoreCase):
             self.assertEqual(len(entries), 2)
 
     def test_entries_without_events_start_no_part_and_count_after_a_restart(self) -> None:
+        self.kv = KeyValueManager()
+        self.kv.on_level(MEMBERS_LEVEL, 1)  # at which such entries count towards the size
         self.patch(history, "PART_BYTES", 10)
         for _ in range(5):
             self.apply(put_payload("k", "v" * 10, if_version=99))

@@ -100,6 +100,7 @@ class CommandExecutor:
             self.check_lease(step)
         for step in planned:
             self.check_read(step)
+        self.check_space(planned)
         position, done = self.store.history.end, self._do(chosen, 0, len(steps))
         return OpResponse(position, self.store.revision, steps=done)
 
@@ -110,6 +111,7 @@ class CommandExecutor:
         """
         self.check_lease(step)
         self.check_key_exists(step)
+        self.check_space((step,))
         position = self.store.history.end
         count = self._change(step)
         return OpResponse(position, self.store.revision, count)
@@ -147,6 +149,33 @@ class CommandExecutor:
             raise CommandRejected(CommandFailure.IN_FUTURE)
         if isinstance(step, RangeOp) and step.revision and step.revision < self.store.compacted:
             raise CommandRejected(CommandFailure.COMPACTED)
+
+    def check_space(self, steps: Sequence[Step]) -> None:
+        """Check that the store has space for the puts among ``steps``.
+
+        :raises CommandRejected: the store is above its quota and would grow, or a NOSPACE alarm is raised.
+        """
+        if not self.store.is_full or not any(isinstance(step, PutOp) for step in steps):
+            return
+        if self.store.limits.rejects_puts or self._grows(steps):
+            raise CommandRejected(CommandFailure.NO_SPACE)
+
+    def _grows(self, steps: Sequence[Step]) -> bool:
+        """Return whether ``steps`` add more bytes than they free. A key that is both put and deleted counts as put."""
+        store = self.store
+        sizes: dict[str, int] = {}  # the new size of each key that is counted so far
+        for step in steps:
+            if isinstance(step, PutOp):
+                name = name_of(step.key)
+                kept = sizes.get(name, store.bytes_of(name))
+                sizes[name] = kept if step.value is None else len(step.key) + len(step.value)
+        growth = sum(size - store.bytes_of(name) for name, size in sizes.items())
+        ranges = (store.between(step.key, step.end) for step in steps if isinstance(step, DeleteRangeOp))
+        deleted = (name for found in ranges for name, _ in found if name not in sizes)
+        while growth > 0 and (freed := next(deleted, None)) is not None:
+            sizes[freed] = 0
+            growth -= store.bytes_of(freed)
+        return growth > 0
 
     def _do(self, chosen: _Selection, begin: int, end: int) -> tuple[OpResponse, ...]:
         done, offset = [], begin
@@ -202,6 +231,8 @@ class CommandExecutor:
         """Create a lease."""
         if command.lease in self.store.held:
             raise CommandRejected(CommandFailure.LEASE_EXISTS)
+        if self.store.is_full:
+            raise CommandRejected(CommandFailure.NO_SPACE)
         self.store.grant_lease(command.lease, command.ttl_s)
 
     def revoke(self, command: RevokeLease) -> None:

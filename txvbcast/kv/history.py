@@ -20,14 +20,15 @@ from zope.interface import implementer
 from txvbcast.interfaces import IScannableRows, ITable
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
-#: The history keeps at least ``CHANGES`` events, unless their keys and values exceed ``BYTES_MAX``.
+#: The history keeps at least ``CHANGES`` events, unless they exceed ``BYTES_MAX``. The store replaces both limits from
+#: feature level 9 on; see :class:`txvbcast.wire.kv_limits.StoreLimits`.
 CHANGES: Final = 100_000
 BYTES_MAX: Final = 64 << 20
 #: The history is stored in parts, and a part is full at this many events or bytes. A snapshot writes each part in one
 #: step, so parts are kept below twice this size.
 PART_CHANGES: Final = 256
 PART_BYTES: Final = 80 << 10
-#: Bytes counted for each event in addition to its payload.
+#: Bytes counted for each event in addition to its key and values.
 CHANGE_BYTES: Final = 64
 
 
@@ -138,12 +139,16 @@ class KeyHistory:
     :ivar is_brief: whether snapshots may omit an event's new value, which can be derived from later events or the
         current data.
     :ivar origin: the position at which the history was last restarted, or 0.
+    :ivar changes: the number of events to keep, or 0 for :data:`CHANGES`.
+    :ivar bytes_max: the size above which fewer events are kept, or 0 for :data:`BYTES_MAX`.
     """
 
     row_type = msgspec.Raw  # decoded lazily: most parts on disk were dropped by a later delta
     parts: list[HistoryPart] = attrs.field(factory=lambda: [OpenPart(0)])
     is_brief: bool = False
     origin: int = 0
+    changes: int = 0
+    bytes_max: int = 0
     _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
 
@@ -159,6 +164,11 @@ class KeyHistory:
         """The position after the latest event."""
         return self.latest.end
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of all retained events, as counted towards the history's size limit."""
+        return self._size_bytes + self.latest.size_bytes
+
     def begin_part(self) -> None:
         """Finish the latest part and start a new one. Call this only after an entry has been applied completely."""
         latest = self.latest
@@ -166,17 +176,18 @@ class KeyHistory:
         self._changed.update({str(part.first): part for part in parts})
         self.parts[-1:] = [*parts, OpenPart(latest.end)]
         self._size_bytes += sum([part.size_bytes for part in parts])
-        self._drop()
+        self.trim()
 
-    def _drop(self) -> None:
+    def trim(self) -> None:
         """Drop the events of the oldest log entries while the history exceeds its limits.
 
         The newest finished part is always kept, because the last dropped revision is derived from the first retained
         event.
         """
+        changes, bytes_max = self.changes or CHANGES, self.bytes_max or BYTES_MAX
         size_bytes, gone = self._size_bytes, 0
         for position, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
-            if size_bytes <= BYTES_MAX and self.end - following.first < CHANGES:
+            if size_bytes <= bytes_max and self.end - following.first < changes:
                 break
             size_bytes -= part.size_bytes
             if following.after[0].version != part.after[-1].version:
@@ -263,7 +274,7 @@ class KeyHistory:
         """Return the parts of the history that have changed since the last call, as snapshot rows."""
         changed, self._changed = self._changed, {}
         part = self.latest
-        if part.names or part.size_bytes:  # entries that changed no key also count towards the size
+        if part.names or part.size_bytes:  # below feature level 9, entries that changed no key also have a size
             changed[str(part.first)] = part.copy()
         return _snapshot_rows(changed, self.is_brief)
 

@@ -38,8 +38,17 @@ from txvbcast.kv.store import KvStore
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
-from txvbcast.wire.kv_operations import Command, CommandResult, TxnCommand, UpdateLeases, encode_outcome
+from txvbcast.wire.kv_limits import APPLIED, IGNORED, SetAlarm, SetLimits, decode_internal
+from txvbcast.wire.kv_operations import (
+    NO_SPACE_RESULT,
+    Command,
+    CommandResult,
+    TxnCommand,
+    UpdateLeases,
+    encode_outcome,
+)
 from txvbcast.wire.kv_values import StoredValue
+from txvbcast.wire.labels import INTERNAL_PREFIX
 from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL
 
 _MALFORMED = "the payload is not an operation of the key-value store"
@@ -110,6 +119,23 @@ class KeyValueManager:
         """Return the names of the keys that are attached to a lease."""
         return self.store.held.get(lease, ())
 
+    def to_json(self) -> dict[str, Any]:
+        """Return the store's size, limits and alarms for ``status``. The limits are None below feature level 9."""
+        store, limits = self.store, self.store.limits.current
+        return {
+            "name": self.name,
+            "keys": len(store.values),
+            "size_bytes": store.size_bytes,
+            "quota_bytes": limits.quota_bytes or None,
+            "history_size_bytes": store.history.size_bytes,
+            "history_changes": limits.history_changes if store.has_kv_limits else None,
+            "history_bytes": limits.history_bytes if store.has_kv_limits else None,
+            "alarms": [
+                {"alarm": alarm.kind.value, "member": alarm.member, "manual": alarm in store.limits.raised}
+                for alarm in store.alarms
+            ],
+        }
+
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call ``listener`` after each applied entry and installed snapshot. Return a function that unsubscribes."""
         self._listeners.append(listener)
@@ -153,6 +179,8 @@ class KeyValueManager:
 
     def commit_many(self, run: Run) -> list[bytes]:
         """Apply several consecutive transactions and return one result for each, as :meth:`commit` does."""
+        if run.rm.startswith(INTERNAL_PREFIX):
+            return [self._apply_internal(payload, run.seq, run.epoch) for payload in run.payloads]
         if self._reservations:
             for index in run.indices:
                 self._release(run.flight, index)
@@ -165,20 +193,21 @@ class KeyValueManager:
         names, after, before = part.names, part.after, part.before
         unchanged: dict[str, StoredValue | None] = {}  # the previous rows of keys that become dirty
         listings = [listing.before for listing in store.listings] if store.listings else ()
-        added = replaced_bytes = 0
+        size_bytes, full_above = store.size_bytes, store.limits.full_above
+        added = replaced_bytes = written_bytes = 0
         results: list[bytes] = []
         shared_results: dict[
             int, bytes
         ] = {}  # results of puts by previous version, so that equal results share one object
         for operation in decode_operations(payloads):
             if type(operation) is not Put:
-                store.revision = revision
+                store.revision, store.size_bytes = revision, size_bytes
                 store.order.added += added  # the operation may read a key range
                 added = 0
                 results.append(self._apply_other(operation, seq, epoch))
-                revision = store.revision
+                revision, size_bytes = store.revision, store.size_bytes
                 continue
-            name = operation.key
+            name, content = operation.key, operation.value
             if name < FIRST_TEXT:
                 name = store.name(name)
             row = values.get(name)
@@ -186,6 +215,11 @@ class KeyValueManager:
             if operation.if_version is not None and (reason := mismatch(operation.key, operation.if_version, found)):
                 results.append(encode_result(False, found, found, reason))
                 continue
+            growth = len(content) + (len(operation.key.encode()) if row is None else -len(row.value))
+            if size_bytes > full_above and (growth > 0 or store.limits.rejects_puts):
+                results.append(NO_SPACE_RESULT)
+                continue
+            size_bytes += growth
             if listings:
                 for previous_rows in listings:
                     previous_rows.setdefault(name, row)
@@ -194,14 +228,14 @@ class KeyValueManager:
             # KvStore.write, inlined: most transactions are plain puts, and the call would take 50% longer.
             if not revision:
                 added += row is None
-                value = StoredValue(operation.value, seq)
+                value = StoredValue(content, seq)
             elif row is None:
                 revision += 1
                 added += 1
-                value = StoredValue(operation.value, seq, revision, revision)
+                value = StoredValue(content, seq, revision, revision)
             else:
                 revision += 1
-                value = StoredValue(operation.value, seq, row.created or row.version, revision, row.count + 1)
+                value = StoredValue(content, seq, row.created or row.version, revision, row.count + 1)
                 replaced_bytes += len(row.value)
                 if row.lease:
                     store.detach_lease(name, row)
@@ -210,15 +244,18 @@ class KeyValueManager:
                 names.append(name)
                 after.append(value)
                 before.append(row)
+                written_bytes += len(name) + len(content) + CHANGE_BYTES
             result = shared_results.get(found)
             if result is None:
                 result = shared_results[found] = encode_result(True, seq, found)
             results.append(result)
         if unchanged:
             store.changes.note(unchanged)
-        store.revision = revision
+        store.revision, store.size_bytes = revision, size_bytes
         store.order.added += added
-        store.on_applied(seq, sum(map(len, payloads)) + replaced_bytes + CHANGE_BYTES * len(payloads))
+        if not store.has_kv_limits:  # earlier releases count every payload, even if it changed nothing
+            written_bytes = sum(map(len, payloads)) + CHANGE_BYTES * len(payloads)
+        store.on_applied(seq, written_bytes + replaced_bytes)
         self._notify()
         return results
 
@@ -237,6 +274,17 @@ class KeyValueManager:
         if isinstance(operation, _KV_LIMITS_COMMANDS) and not self.store.has_kv_limits:
             return encode_result(False, 0, 0, _MALFORMED)
         return encode_outcome(execute(self.store, operation, seq, epoch))
+
+    def _apply_internal(self, payload: bytes, seq: int, epoch: int) -> bytes:
+        """Apply a command that was addressed to the store's internal name, which clients cannot use."""
+        command = decode_internal(payload) if self.store.has_kv_limits else None
+        if isinstance(command, SetLimits) and command.epoch == epoch:
+            self.store.set_limits(command.limits)
+        elif not isinstance(command, SetAlarm) or not self.store.set_alarm(command.alarm, command.is_raised):
+            return IGNORED
+        self.store.on_applied(seq, 0)
+        self._notify()
+        return APPLIED
 
     def abort(self, tx: Tx) -> None:
         """Release the key that ``prepare`` reserved."""
@@ -289,6 +337,7 @@ class KeyValueManager:
             self.store.begin_brief_history()
         if level >= KV_LIMITS_LEVEL:
             self.store.begin_kv_limits()
+            self._notify()
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
         """Increase the revision by a large amount, and discard the key history.

@@ -15,9 +15,11 @@ import attrs
 
 from txvbcast.kv.dirty_keys import STEP_KEYS, DirtyKeys
 from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
+from txvbcast.kv.limits import ALARMS_MAX, LimitState, alarm_counter, limit_counters
 from txvbcast.kv.sorted_keys import SortedKeys
 from txvbcast.kv.table import Table
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
+from txvbcast.wire.kv_limits import Alarm, AlarmKind, StoreLimits
 from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.kv_values import StoredValue
 
@@ -48,6 +50,9 @@ class KvStore:
     :ivar checkpoints: the last recorded remaining time of long leases, by ID as a string.
     :ivar held: the names of the keys attached to each lease.
     :ivar on_lease: called with a lease's ID after it was granted or has ended, but not when a snapshot is restored.
+    :ivar size_bytes: the total size of all current keys and values.
+    :ivar has_kv_limits: whether the cluster has reached ``KV_LIMITS_LEVEL``, as of the last applied entry.
+    :ivar limits: the replicated limits and alarms.
     :ivar listings: the open listings, which must receive a key's old value before it changes.
     """
 
@@ -65,6 +70,9 @@ class KvStore:
         self.listings: WeakSet[OpenListing] = WeakSet()
         self._grants = Table(int)
         self._counters = Table(int)
+        self.size_bytes = 0
+        self.has_kv_limits = False
+        self.limits = LimitState()
 
     @property
     def tables(self) -> Mapping[str, Any]:
@@ -89,10 +97,61 @@ class KvStore:
         self.history.is_brief = "brief" in self._counters.now
         self.history.origin = self._counters.now.get("history_origin", 0)
         self.history.complete(rows)
+        self._read_limits()
+        if self.has_kv_limits:
+            self.size_bytes = self._counters.now["size"]
+        else:
+            self.size_bytes = sum([self._key_bytes(name) + len(row.value) for name, row in rows.items()])
         self.held = {int(lease): set() for lease in self.leases.now}
         for name, value in rows.items() if self.held else ():
             if value.lease:
                 self.held[value.lease].add(name)
+
+    # --- limits and alarms --------------------------------------------------------------------
+
+    def set_limits(self, limits: StoreLimits) -> None:
+        """Replace the limits, and drop the key history that exceeds them."""
+        for name, value in limit_counters(limits).items():
+            self._counters.put(name, value)
+        self._read_limits()
+        self.history.trim()
+
+    def set_alarm(self, alarm: Alarm, is_raised: bool) -> bool:
+        """Raise or clear an alarm. Return False if too many alarms are raised, or if there is nothing to clear."""
+        raised = self.limits.raised
+        if alarm not in raised and (not is_raised or len(raised) >= ALARMS_MAX):
+            return False
+        if is_raised:
+            self._counters.put(alarm_counter(alarm), 1)
+        else:
+            self._counters.remove(alarm_counter(alarm))
+        self._read_limits()
+        return True
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the store is above its quota, or a NOSPACE alarm is raised."""
+        return self.size_bytes > self.limits.full_above
+
+    @property
+    def alarms(self) -> list[Alarm]:
+        """The alarms that clients have raised and, while the store is above its quota, NOSPACE for member 0."""
+        automatic = [Alarm(AlarmKind.NOSPACE)] if self.limits.is_above_quota(self.size_bytes) else []
+        return sorted({*automatic, *self.limits.raised})
+
+    def bytes_of(self, name: str) -> int:
+        """Return the size of a key and its value, or 0 if the key does not exist."""
+        row = self.values.get(name)
+        return 0 if row is None else self._key_bytes(name) + len(row.value)
+
+    def _key_bytes(self, name: str) -> int:
+        return len(key_of(name) if self.revision else name.encode())
+
+    def _read_limits(self) -> None:
+        self.has_kv_limits = "kv_limits" in self._counters.now
+        self.limits = limits = LimitState.read(self._counters.now)
+        self.history.changes = limits.written.history_changes if limits.written else 0
+        self.history.bytes_max = limits.current.history_bytes if self.has_kv_limits else 0
 
     # --- writing ------------------------------------------------------------------------------
 
@@ -119,11 +178,8 @@ class KvStore:
     def begin_kv_limits(self) -> None:
         """Enable the commands and tables of ``KV_LIMITS_LEVEL``. Call this once every member supports them."""
         self._counters.put("kv_limits", 1)
-
-    @property
-    def has_kv_limits(self) -> bool:
-        """Whether the cluster has reached ``KV_LIMITS_LEVEL``, as of the last applied entry."""
-        return "kv_limits" in self._counters.now
+        self._counters.put("size", self.size_bytes)
+        self._read_limits()
 
     def compact(self, revision: int) -> None:
         """Make the revisions before ``revision`` unreadable."""
@@ -150,7 +206,9 @@ class KvStore:
         if row is None:
             value = StoredValue(content, seq, revision, revision, 1, lease)
             self.order.added += 1
+            self.size_bytes += self._key_bytes(name) + len(content)
         else:
+            self.size_bytes += len(content) - len(row.value)
             value = StoredValue(content, seq, row.created or row.version, revision, row.count + 1, lease)
             self.detach_lease(name, row)
         if lease:
@@ -167,13 +225,19 @@ class KvStore:
     def delete(self, name: str, seq: int, revision: int) -> None:
         """Delete an existing key at the given revision."""
         row = self.values.pop(name)
+        self.size_bytes -= self._key_bytes(name) + len(row.value)
         self.detach_lease(name, row)
         self._record_event(name, StoredValue(b"", seq, 0, revision, 0), row)
         self.changes.period.hidden.add(name)
 
     def on_applied(self, seq: int, size_bytes: int) -> None:
-        """Record that transactions from log entry ``seq`` were applied. ``size_bytes`` is their total size."""
+        """Record that transactions from log entry ``seq`` were applied.
+
+        :param size_bytes: the size to add to the key history, beyond what :meth:`write` and :meth:`delete` have added.
+        """
         self.last_applied = seq
+        if self.has_kv_limits:
+            self._counters.put("size", self.size_bytes)
         if self.revision:
             self._counters.put("revision", self.revision)
             part = self.history.latest
@@ -202,6 +266,8 @@ class KvStore:
         part.after.append(after)
         part.before.append(before)
         part.size_bytes += CHANGE_BYTES + (0 if before is None else len(before.value))
+        if self.has_kv_limits:
+            part.size_bytes += len(name) + len(after.value)
 
     # --- leases -------------------------------------------------------------------------------
 

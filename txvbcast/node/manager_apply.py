@@ -18,7 +18,7 @@ from txvbcast.interfaces import (
     Tx,
 )
 from txvbcast.runtime.steps import Steps
-from txvbcast.wire.labels import NOBODY
+from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
 
 log = Logger()
 
@@ -71,23 +71,23 @@ class Applier:
 
     def apply_run(self, run: Run) -> Steps[Sequence[bytes]]:
         """Apply a batch of transactions to its resource manager, and return one result for each transaction."""
-        manager = self._managers.get(run.rm)
-        if manager is None:
-            if run.rm != NOBODY and run.rm not in self.missing:
-                self.missing.add(run.rm)
+        name = run.rm.removeprefix(INTERNAL_PREFIX)
+        if name not in self._managers:
+            if name != NOBODY and name not in self.missing:
+                self.missing.add(name)
                 text = "no resource manager named {rm}: ignoring its transactions on this node"
-                log.warn(text, rm=run.rm, flight=run.flight)
+                log.warn(text, rm=name, flight=run.flight)
             return [b""] * len(run)
-        if run.seq <= self._held_at_start[run.rm]:
+        if run.seq <= self._held_at_start[name]:
             return [b""] * len(run)
-        if run.rm in self._sliced:
+        if run.rm in self._sliced:  # never under an internal name
             try:
                 results = yield from self._sliced[run.rm].commit_in_slices(run)
             except Exception as error:
                 _add_run_position(error, run)
                 raise
         else:
-            results = self._apply[run.rm](run)
+            results = self._apply[name](run)
         if len(results) != len(run):
             raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
         return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)

@@ -30,7 +30,7 @@ from txvbcast.node.snapshot_format import Loaded
 from txvbcast.runtime import steps
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire import arguments
-from txvbcast.wire.labels import CHECK_MARKER, NOBODY, Request, cut, labels_of, neighbours, requests
+from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours, requests
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal, SnapshotChecksum
 
 log = Logger()
@@ -84,7 +84,7 @@ class ResourceManagers:
         """Raise ValueError unless ``labels`` cover ``count`` transactions and name only known managers."""
         names, labelled = self.names, 0
         for label in labels:
-            if label.rm not in names and label.rm != CHECK_MARKER:
+            if label.rm.removeprefix(INTERNAL_PREFIX) not in names and label.rm != CHECK_MARKER:
                 raise ValueError(f"unknown resource manager {label.rm!r}; expected one of: {', '.join(names)}")
             labelled += label.count
         if labelled != count:

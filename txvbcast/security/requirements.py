@@ -12,7 +12,7 @@ from txvbcast.wire.key_names import key_of, range_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation
 from txvbcast.wire.kv_operations import Command, DeleteRangeOp, GrantLease, PutOp, RangeOp, RevokeLease, Txn, TxnCommand
-from txvbcast.wire.labels import CHECK_MARKER
+from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX
 from txvbcast.wire.users import USERS_MANAGER
 
 
@@ -62,12 +62,14 @@ KeysOf = Callable[[int], Collection[str]]
 def check_manager(rm: str) -> None:
     """Reject a client transaction that targets one of the cluster's internal resource managers.
 
-    :raises ValueError: if the name ``rm`` is reserved for user management or for corruption checks.
+    :raises ValueError: if the name ``rm`` is reserved for user management, corruption checks or the nodes themselves.
     """
     if rm == USERS_MANAGER:
         raise ValueError("to change users and roles, use /v1/users and /v1/roles, or 'vbcast user' and 'vbcast role'")
     if rm == CHECK_MARKER:
         raise ValueError("to start a corruption check, use /v1/corruption-check or 'vbcast check-corruption'")
+    if isinstance(rm, str) and rm.startswith(INTERNAL_PREFIX):
+        raise ValueError(f"resource manager names that begin with {INTERNAL_PREFIX} are reserved for the nodes")
 
 
 def may_all(access: Access, auth: AuthContext) -> bool:

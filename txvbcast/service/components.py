@@ -20,6 +20,7 @@ from txvbcast.node.hooks import Hooks
 from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.witness import Witness
 from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
+from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.security import credentials, identity
 from txvbcast.security.expiry import ExpiryMonitor, now
 from txvbcast.security.users import Users
@@ -48,6 +49,7 @@ class Components:
     :ivar config: the configuration in effect; a reload replaces it.
     :ivar credentials: the TLS credentials in effect, or None if TLS is not configured.
     :ivar expiry_monitor: monitors the expiry of ``credentials``, or None if TLS is not configured.
+    :ivar memory_bytes: the memory that the process could use when the node was created.
     :ivar member_ids: node IDs by member name.  Adapters and hooks share this dictionary, so it is updated in place.
     :raises ConfigError: if the configuration or a file under ``security`` cannot be used.
     """
@@ -58,6 +60,7 @@ class Components:
         self.clock = MonotonicClock(reactor)
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
+        self.memory_bytes = memory_limit_bytes()
         self.credentials = load_credentials(config)
         self.expiry_monitor = None if self.credentials is None else ExpiryMonitor(self.credentials, reactor)
 

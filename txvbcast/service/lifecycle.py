@@ -46,6 +46,8 @@ async def shut_down(components: Components, started: Started | None) -> None:
         components.expiry_monitor.stop()
     await components.adapters.stop()
     if isinstance(node, RunningNode):
+        for publisher in node.limits_publishers:
+            publisher.stop()
         node.disk_monitor.stop()
         await node.driver.stop()  # The handover needs the network and the store.
         node.driver.halt()  # Fails outstanding requests, while their clients are still connected.

@@ -9,7 +9,7 @@ from txvbcast.config.reloading import Reloaded, differences, with_reloadable
 from txvbcast.security.credentials import Credentials
 from txvbcast.service.components import Components, load_credentials, protocol_config
 from txvbcast.service.lifecycle import Started
-from txvbcast.service.running_node import trace_flights
+from txvbcast.service.running_node import RunningNode, trace_flights
 
 
 def reload_config(components: Components, started: Started | None) -> Reloaded:
@@ -33,6 +33,8 @@ def reload_config(components: Components, started: Started | None) -> Reloaded:
     if started is not None:
         started.node.driver.use(protocol_config(config))
         trace_flights(started.node.driver, config)
+        for publisher in started.node.limits_publishers if isinstance(started.node, RunningNode) else ():
+            publisher.use(config.kv)
     if config.hooks != before.hooks:
         components.hooks.use(config.hooks)
     components.config = config

@@ -14,6 +14,7 @@ from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.config import Config
 from txvbcast.core.inputs import StoredState
 from txvbcast.kv.lessor import Lessor
+from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
 from txvbcast.node.driver import Driver, LogStore
@@ -52,6 +53,7 @@ class RunningNode:
 
     :ivar stored: the state that the store had when it was opened.
     :ivar leases: the lessor of the first key-value store. None only if the configuration has no key-value store.
+    :ivar limits_publishers: one for each key-value store.
     :ivar viewer_tokens: the tokens that let a user of this node's dashboard view the other members' dashboards.
     """
 
@@ -61,6 +63,7 @@ class RunningNode:
     network: Network
     driver: Driver
     leases: Lessor | None
+    limits_publishers: tuple[LimitsPublisher, ...]
     disk_monitor: DiskMonitor
     viewer_tokens: ViewerTokens
 
@@ -81,6 +84,8 @@ class RunningNode:
         self._use_up_permit()
         restored_seq = self.driver.restore(snapshot)
         self.driver.start(self.store.entries(RESTORE_BYTES, restored_seq))
+        for publisher in self.limits_publishers:
+            publisher.start(config.kv)
         self.disk_monitor.start()
         log.info(
             "node {node_id} ({name}) of cluster {cluster} started: incarnation {incarnation}, last seq {last_seq}",
@@ -134,6 +139,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             network=network,
             driver=driver,
             leases=leases,
+            limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
             disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
             viewer_tokens=ViewerTokens(page_key, network.pages),
         )

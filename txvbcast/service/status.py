@@ -19,6 +19,8 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "cluster_id": config.cluster_id,
         "vms": list(config.vms),
         "leases": None if leases is None else leases.to_json(),
+        "kv_stores": [kv.to_json() for kv in components.kv_managers],
+        "memory_bytes": components.memory_bytes,
         "programs": [manager.to_json() for manager in components.external_managers],
         "adapters": components.adapters.documents(),
         "hooks": components.hooks.documents(),

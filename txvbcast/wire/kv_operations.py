@@ -235,9 +235,21 @@ class CommandFailure(StrEnum):
     COMPACTED = "compacted"
     IN_FUTURE = "in-future"
     MALFORMED = "malformed"
+    NO_SPACE = "no-space"
+
+
+#: The reason for NO_SPACE. It is part of a transaction's result, which is replicated state, so it must never change.
+NO_SPACE_REASON = (
+    "NOSPACE: the key-value store is above its quota, or the NOSPACE alarm is raised; "
+    "delete keys, raise kv.quota, or clear the alarm"
+)
+#: The result of every put and command that is rejected for lack of space. It has the form of a failed single-key put,
+#: which all releases can decode, and is constant, so that a port can recognize it without decoding.
+NO_SPACE_RESULT = msgspec.msgpack.encode((False, 0, 0, NO_SPACE_REASON))
 
 
 _REASONS = {
+    CommandFailure.NO_SPACE: NO_SPACE_REASON,
     CommandFailure.NO_SUCH_KEY: "the key does not exist",
     CommandFailure.NO_SUCH_LEASE: "lease not found: it has expired, was revoked, or never existed",
     CommandFailure.LEASE_EXISTS: "a lease with that ID already exists; omit the ID to get an unused one",
@@ -298,7 +310,7 @@ def encode_command(command: Command) -> bytes:
 
 def encode_outcome(result: CommandResult) -> bytes:
     """Encode a command's result for the client."""
-    return _encoder.encode(result)
+    return NO_SPACE_RESULT if result.failure is CommandFailure.NO_SPACE else _encoder.encode(result)
 
 
 def decode_outcome(result: bytes) -> CommandResult:
@@ -309,4 +321,6 @@ def decode_outcome(result: bytes) -> CommandResult:
     try:
         return _results.decode(result)
     except msgspec.MsgspecError as error:
+        if result == NO_SPACE_RESULT:
+            return CommandResult(0, CommandFailure.NO_SPACE)
         raise ValueError(f"not a result of a key-value store command: {error}") from error

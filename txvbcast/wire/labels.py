@@ -21,6 +21,9 @@ NOBODY = ""
 #: The pseudo resource manager that starts a corruption check. A transaction addressed to it changes nothing, but makes
 #: every node checksum its data after that log entry.
 CHECK_MARKER = "(corruption check)"
+#: A resource manager's **internal name** is this prefix followed by its name. The ports reject internal names, so a
+#: manager that receives a transaction under its internal name knows that a node created it.
+INTERNAL_PREFIX = "(internal)"
 
 #: The number in a request ID. It has at most 18 digits, so that it fits in a 63-bit integer.
 _NUMBER = re.compile("[1-9][0-9]{0,17}")

@@ -17,6 +17,7 @@ from twisted.internet.task import deferLater
 from txvbcast.config import EVENT_KINDS
 from txvbcast.core import epochs
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
+from txvbcast.wire.kv_limits import AlarmKind
 from txvbcast.wire.messages import Standing
 
 #: Number of samples to encode per reactor turn, which takes less than half a millisecond.
@@ -136,6 +137,19 @@ def _of_absences(name: str, help: str, key: str) -> MetricSpec:
         return ((each["kind"], each["source"], each[key]) for each in sample.status["absences"])
 
     return MetricSpec(name, help, ("kind", "source"), read)
+
+
+def _of_stores(name: str, help: str, key: str) -> MetricSpec:
+    def read(sample: MetricsSample) -> Iterator[Sample]:
+        return ((store["name"], store[key]) for store in sample.status["kv_stores"])
+
+    return MetricSpec(name, help, ("rm",), read)
+
+
+def _alarms(sample: MetricsSample) -> Iterator[Sample]:
+    for store in sample.status["kv_stores"]:
+        raised = {each["alarm"] for each in store["alarms"]}
+        yield from ((store["name"], kind.value, int(kind.value in raised)) for kind in AlarmKind)
 
 
 def _one_of(known: Collection[str], present: str) -> Iterator[tuple[str, int]]:
@@ -268,6 +282,12 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         ("rm",),
         lambda sample: ((each["name"], each["connected"]) for each in sample.status["programs"]),
     ),
+    # key-value stores
+    _of_stores("txvbcast_kv_keys", "Number of keys in the key-value store", "keys"),
+    _of_stores("txvbcast_kv_size_bytes", "Total size of the key-value store's current keys and values", "size_bytes"),
+    _of_stores("txvbcast_kv_quota_bytes", "Quota of the key-value store; absent if it has none", "quota_bytes"),
+    _of_stores("txvbcast_kv_history_size_bytes", "Size of the key history", "history_size_bytes"),
+    MetricSpec("txvbcast_kv_alarm", "1 if the key-value store has this alarm, otherwise 0", ("rm", "alarm"), _alarms),
     # disk, adapters, hooks and certificate
     _status("txvbcast_disk_free_bytes", "Free space on the data directory's disk", "disk", "free_bytes"),
     _status("txvbcast_disk_size_bytes", "Size of the data directory's disk", "disk", "size_bytes"),

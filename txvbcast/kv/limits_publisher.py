@@ -1,0 +1,90 @@
+"""Write the master's configured key-value limits to the log, so that all nodes apply the same limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txvbcast.config import KvConfig
+from txvbcast.errors import Committed, SubmissionError
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.runtime.clock import Clock
+from txvbcast.wire.kv_limits import SetLimits, StoreLimits, encode_internal
+from txvbcast.wire.labels import INTERNAL_PREFIX
+from txvbcast.wire.messages import Mode
+
+log = Logger()
+
+#: The timeout for committing the limits, and the delay before the next attempt.
+RETRY_S: Final = 1.0
+
+
+class PublisherHost(Protocol):
+    """The parts of the driver that :class:`LimitsPublisher` uses."""
+
+    replica: Any
+    events: Any
+
+    def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0) -> Deferred[Committed]:
+        """Submit a transaction."""
+
+
+class LimitsPublisher:
+    """Submits this node's configured limits whenever it is the master and a store's limits differ from them."""
+
+    def __init__(self, node: PublisherHost, kv: KeyValueManager, clock: Clock) -> None:
+        self._node = node
+        self._kv = kv
+        self._clock = clock
+        self._configured = StoreLimits()
+        self._timer: Any = None
+        self._is_submitting = False
+        self._subscriptions: list[Callable[[], None]] = []
+
+    def start(self, config: KvConfig) -> None:
+        """Start watching for changes of the master, of the feature level and of the store's limits."""
+        self._subscriptions = [self._kv.subscribe(self._check), self._node.events.subscribe(lambda _: self._check())]
+        self.use(config)
+
+    def use(self, config: KvConfig) -> None:
+        """Replace the configured limits."""
+        self._configured = StoreLimits(config.quota_bytes, config.history_changes, config.history_bytes)
+        self._check()
+
+    def stop(self) -> None:
+        """Stop submitting limits."""
+        while self._subscriptions:
+            self._subscriptions.pop()()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _is_due(self) -> bool:
+        store = self._kv.store
+        return store.limits.current != self._configured and store.has_kv_limits and self._node.replica.term is not None
+
+    def _check(self, delay_s: float = 0.0) -> None:
+        # The driver may be applying an entry, so the command is submitted in a later reactor turn.
+        if self._is_due() and self._subscriptions and self._timer is None and not self._is_submitting:
+            self._timer = self._clock.callLater(delay_s, self._submit)
+
+    def _submit(self) -> None:
+        self._timer = None
+        if not self._is_due():
+            return
+        limits = self._configured
+        payload = encode_internal(SetLimits(self._node.replica.term.epoch, limits))
+
+        def finished(result: Committed | Failure) -> None:
+            self._is_submitting = False
+            if isinstance(result, Failure) and not result.check(SubmissionError):
+                log.failure("cannot set the limits of store {name}; retrying", result, name=self._kv.name)
+            self._check(0.0 if self._kv.store.limits.current == limits else RETRY_S)
+
+        self._is_submitting = True
+        submitted = maybeDeferred(self._node.submit, INTERNAL_PREFIX + self._kv.name, payload, Mode.BROADCAST, RETRY_S)
+        submitted.addBoth(finished)
