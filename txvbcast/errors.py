@@ -50,6 +50,10 @@ class Forbidden(Aborted):
     """The request was rejected because the caller lacks a permission. The message says which one is required."""
 
 
+class NoSpace(Aborted):
+    """A write had no effect, because the key-value store is above its quota or its NOSPACE alarm is raised."""
+
+
 class OutcomeUnknown(SubmissionError):
     """The transaction may have been committed, or may still be. Query its outcome on any node by ``request_id``.
 
@@ -151,6 +155,7 @@ __all__ = [
     "MustNotGoOn",
     "NODE_STOPPED",
     "NoQuorum",
+    "NoSpace",
     "NodeFenced",
     "OutcomeUnknown",
     "Overloaded",

@@ -6,8 +6,18 @@ from typing import Final
 
 import attrs
 
-from txvbcast.errors import Aborted, Forbidden, NoQuorum, OutcomeUnknown, Overloaded, SubmissionError, VbcastError
+from txvbcast.errors import (
+    Aborted,
+    Forbidden,
+    NoQuorum,
+    NoSpace,
+    OutcomeUnknown,
+    Overloaded,
+    SubmissionError,
+    VbcastError,
+)
 from txvbcast.wire.client_messages import FailureKind
+from txvbcast.wire.kv_operations import NO_SPACE_REASON
 
 
 class BadRequest(SubmissionError, ValueError):
@@ -69,4 +79,6 @@ class CallFailure:
         """
         if self.kind is FailureKind.OUTCOME_UNKNOWN:
             return OutcomeUnknown(self.reason, self.who, request_id)
+        if self.reason == NO_SPACE_REASON:  # it has no kind of its own, because earlier releases could not decode one
+            return NoSpace(self.reason)
         return ClientClosed(self.reason) if self.closed else _CLASSES[self.kind](self.reason, self.who)
