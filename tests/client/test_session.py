@@ -874,6 +874,46 @@ class QueryTests(SessionCase):
         failed = self.receive(two, wire.QueryFailed(second.query, FailureKind.ABORTED, "no"))
         self.assertEqual(len(self.of(effects.DeliverQueryFailed, failed)), 1)
 
+    def no_quorum(self, link: int, query: Any) -> list[Effect]:
+        """Reject a query for lack of a quorum."""
+        return self.receive(link, wire.QueryFailed(query.query, FailureKind.NO_QUORUM, "cut off"))
+
+    def test_read_moves_to_the_standby_when_the_node_has_no_quorum(self) -> None:
+        one, two = self.connect()
+        ((_, first),) = self.sent(wire.GetKeys, self.ask())
+        ((link, second),) = self.sent(wire.GetKeys, self.no_quorum(one, first))
+        self.assertEqual((link, self.of(effects.DeliverQueryFailed)), (two, []))
+        self.assertEqual(len(self.of(effects.DeliverQueryFailed, self.no_quorum(two, second))), 1)
+
+    def test_watch_reaches_a_third_node_when_the_standby_has_no_quorum_either(self) -> None:
+        self.begin()
+        self.welcome(1, 1, newest=168)
+        self.welcome(2, self.standby, newest=168)
+        ((_, first),) = self.sent(wire.AskChanges, self.watch())
+        ((link, second),) = self.sent(wire.AskChanges, self.no_quorum(1, first))
+        self.no_quorum(link, second)
+        third = 5 - self.standby
+        self.assertEqual(self.dialled()[2:], [f"tcp:node{third}:84{third}1"])
+        ((link, last),) = self.sent(wire.AskChanges, self.welcome(3, third, newest=168))
+        self.assertEqual((link, last.first, self.of(effects.DeliverQueryFailed)), (3, 4, []))
+
+    def test_watch_on_the_only_node_waits_for_a_quorum_without_spinning(self) -> None:
+        self.begin()
+        self.welcome(1, 1, newest=168, nodes=NODES[:1])
+        produced = self.watch()
+        for _ in range(5):
+            ((_, question),) = self.sent(wire.AskChanges, produced)
+            self.assertEqual(self.sent(wire.AskChanges, self.no_quorum(1, question) + self.wait(0.4)), [])
+            produced = self.wait(0.2)
+        self.assertEqual((question.first, self.of(effects.DeliverQueryFailed), self.of(Close)), (4, [], []))
+
+    def test_unanswered_renewal_moves_the_client_to_the_standby(self) -> None:
+        self.begin()
+        self.welcome(1, 1, newest=168)
+        self.welcome(2, self.standby, newest=168)
+        self.do(self.session.ask(self.now_s, 7, wire.AskLease(1, "kv", 5, True, 1), 2.0))
+        self.assertEqual(self.of(Using, self.wait(2.1)), [Using(self.standby)])
+
     def test_expired_long_poll_is_cancelled_on_the_node(self) -> None:
         self.begin()
         self.welcome(1, 1, newest=168)

@@ -137,6 +137,10 @@ class LinkPool:
         """Prefer other nodes for a while, because the node on ``link`` has reported that it has no quorum."""
         link.no_quorum_until_s = now_s + link.silence_timeout_s
 
+    def may_reach_quorum(self, now_s: float) -> bool:
+        """Return whether there is a link to a serving node that has not recently reported having no quorum."""
+        return any(now_s >= link.no_quorum_until_s for link in self.of_state(LinkState.READY))
+
     def lose(self, now_s: float, link: NodeLink, problem: str) -> None:
         """Remove a link that was lost or could not be established."""
         self._links.pop(link.number, None)
@@ -154,6 +158,8 @@ class LinkPool:
         """Choose and return the connection for new requests, or None if there is none.
 
         The current connection is kept unless it is no longer usable or its node has recently reported having no quorum.
+        Such a node is not kept as the standby either. That makes room for another node, because the new choice may be
+        on the same side of a partition.
         """
 
         def worse(link: NodeLink) -> tuple[bool, bool, int]:
@@ -166,6 +172,10 @@ class LinkPool:
             self._update_standby(link)
         for link in usable[LINKS_MAX:]:
             link.state = LinkState.LEAVING
+        for link in usable[1:]:
+            if now_s < link.no_quorum_until_s:
+                link.state = LinkState.LEAVING
+                link.target.leaves(now_s, f"node {link.node_id} has no quorum")
         if ready:
             self._leave_spare(now_s)
         return self.in_use

@@ -1,6 +1,7 @@
 """Track a client's outstanding queries and event subscriptions.
 
-Queries are idempotent, so they are resent after a failover, and the first response counts.
+Queries are idempotent, so they are resent after a failover, and the first response counts. A query that a node rejects
+for lack of a quorum moves to another node. If there is none, watches and subscriptions wait and are retried.
 
 Each node numbers its events independently and restarts the numbering when it starts. Cluster-wide events are also
 ordered by the log and by epochs. After a failover, a subscription therefore resumes with the new node's retained events
@@ -26,6 +27,8 @@ from txvbcast.wire.client_messages import FailureKind
 
 #: The maximum number of outstanding queries.
 QUERIES_MAX: Final = 1024
+#: The delay before a watch or subscription is sent again to a node that has no quorum.
+NO_QUORUM_RETRY_S: Final = 0.5
 #: The type numbers of queries that older nodes do not understand. Such a node would close the connection.
 _NEWER_QUERIES: Final[dict[type, int]] = {
     cls: number for number, cls in wire.CLIENT_OPCODES.items() if number > wire.FIRST_NEWEST
@@ -74,7 +77,7 @@ class Queries:
             message = msgspec.structs.replace(message, timeout_ms=max(1, round(1000 * (query.deadline_s - now_s))))
         if query.awaited and link.idle:
             link.busy_s = now_s
-        query.begun = True
+        query.begun, query.retry_s = True, None
         query.asked += 1
         link.queries[self._number] = query
         self._out.append(Send(link.number, message))
@@ -98,9 +101,12 @@ class Queries:
     def use(self, now_s: float, link: NodeLink) -> None:
         """Resend all open queries and subscriptions on ``link``, after the client has switched to that connection."""
         for query in tuple(self._open.values()):
-            if isinstance(query.message, wire.Follow) and query.begun:
-                query.message = wire.Follow(1, 0, query.progress.move())
-            self._send(now_s, query, link)
+            self._resend(now_s, query, link)
+
+    def _resend(self, now_s: float, query: Query, link: NodeLink) -> None:
+        if isinstance(query.message, wire.Follow) and query.begun:
+            query.message = wire.Follow(1, 0, query.progress.move())
+        self._send(now_s, query, link)
 
     def leave(self, link: NodeLink) -> None:
         """Cancel the subscriptions on a connection that the client has switched away from.
@@ -132,6 +138,20 @@ class Queries:
         if query.asked == 0 and self._open.pop(query.ticket, None) is not None:
             self._out.append(DeliverQueryFailed(query.ticket, CallFailure(message.kind, message.reason)))
 
+    def on_no_quorum(self, now_s: float, link: NodeLink, message: wire.QueryFailed, has_other_node: bool) -> None:
+        """Keep a query for another attempt after the node on ``link`` has rejected it for lack of a quorum.
+
+        If there is no other node to ask, a query that expects a prompt response fails instead.
+        """
+        query = link.queries.get(message.query)
+        if query is None or query.awaited and not has_other_node:
+            self.on_failed(link, message)
+            return
+        del link.queries[message.query]
+        query.asked -= 1
+        if not query.asked:
+            query.retry_s = now_s + NO_QUORUM_RETRY_S
+
     def on_following(self, link: NodeLink, message: wire.Following) -> None:
         """Record the position at which the node starts a subscription's event stream."""
         query = link.queries.get(message.query)
@@ -153,16 +173,33 @@ class Queries:
     # --- time --------------------------------------------------------------------------------------
 
     def next_s(self) -> float | None:
-        """Return the earliest query deadline, or None if there is none."""
-        return min((query.deadline_s for query in self._open.values() if query.deadline_s is not None), default=None)
+        """Return the time of the earliest deadline or retry, or None if there is none."""
+        times = (time_s for query in self._open.values() for time_s in (query.deadline_s, query.retry_s))
+        return min((time_s for time_s in times if time_s is not None), default=None)
+
+    def is_renewal_overdue(self, now_s: float, link: NodeLink) -> bool:
+        """Return whether a lease request on ``link`` has just reached its deadline.
+
+        A node holds such a request while it cannot reach a master, and older versions never report that.
+        """
+        return any(
+            isinstance(query.message, wire.AskLease) and query.ticket in self._open and now_s >= query.deadline_s
+            for query in link.queries.values()
+            if query.deadline_s is not None
+        )
 
     def on_time(self, now_s: float, link: NodeLink | None) -> None:
-        """Fail the queries whose deadline has passed."""
+        """Fail the queries whose deadline has passed, and resend those whose retry is due."""
         late = [query for query in self._open.values() if query.deadline_s is not None and now_s >= query.deadline_s]
         for query in late:
             self._fail(query, "no node responded in time")
         if late and link is not None:
             self._unsubscribe(link, *late)
+        for query in tuple(self._open.values()):
+            if query.retry_s is not None and now_s >= query.retry_s:
+                query.retry_s = None  # without a link, it is sent as soon as there is one
+                if link is not None:
+                    self._resend(now_s, query, link)
 
     def close(self, reason: str) -> None:
         """Fail all open queries and subscriptions with ``reason``."""

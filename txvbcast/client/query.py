@@ -22,6 +22,7 @@ class Query:
     :ivar deadline_s: the time at which it fails, or None for no limit.
     :ivar begun: whether it has been sent to a node.
     :ivar asked: the number of links on which it is waiting for a response.
+    :ivar retry_s: the time at which it is sent again because a node had no quorum, or None.
     :ivar progress: a subscription's position in the event stream.
     """
 
@@ -30,6 +31,7 @@ class Query:
     deadline_s: float | None
     begun: bool = False
     asked: int = 0
+    retry_s: float | None = None
     progress: EventCursor = attrs.field(factory=EventCursor)
 
     @property

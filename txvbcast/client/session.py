@@ -4,8 +4,8 @@ A driver calls a method for each input, passing the current time, and executes t
 Twisted, asyncio and blocking clients and the simulator are such drivers.
 
 A session uses one node and keeps a standby link to a second. It fails over when the node announces that it is leaving,
-the link is lost, or the node is silent. Unanswered transactions are then resent. Each is applied only once, because its
-request ID consists of the session's name and a number.
+the link is lost, or the node is silent or has no quorum. Unanswered transactions are then resent. Each is applied only
+once, because its request ID consists of the session's name and a number.
 """
 
 from __future__ import annotations
@@ -272,6 +272,11 @@ class Session:
                 self._queries.on_answer(link, message)
             case wire.Changes() | wire.Spans() | wire.LeaseLeft() | wire.Work() | wire.VotesCast():
                 self._queries.on_answer(link, message)
+            case wire.QueryFailed(kind=wire.FailureKind.NO_QUORUM):
+                self._links.on_no_quorum(now_s, link)
+                self._queries.on_no_quorum(now_s, link, message, self._links.may_reach_quorum(now_s))
+                link.busy_s = None if link.idle else link.busy_s
+                return self._update_links(now_s)
             case wire.QueryFailed():
                 self._queries.on_failed(link, message)
             case wire.Following():
@@ -332,7 +337,10 @@ class Session:
             self._links.disconnect(link, reason)
             self._lose(now_s, link, reason)
         self._transactions.on_time(now_s)
-        self._queries.on_time(now_s, self._links.in_use)
+        in_use = self._links.in_use
+        if in_use is not None and self._queries.is_renewal_overdue(now_s, in_use):
+            self._links.on_no_quorum(now_s, in_use)
+        self._queries.on_time(now_s, in_use if in_use is not None and self._links.find(in_use.number) else None)
         return self._update_links(now_s)
 
     # --- internals ---------------------------------------------------------------------------------
