@@ -29,6 +29,7 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.cli import failover, http_client, subprocesses
 from txvbcast.cli import main as cli
+from txvbcast.cli.command_run import CommandRun
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.session import CommandSession
@@ -661,11 +662,9 @@ class InactiveRunTests(CliCase):
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["failed", "failed"])
 
     async def test_change_is_ended_when_a_signal_stops_the_command(self) -> None:
-        """SIGTERM is forwarded to the command. SIGINT is not, because a terminal sends it to the command directly."""
         script = "trap 'exit 5' TERM; echo ready; while :; do sleep 0.05; done"
         child = self.start("inactive", "run", "--kind", "freeze", "--", "/bin/sh", "-c", script)
         await until(lambda: child.out == b"ready\n")
-        child.transport.signalProcess("INT")
         child.transport.signalProcess("TERM")
         self.assertEqual(await child.done, 5)
         child = self.start("inactive", "run", "--kind", "freeze", "--", "/bin/sh", "-c", "kill -9 $$")
@@ -681,7 +680,7 @@ class InactiveRunTests(CliCase):
             return child
 
         self.patch(subprocess, "Popen", signalled)
-        code = subprocesses.CommandRun(("sleep", "20")).run()
+        code = CommandRun(("sleep", "20")).run()
         self.assertEqual(code, 128 + signal.SIGTERM)
 
     async def report_end(self, url: str) -> str:

@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 from twisted.internet import reactor
 
@@ -13,10 +14,14 @@ from tests import ROOT
 from tests.api.fake_node import Revisions
 from tests.cli.test_commands import Child, CliCase, until
 from txvbcast.api.http.app import HttpApi
+from txvbcast.cli.kv import watch
 from txvbcast.errors import OutcomeUnknown
 from txvbcast.kv import change_feed
 from txvbcast.wire.kv import delete_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_command
+
+STREAM = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n"
+NO_QUORUM = '{"type": "urn:txvbcast:error:no-quorum", "detail": "cut off"}'
 
 
 class KeyCase(Revisions, CliCase):
@@ -78,6 +83,32 @@ class WatchTests(KeyCase):
         await self.interrupt(child)
         self.assertEqual([json.loads(line)["seq"] for line in child.out.splitlines()], [2, 3, 4, 5, 6])
 
+    async def test_watch_resumes_on_the_next_node_when_its_node_loses_the_quorum(self) -> None:
+        for key in "abc":
+            self.put(key)
+        cut_off = self.canned(STREAM + b"id: 2\n\nevent: error\ndata: %s\n\n" % NO_QUORUM.encode())
+        child = await self.watch("--json", "--node", f"{cut_off},{self.url}")
+        await until(lambda: child.out.count(b"\n") == 2)
+        await self.interrupt(child)
+        self.assertEqual([json.loads(line)["seq"] for line in child.out.splitlines()], [3, 4])
+
+    async def test_watch_on_the_only_node_waits_for_a_quorum(self) -> None:
+        pauses = []
+
+        def sleep(delay_s: float) -> None:
+            pauses.append(delay_s)
+            if len(pauses) == 3:
+                raise KeyboardInterrupt
+
+        self.patch(watch, "time", SimpleNamespace(sleep=sleep))
+        self.assertEqual(await self.text("kv", "watch", node=self.answering(NO_QUORUM, "503 No")), "")
+        self.assertEqual(pauses, [watch.RETRY_S] * 3)
+
+    async def test_incomplete_message_is_not_printed(self) -> None:
+        data = b'id: 7\n\nid: 8\ndata: {"kind": "change", "seq": 8, "changes": [{"key": "a"}]}\n'
+        code, out, error = await self.run_here("kv", "watch", node=self.canned(STREAM + data))
+        self.assertEqual((code, out, "--from 8 " in error), (3, b"", True))
+
     async def test_entry_sent_in_parts_is_printed_as_one(self) -> None:
         self.patch(change_feed, "CHANGES_AT_ONCE", 2)
         for key in "abcde":
@@ -105,6 +136,25 @@ class WatchTests(KeyCase):
         answer = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n" + data
         _, out, _ = await self.run_here("kv", "watch", "--from", "4", node=self.canned(answer))
         self.assertEqual(out, b"(entries from 4 to before 90 have been compacted: list the keys)\n")
+
+
+class NoQuorumTests(KeyCase):
+    async def test_commands_move_on_from_a_node_without_a_quorum(self) -> None:
+        nodes = f"{self.answering(NO_QUORUM, '503 No')},{self.url}"
+        await self.text("kv", "lease", "grant", "30s", "--id", "7", node=nodes)
+        await self.text("kv", "lease", "keep-alive", "7", node=nodes)
+        await self.text("kv", "put", "a", "one", node=nodes)
+        for words in (("get", "a"), ("list",), ("export",)):
+            self.assertIn("one", await self.text("kv", *words, node=nodes))
+
+    async def test_missing_quorum_is_reported_rather_than_an_unreachable_node(self) -> None:
+        nodes = f"{self.answering(NO_QUORUM, '503 No')},{self.canned(None)}"
+        await self.fails(3, "kv", "get", "a", says="cut off", node=nodes)
+
+    async def test_write_with_an_unknown_outcome_is_not_repeated(self) -> None:
+        unknown = self.answering(NO_QUORUM.replace("no-quorum", "outcome-unknown"), "504 No")
+        await self.fails(4, "kv", "put", "a", "1", says="--request-id", node=f"{unknown},{self.url}")
+        self.assertIsNone(self.node.kv.get("a"))
 
 
 class TxnTests(KeyCase):
@@ -241,6 +291,13 @@ class LockTests(KeyCase):
         self.assertEqual(await child.done, 5)
         self.assertRegex(child.err, rb"the lock backup was lost while the command ran: lease \d+ not found")
 
+    async def test_holder_that_cannot_renew_kills_a_command_that_ignores_sigterm(self) -> None:
+        child = self.start("kv", "lock", "--ttl", "1s", "backup", "/bin/sh", "-c", "trap '' TERM; echo held; sleep 60")
+        await until(lambda: child.out == b"held\n")
+        self.node.leases.holding = True
+        self.assertEqual(await child.done, 128 + 9)
+        self.assertIn(b"could not be renewed within its TTL of 1s", child.err)
+
     async def test_lease_lost_while_waiting_fails_the_lock(self) -> None:
         holder = await self.hold()
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "true")
@@ -252,7 +309,7 @@ class LockTests(KeyCase):
 
     async def test_interrupted_waiter_leaves_the_queue(self) -> None:
         holder = await self.hold()
-        for signal, code in (("INT", 130), ("TERM", 143)):
+        for signal, code in (("INT", 130), ("TERM", 143), ("HUP", 129)):
             child = self.start("kv", "lock", "backup", "true")
             await until(lambda: self.node.kv._listeners)
             child.transport.signalProcess(signal)

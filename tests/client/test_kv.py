@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
 from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, recipes, steps
-from txvbcast.client.keepalive import RETRY_DELAY_S, LeaseKeepAlive, check_ttl
+from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.wire.client_messages import AskChanges, Changes
@@ -272,17 +272,6 @@ class OfflineTests(SynchronousTestCase):
                 flow.throw(error)
             self.assertIn("committed as entry 7, but its reads could not be fetched", caught.exception.reason)
             self.assertEqual(caught.exception.request_id, "mine")
-
-    def test_lease_is_lost_only_when_a_renewal_sent_after_its_ttl_fails(self) -> None:
-        keep_alive = LeaseKeepAlive(9.0, 100.0)
-        self.assertEqual([keep_alive.pause_s(now_s) for now_s in (100.0, 102.0, 110.0)], [3.0, 1.0, 0.0])
-        keep_alive.on_failed(103.0, "no")
-        self.assertEqual((keep_alive.pause_s(103.0), keep_alive.lost), (RETRY_DELAY_S, ""))
-        keep_alive.on_renewed(130.0)
-        keep_alive.on_failed(139.0, "no")
-        self.assertEqual((keep_alive.pause_s(139.0), keep_alive.lost), (RETRY_DELAY_S, ""))
-        keep_alive.on_failed(139.1, "no")
-        self.assertEqual(keep_alive.lost, "the lease could not be renewed for 9s: no")
 
     def test_compacted_watch_resumes_at_the_oldest_entry(self) -> None:
         watching = WatchCursor("kv", "", 3)

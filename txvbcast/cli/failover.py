@@ -1,14 +1,14 @@
-"""Failover between the nodes given with ``--node``: a command uses the first one that responds."""
+"""Failover between the nodes given with ``--node``: a command uses the first one that can serve it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from txvbcast.cli.credentials import given_credentials
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.http_client import Api
+from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.config.addresses import parse_address
 
 #: Time that a node gets to respond to a health check when there are other nodes to try.
@@ -20,7 +20,7 @@ Result = TypeVar("Result")
 class Failover:
     """A list of nodes that are tried in order. The node that responds is tried first from then on.
 
-    Use it only for requests that are safe to send twice.
+    A node is skipped if it is unreachable or has no quorum.
     """
 
     def __init__(self, nodes: Sequence[Api]) -> None:
@@ -53,24 +53,46 @@ class Failover:
         begin = self._nodes.index(self.api)
         return (*self._nodes[begin:], *self._nodes[:begin])
 
-    def call(self, request: Callable[[Api], Result]) -> Result:
+    def skip(self, api: Api) -> None:
+        """Try the node after ``api`` first from now on."""
+        self.api = self._nodes[(self._nodes.index(api) + 1) % len(self._nodes)]
+
+    def get(self, path: str, query: Mapping[str, Any], wait_s: float) -> ApiResponse:
+        """Send a GET request to the first node that can serve it. See :meth:`Api.get`."""
+        return self.call(lambda api: api.get(path, query, wait_s))
+
+    def send(
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, Any] | None = None,
+        body: Mapping[str, Any] | bytes | None = None,
+        wait_s: float | None = None,
+        changes: bool = True,
+    ) -> ApiResponse:
+        """Send a request to each node in turn for as long as it has had no effect. See :meth:`Api.send`."""
+        return self.call(lambda api: api.send(method, path, query, body, wait_s, changes), is_idempotent=False)
+
+    def call(self, request: Callable[[Api], Result], is_idempotent: bool = True) -> Result:
         """Call ``request`` with each node in turn, and return the first result.
 
-        The next node is tried only if one is unreachable or the outcome is unknown.
-
-        :raises CommandError: if the cluster rejects the request, or if it fails on every node.
+        :param is_idempotent: whether the request may go to the next node even if its outcome is unknown.
+        :raises CommandError: if the cluster rejects the request, or if it fails on every node. An unknown outcome is
+            reported in preference to a missing quorum, and that in preference to an unreachable node.
         """
+        failures = []
         for api in self._in_order():
             try:
                 result = request(api)
             except CommandError as failed:
-                if failed.code not in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN):
+                may_repeat = failed.code is ExitCode.UNKNOWN and is_idempotent
+                if failed.code is not ExitCode.UNREACHABLE and not may_repeat:
                     raise
-                reason = failed
+                failures.append(failed)
             else:
                 self.api = api
                 return result
-        raise reason
+        raise max(reversed(failures), key=lambda each: (each.code is ExitCode.UNKNOWN, each.kind == "no-quorum"))
 
 
 def apis(given: str) -> list[Api]:

@@ -217,9 +217,27 @@ class Api:
 
         :raises CommandError: if the node is unreachable or stops sending keep-alives.
         """
-        for line in self.lines("/v1/events", query, STREAM_SILENCE_S):
-            if line.startswith(b"data: "):
-                yield ApiResponse(self.url, {}, line[6:], changes=False).to_json()
+        return (event for _, event in self.messages("/v1/events", query, STREAM_SILENCE_S) if event is not None)
+
+    def messages(
+        self, path: str, query: Mapping[str, Any], silence_s: float
+    ) -> Iterator[tuple[int | None, dict[str, Any] | None]]:
+        """Yield the ID and the data of each complete message in a server-sent event stream. Either may be None.
+
+        :raises CommandError: as for :meth:`lines`, and if the node ends the stream with an error.
+        """
+        fields: dict[bytes, bytes] = {}
+        for line in self.lines(path, query, silence_s):
+            if line != b"\n":
+                name, _, value = line.partition(b":")
+                fields[name] = value.strip()
+                continue
+            number, data = fields.get(b"id", b""), fields.get(b"data")
+            if fields.get(b"event") == b"error":
+                raise self._problem(503, data or b"", changes=False)
+            document = None if data is None else ApiResponse(self.url, {}, data, changes=False).to_json()
+            yield int(number) if number.isdigit() else None, document
+            fields = {}
 
     def lines(self, path: str, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
         """Stream a response line by line.

@@ -60,7 +60,7 @@ def submit(
     }
     body |= {"timeout_ms": to_ms(timeout), **as_json("payload", content)}
     try:
-        response = session.api.send("POST", "/v1/tx", body=body, wait_s=timeout)
+        response = session.nodes.send("POST", "/v1/tx", body=body, wait_s=timeout)
     except CommandError as failed:
         raise with_request_id(failed, effective_id) from failed
     seq, index = response.field("seq", int), response.field("index", int)

@@ -16,7 +16,7 @@ from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue
 from txvbcast.client.session_driver import describe_holder, new_lease_id
-from txvbcast.errors import Aborted, Committed, SubmissionError
+from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import IResourceManager
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -215,6 +215,8 @@ class AsyncKvCalls(ABC):
     def _execute(self, step: RecipeStep) -> Awaitable[Any]:
         if isinstance(step, SubmitStep):
             return self.submit(step.rm, step.payload, Mode.BROADCAST, step.timeout_s, step.request_id)
+        if isinstance(step, recipes.LockQueueStep):
+            return self._run(recipes.lock_queue(step))
         if isinstance(step, SleepStep):
             return self._sleep(step.delay_s)
         return self._ask(step.message, step.timeout_s)
@@ -304,15 +306,7 @@ class Lease:
         schedule = self._schedule
         while not schedule.lost:
             await self._client._sleep(schedule.pause_s(time.monotonic()))
-            asked_s = time.monotonic()
-            try:
-                await self._client._run(recipes.keep_alive(self._rm, self.id, schedule.timeout_s))
-            except (Aborted, ClientClosed) as error:
-                schedule.on_gone(error.reason)
-            except SubmissionError as error:
-                schedule.on_failed(asked_s, error.reason)
-            else:
-                schedule.on_renewed(asked_s)
+            await self._client._run(recipes.renew(self._rm, self.id, schedule, time.monotonic))
 
 
 class Lock:
@@ -351,7 +345,7 @@ class Lock:
         claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, describe_holder())
         try:
             left_s = (lambda: None) if until_s is None else (lambda: until_s - time.monotonic())
-            self.token = await self._client._run(recipes.acquire(claim, self._timeout_s, left_s))
+            self.token = await self._client._run(recipes.acquire(claim, self._timeout_s, left_s, lambda: lease.lost))
         except BaseException:
             await lease.__aexit__()
             raise

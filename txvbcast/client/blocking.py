@@ -311,23 +311,13 @@ class Client:
 
         The operation is a generator that yields the requests to execute.
         """
-        answer: Any = None
-        error: SubmissionError | None = None
-        while True:
-            try:
-                step = flow.send(answer) if error is None else flow.throw(error)
-            except StopIteration as done:
-                result: T = done.value
-                return result
-            answer = error = None
-            try:
-                answer = self._execute(step)
-            except SubmissionError as failure:
-                error = failure
+        return recipes.run(flow, self._execute)
 
     def _execute(self, step: RecipeStep) -> Any:
         if isinstance(step, SubmitStep):
             return self.submit(step.rm, step.payload, Mode.BROADCAST, step.timeout_s, step.request_id)
+        if isinstance(step, recipes.LockQueueStep):
+            return self.run(recipes.lock_queue(step))
         if isinstance(step, SleepStep):
             return time.sleep(step.delay_s)
         return self._driver.ask(step.message, step.timeout_s)

@@ -8,13 +8,12 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeVar
 
 from txvbcast.client import recipes
-from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import LeaseKeepAlive
 from txvbcast.client.kv_results import ChangedKeys, WatchCursor
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
 from txvbcast.client.session_driver import describe_holder
-from txvbcast.errors import Aborted, NoQuorum, SubmissionError
+from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.wire import arguments
 
 T = TypeVar("T")
@@ -123,15 +122,7 @@ class Lease:
     def _renew_periodically(self) -> None:
         schedule = self._schedule
         while not schedule.lost and not self._ended.wait(schedule.pause_s(time.monotonic())):
-            asked_s = time.monotonic()
-            try:
-                self._client.run(recipes.keep_alive(self._rm, self.id, schedule.timeout_s))
-            except (Aborted, ClientClosed) as error:
-                schedule.on_gone(error.reason)
-            except SubmissionError as error:
-                schedule.on_failed(asked_s, error.reason)
-            else:
-                schedule.on_renewed(asked_s)
+            self._client.run(recipes.renew(self._rm, self.id, schedule, time.monotonic))
 
 
 class Lock:
@@ -170,7 +161,7 @@ class Lock:
         claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, describe_holder())
         try:
             left_s = (lambda: None) if until_s is None else (lambda: until_s - time.monotonic())
-            self.token = self._client.run(recipes.acquire(claim, self._timeout_s, left_s))
+            self.token = self._client.run(recipes.acquire(claim, self._timeout_s, left_s, lambda: lease.lost))
         except BaseException:
             lease.__exit__()
             raise

@@ -28,6 +28,15 @@ class ClientClosed(NoQuorum):
     """The application has closed this client, and the call had no effect. Connect again to continue."""
 
 
+class LockNotFree(Aborted):
+    """A lock was not acquired within the time to wait.
+
+    :ivar holder: a description of the client that is directly ahead in the lock's queue.
+    """
+
+    holder = ""
+
+
 class Unreachable(VbcastError):
     """No node could be reached, or all rejected this client. The message gives the error for each address."""
 

@@ -9,6 +9,15 @@ from txvbcast.wire import arguments
 
 #: The time between renewal attempts after one has failed.
 RETRY_DELAY_S: Final = 0.5
+#: The bounds of one renewal's timeout, which is otherwise a sixth of the TTL so that several nodes can be tried.
+ATTEMPT_S_MIN: Final = 1.0
+ATTEMPT_S_MAX: Final = 5.0
+#: The fraction of the TTL after which a holder that could not renew gives up.
+GIVE_UP_AT: Final = 0.8
+#: The fraction of the TTL by which the holder's work must have stopped. The rest allows for clock drift.
+STOP_AT: Final = 0.95
+#: A timer that is late by this fraction of the TTL indicates that the holder was paused.
+PAUSE_MIN: Final = 0.1
 
 
 def check_ttl(ttl: object) -> int:
@@ -26,6 +35,12 @@ def check_ttl(ttl: object) -> int:
 class LeaseKeepAlive:
     """The renewal schedule of a lease with a TTL of ``ttl_s`` seconds.
 
+    The lease cannot expire until one TTL after the last successful renewal was sent. The holder gives up before then:
+    no delay or timeout that this class returns ends later than :data:`GIVE_UP_AT` of the TTL.
+
+    A holder that was itself paused had no chance to renew, and the cluster may have suspended its lease. It gets a
+    third of the TTL for one more try.
+
     :ivar lost: the reason why the lease may have been lost, or an empty string if no loss has been detected.
     """
 
@@ -33,30 +48,51 @@ class LeaseKeepAlive:
         self._ttl_s = ttl_s
         self.lost = ""
         self.on_renewed(now_s)
-
-    @property
-    def timeout_s(self) -> float:
-        """The timeout for one renewal request."""
-        return self._ttl_s / 3
+        self._wake_s = self._next_s  # when the current delay or timeout should end
 
     def pause_s(self, now_s: float) -> float:
-        """Return the time until the next renewal is due."""
-        return max(0.0, self._next_s - now_s)
+        """Return the time to wait before calling :meth:`begin_attempt`."""
+        self._notice_pause(now_s)
+        self._wake_s = max(now_s, min(self._next_s, self._give_up_s))
+        return self._wake_s - now_s
+
+    def begin_attempt(self, now_s: float) -> float | None:
+        """Return the timeout for a renewal that is sent now, or None if the lease has to be given up."""
+        self._notice_pause(now_s)
+        if now_s >= self._give_up_s:
+            self.lost = (
+                f"the lease could not be renewed within its TTL of {format_duration(self._ttl_s)}: {self._error}"
+            )
+            return None
+        self._wake_s = min(now_s + min(max(self._ttl_s / 6, ATTEMPT_S_MIN), ATTEMPT_S_MAX), self._give_up_s)
+        return self._wake_s - now_s
+
+    def _notice_pause(self, now_s: float) -> None:
+        retry_until_s = now_s + self._ttl_s / 3
+        was_paused = now_s - self._wake_s > PAUSE_MIN * self._ttl_s
+        if was_paused and not self._is_extended and retry_until_s > self._give_up_s:
+            self._give_up_s, self._is_extended = retry_until_s, True
 
     def on_renewed(self, asked_s: float) -> None:
         """Record a successful renewal that was requested at ``asked_s``."""
-        self._renewed_s, self._next_s = asked_s, asked_s + self._ttl_s / 3
+        self._next_s = asked_s + self._ttl_s / 3
+        self._give_up_s: float = asked_s + GIVE_UP_AT * self._ttl_s
+        self._renewed_s: float | None = asked_s
+        self._is_extended: bool = False
+        self._error = "no renewal was sent in time"
 
     def on_gone(self, reason: str) -> None:
         """Record that the cluster no longer has the lease."""
+        self._renewed_s = None
         self.lost = reason
 
     def on_failed(self, asked_s: float, reason: str) -> None:
-        """Record that a renewal sent at ``asked_s`` has failed, and schedule a retry.
+        """Record that a renewal sent at ``asked_s`` has failed, and schedule a retry."""
+        self._next_s = asked_s + min(RETRY_DELAY_S, self._ttl_s / 10)
+        self._error = reason
 
-        The lease is considered lost only if that renewal was sent after the TTL had passed. A client whose machine was
-        paused thus gets one more try, because the cluster may have suspended the lease during the pause.
-        """
-        self._next_s = asked_s + min(RETRY_DELAY_S, self._ttl_s / 3)
-        if asked_s - self._renewed_s > self._ttl_s:
-            self.lost = f"the lease could not be renewed for {format_duration(self._ttl_s)}: {reason}"
+    def stop_within_s(self, now_s: float) -> float | None:
+        """Return the time that the holder has left to stop its work, or None if the lease may have ended already."""
+        if self._renewed_s is None or now_s >= self._renewed_s + self._ttl_s:
+            return None
+        return max(0.0, self._renewed_s + STOP_AT * self._ttl_s - now_s)

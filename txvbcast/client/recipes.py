@@ -1,7 +1,8 @@
 """Multi-step client operations (transactions, leases and locks) as sans-I/O recipes that all clients share.
 
 A recipe is a generator of type ``Flow``. It yields a step to execute, and the client sends back the step's result or
-throws its SubmissionError into the generator.
+throws its SubmissionError into the generator. The command line executes the steps of :func:`renew` and :func:`acquire`
+over HTTP.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from typing import Any, Final, TypeVar, Union
 import attrs
 
 from txvbcast.client import steps
-from txvbcast.client.failures import BadRequest, ClientClosed
+from txvbcast.client.failures import BadRequest, ClientClosed, LockNotFree
+from txvbcast.client.keepalive import RETRY_DELAY_S, LeaseKeepAlive
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, StepAnswer, TxnResult, key_info
 from txvbcast.client.query import QueryMessage
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, SubmissionError
@@ -70,12 +72,41 @@ class SleepStep:
     delay_s: float
 
 
-RecipeStep = Union[SubmitStep, QueryStep, SleepStep]
+@attrs.frozen
+class LockQueueStep:
+    """A step that lists a lock's queue, after adding the claim's key to it if ``joins`` is true.
+
+    The client sends back the seq at which the queue was read, and the FoundKeys. See :func:`lock_queue`.
+    """
+
+    claim: LockClaim
+    joins: bool
+    timeout_s: float
+
+
+RecipeStep = Union[SubmitStep, QueryStep, SleepStep, LockQueueStep]
 Flow = Generator[RecipeStep, Any, T]
 #: The longest lock name. A lock's keys append a slash and up to 16 hex digits to it.
 LOCK_CHARS_MAX: Final = KEY_CHARS_MAX - 17
 KeyStep = Union[PutOp, RangeOp, DeleteRangeOp]
 _STEPS: Final = (PutOp, RangeOp, DeleteRangeOp)
+
+
+def run(flow: Flow[T], execute_step: Callable[[RecipeStep], Any]) -> T:
+    """Run a recipe with a blocking function that executes its steps, and return its result."""
+    answer: Any = None
+    error: SubmissionError | None = None
+    while True:
+        try:
+            step = flow.send(answer) if error is None else flow.throw(error)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        answer = error = None
+        try:
+            answer = execute_step(step)
+        except SubmissionError as failure:
+            error = failure
 
 
 # --- transactions ---------------------------------------------------------------------------------
@@ -220,6 +251,22 @@ def keep_alive(rm: str, lease: int, timeout_s: float) -> Flow[None]:
         raise Aborted(f"lease {lease} has expired or was revoked")
 
 
+def renew(rm: str, lease: int, schedule: LeaseKeepAlive, now_s: Callable[[], float]) -> Flow[None]:
+    """Make the renewal attempt that is due, or give the lease up, and record the outcome in ``schedule``."""
+    asked_s = now_s()
+    timeout_s = schedule.begin_attempt(asked_s)
+    if timeout_s is None:
+        return
+    try:
+        yield from keep_alive(rm, lease, timeout_s)
+    except (Aborted, ClientClosed) as error:
+        schedule.on_gone(error.reason)
+    except SubmissionError as error:
+        schedule.on_failed(asked_s, error.reason)
+    else:
+        schedule.on_renewed(asked_s)
+
+
 def revoke(rm: str, lease: int, timeout_s: float) -> Flow[None]:
     """Revoke a lease, which deletes its keys."""
     yield from execute(rm, RevokeLease(lease), timeout_s)
@@ -264,33 +311,52 @@ class LockClaim:
         return f"{self.name}/{self.lease:x}"
 
 
-def acquire(claim: LockClaim, timeout_s: float, left_s: Callable[[], float | None]) -> Flow[int]:
+def acquire(
+    claim: LockClaim, timeout_s: float, left_s: Callable[[], float | None], lost: Callable[[], str]
+) -> Flow[int]:
     """Wait until ``claim`` holds the lock, and return the fencing token: the create revision of the claim's key.
 
+    Once the claim is in the queue, it keeps its place while there is no quorum, until its lease is lost.
+
     :param left_s: returns the remaining time to wait, or None for no limit.
-    :raises Aborted: the lock could not be acquired in time, or the lease has expired.
+    :param lost: returns the reason why the claim's lease was lost, or an empty string.
+    :raises Aborted: the lock could not be acquired in time, or the lease was lost.
     """
-    listing = steps.items(f"{claim.name}/")
-    put = steps.put(claim.key, claim.holder, claim.lease)
-    done = yield from transact(claim.rm, [steps.when(claim.key, version=0)], [put, listing], [listing], timeout_s)
-    while True:
-        token, before = _queue_position(claim, done.results[-1])
+    seq, queue = yield LockQueueStep(claim, True, timeout_s)
+    while not lost():
+        token, before = _queue_position(claim, queue)
         if before is None:
             return token
         wait_s = left_s()
         if wait_s is not None and wait_s <= 0:
             who = before.value.decode(errors="replace") or f"the key {before.key}"
-            raise Aborted(f"the lock {claim.name!r} is not free: {who} is ahead in the queue")
-        yield from _wait(claim, before.key, done.seq + 1, wait_s)
-        done = yield from transact(claim.rm, (), [listing], (), timeout_s)
+            error = LockNotFree(f"the lock {claim.name!r} is not free: {who} is ahead in the queue")
+            error.holder = who
+            raise error
+        yield from _wait(claim, before.key, seq + 1, wait_s)
+        try:
+            seq, queue = yield LockQueueStep(claim, False, timeout_s)
+        except ClientClosed:
+            raise
+        except NoQuorum:
+            yield SleepStep(RETRY_DELAY_S)
+    raise Aborted(f"cannot acquire lock {claim.name!r}: {lost()}")
 
 
-def _queue_position(claim: LockClaim, found: StepAnswer) -> tuple[int, KeyInfo | None]:
+def lock_queue(step: LockQueueStep) -> Flow[tuple[int, StepAnswer]]:
+    """Execute a :class:`LockQueueStep` as a transaction."""
+    claim, listing = step.claim, steps.items(f"{step.claim.name}/")
+    join = [steps.put(claim.key, claim.holder, claim.lease)] if step.joins else []
+    is_new = steps.when(claim.key, version=0)
+    done = yield from transact(claim.rm, [is_new], [*join, listing], [listing], step.timeout_s)
+    return done.seq, done.results[-1]
+
+
+def _queue_position(claim: LockClaim, found: FoundKeys) -> tuple[int, KeyInfo | None]:
     """Return a lock claim's fencing token, and the key just ahead of the claim in the lock's queue.
 
     The key is None if the claim holds the lock.
     """
-    assert isinstance(found, FoundKeys)
     if found.more:
         raise Aborted(f"too many clients are waiting for the lock {claim.name!r}")
     token = next((each.create_revision for each in found.keys if each.key == claim.key), None)

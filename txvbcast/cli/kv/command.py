@@ -106,7 +106,7 @@ def delete(session: CommandSession, key: str, **options: Any) -> None:
 def get(session: CommandSession, key: str, consistency: str, timeout: float) -> None:
     """Print the raw value of KEY. Exits with 1 if it does not exist."""
     query = {"consistency": consistency, "timeout_ms": to_ms(timeout)}
-    response = session.api.get(_path(key), query, timeout)
+    response = session.nodes.get(_path(key), query, timeout)
     version, applied = response.header_number("Vbcast-Version"), response.header_number("Vbcast-Applied")
     if session.json:
         value = as_json("value", response.content)
@@ -122,7 +122,7 @@ def get(session: CommandSession, key: str, consistency: str, timeout: float) -> 
 @node_command
 def list_keys(session: CommandSession, prefix: str, consistency: str, timeout: float) -> None:
     """List keys with their versions and abbreviated values."""
-    response = session.api.get("/v1/kv", _listing_query(prefix, consistency, timeout), timeout)
+    response = session.nodes.get("/v1/kv", _listing_query(prefix, consistency, timeout), timeout)
     items = response.field("items", list)
     if session.json:
         session.emit(response.to_json(), "")
@@ -145,7 +145,7 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
     in "value_b64". The export is a consistent view of one point in time, and is streamed, so its size is not limited.
     FILE is replaced only when the export is complete. FILE gets mode 0600.
     """
-    lines = listed(session.api, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
+    lines = listed(session.nodes, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
     if file == "-":
         _write_out(lines)
         return
@@ -228,7 +228,7 @@ def _write(
         "lease": lease,
     }
     try:
-        return session.api.send(method, _path(key), query, content, timeout)
+        return session.nodes.send(method, _path(key), query, content, timeout)
     except CommandError as failed:
         raise with_request_id(failed, effective_id) from failed
 

@@ -15,6 +15,7 @@ import attrs
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import Api
 from txvbcast.wire.kv import put_payload
 
@@ -41,14 +42,19 @@ class KeyLine:
 # --- export ----------------------------------------------------------------------------------------
 
 
-def listed(api: Api, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
+def listed(nodes: Failover, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
     """Stream a node's key listing as export lines. This relies on the node sending one item per line.
 
     :raises CommandError: if the node is unreachable, rejects the request or sends an incomplete listing.
     """
-    lines = api.lines("/v1/kv", query, silence_s)
-    if next(lines, b"") != b'{"items":[\n':
-        raise _not_a_listing(api)
+
+    def begin(api: Api) -> tuple[Api, Iterator[bytes]]:
+        lines = api.lines("/v1/kv", query, silence_s)
+        if next(lines, b"") != b'{"items":[\n':
+            raise _not_a_listing(api)
+        return api, lines
+
+    api, lines = nodes.call(begin)
     for line in lines:
         if line.startswith(b"]"):
             return

@@ -45,7 +45,7 @@ def grant(session: CommandSession, ttl: float, lease_id: int | None, timeout: fl
     The lease expires unless it is renewed within TTL, a duration such as 30s.
     """
     body = {"ttl_s": int(ttl), "lease": lease_id}
-    response = session.api.send("POST", "/v1/leases", {"timeout_ms": to_ms(timeout)}, body, timeout)
+    response = session.nodes.send("POST", "/v1/leases", {"timeout_ms": to_ms(timeout)}, body, timeout)
     session.emit(response.to_json(), str(response.field("lease", int)))
 
 
@@ -59,7 +59,7 @@ def keep_alive(session: CommandSession, lease_id: int, timeout: float) -> None:
     Exits with 1 if the lease has expired.
     """
     path = f"/v1/leases/{lease_id}/keep"
-    response = session.api.send("POST", path, {"timeout_ms": to_ms(timeout)}, b"", timeout, changes=False)
+    response = session.nodes.send("POST", path, {"timeout_ms": to_ms(timeout)}, b"", timeout, changes=False)
     session.emit(response.to_json(), _line(response.to_json()))
 
 
@@ -77,7 +77,7 @@ def revoke(session: CommandSession, lease_id: int, timeout: float) -> None:
 
     Exits with 1 if the lease does not exist.
     """
-    response = session.api.send("DELETE", f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, wait_s=timeout)
+    response = session.nodes.send("DELETE", f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, wait_s=timeout)
     session.emit(response.to_json(), f"lease {lease_id}: revoked")
 
 
@@ -87,7 +87,7 @@ def revoke(session: CommandSession, lease_id: int, timeout: float) -> None:
 @node_command
 def show(session: CommandSession, lease_id: int, timeout: float) -> None:
     """Show a lease's remaining time and its keys."""
-    response = session.api.get(f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, timeout)
+    response = session.nodes.get(f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, timeout)
     keys = [printable(str(key.get("key", f"(base64) {key.get('key_b64')}"))) for key in response.objects("keys")]
     session.emit(response.to_json(), "\n".join([_line(response.to_json()), *keys]))
 
@@ -97,7 +97,7 @@ def show(session: CommandSession, lease_id: int, timeout: float) -> None:
 @node_command
 def list_leases(session: CommandSession, timeout: float) -> None:
     """List all leases, soonest expiry first."""
-    response = session.api.get("/v1/leases", {"timeout_ms": to_ms(timeout)}, timeout)
+    response = session.nodes.get("/v1/leases", {"timeout_ms": to_ms(timeout)}, timeout)
     leases = response.objects("leases")
     session.emit(response.to_json(), "\n".join(map(_line, leases)) or "there are no leases")
 

@@ -37,7 +37,7 @@ def txn(session: CommandSession, file: str, mode: str, timeout: float, request_i
     effective_id = request_id or new_request_id()
     query = {"mode": mode, "timeout_ms": to_ms(timeout), "request_id": effective_id}
     try:
-        response = session.api.send("POST", "/v1/kv", query, content, timeout)
+        response = session.nodes.send("POST", "/v1/kv", query, content, timeout)
     except CommandError as failed:
         raise with_request_id(failed, effective_id) from failed
     succeeded, results = response.field("succeeded", bool), response.objects("results")

@@ -12,7 +12,7 @@ import attrs
 import click
 
 from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import STREAM_SILENCE_S, Api, ApiResponse
+from txvbcast.cli.http_client import STREAM_SILENCE_S, Api
 from txvbcast.cli.session import CommandSession, Number, node_command, prefix_option, printable, text_argument
 
 #: Delay before retrying after a watch has ended on all nodes.
@@ -26,27 +26,25 @@ class KeyEvents:
 
     :ivar first: the seq at which to start or resume, or None to start with new events.
     :ivar has_begun: whether a node has sent anything, even if only its starting position.
+    :ivar silence_s: the longest time for which the node may send nothing.
     """
 
     api: Api
     prefix: str
     first: int | None = None
     has_begun: bool = False
+    silence_s: float = STREAM_SILENCE_S
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Yield events until the node ends the stream. The changes of one log entry are yielded as one event, even if
         they arrive in several messages.
 
-        :raises CommandError: if the node is unreachable, rejects the watch or stops sending keep-alives.
+        :raises CommandError: if the node is unreachable, rejects or fails the watch, or stops sending keep-alives.
         """
         query = {"watch": 1, "prefix": self.prefix, "from": self.first}
-        seen: int | None = None
         begun: list[Any] = []
-        for line in self.api.lines("/v1/kv", query, STREAM_SILENCE_S):
-            if line.startswith(b"id: ") and line[4:].strip().isdigit():
-                seen = int(line[4:])
-            elif line.startswith(b"data: "):
-                event = ApiResponse(self.api.url, {}, line[6:], changes=False).to_json()
+        for seen, event in self.api.messages("/v1/kv", query, self.silence_s):
+            if event is not None:
                 begun += event.get("changes", ())
                 if event.pop("more", False):
                     continue
@@ -54,7 +52,7 @@ class KeyEvents:
                     event["changes"] = begun
                 yield event
                 begun = []
-            elif line == b"\n" and seen is not None:
+            if seen is not None:
                 self.first, self.has_begun = seen + 1, True
 
 
@@ -67,7 +65,8 @@ def watch(session: CommandSession, prefix: str, first: int | None) -> None:
 
     Each line starts with the seq of the log entry that changed the key, which is also the key's version. Without
     --from, only new changes are shown. With --from 0, the watch starts at the oldest retained change. With --json, each
-    log entry is one line. If --node lists several nodes and the current one fails, the watch resumes on another.
+    log entry is one line. If --node lists several nodes and the current one fails or has no quorum, the watch resumes
+    on another. If no node has a quorum, it waits.
     """
     events = KeyEvents(session.api, text_argument(prefix, "prefix"), first)
     with suppress(KeyboardInterrupt):
@@ -76,7 +75,7 @@ def watch(session: CommandSession, prefix: str, first: int | None) -> None:
             try:
                 session.nodes.call(partial(_print_events, session, events))
             except CommandError as failed:
-                if not (events.has_begun and session.nodes.has_others):
+                if failed.kind != "no-quorum" and not (events.has_begun and session.nodes.has_others):
                     raise failed.with_detail(f"{failed.message}{_resume_hint(events)}") from failed
             time.sleep(RETRY_S)
 
