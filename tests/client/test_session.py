@@ -907,6 +907,15 @@ class QueryTests(SessionCase):
             produced = self.wait(0.2)
         self.assertEqual((question.first, self.of(effects.DeliverQueryFailed), self.of(Close)), (4, [], []))
 
+    def test_subscriber_moves_when_its_node_loses_the_quorum_but_not_for_a_replayed_loss(self) -> None:
+        one, two = self.connect()
+        ((_, follow),) = self.sent(wire.Follow, self.do(self.session.subscribe(self.now_s, WALL_S, 7, 0)))
+        for number, time_s, links in ((1, WALL_S - 60, []), (2, WALL_S + 1, [two])):
+            document = json.dumps({"id": number, "kind": "quorum_lost", "time_s": time_s}).encode()
+            produced = self.receive(one, wire.Event(follow.query, document, 0))
+            self.assertEqual(len(self.of(effects.DeliverEvent, produced)), 1)
+            self.assertEqual([link for link, _ in self.sent(wire.Follow, produced)], links)
+
     def test_unanswered_renewal_moves_the_client_to_the_standby(self) -> None:
         self.begin()
         self.welcome(1, 1, newest=168)

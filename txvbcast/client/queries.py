@@ -60,7 +60,9 @@ class Queries:
     def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None, link: NodeLink | None) -> None:
         """Subscribe to events until :meth:`forget` is called."""
         progress = EventCursor(last_event_s=wall_s if after is None else 0.0)
-        self._begin(now_s, Query(ticket, wire.Follow(1, after, wire.Place()), None, progress=progress), link)
+        query = Query(ticket, wire.Follow(1, after, wire.Place()), None, progress=progress)
+        query.replays_until_s = 0.0 if after is None else wall_s
+        self._begin(now_s, query, link)
 
     def _begin(self, now_s: float, query: Query, link: NodeLink | None) -> None:
         self._open[query.ticket] = query
@@ -158,17 +160,20 @@ class Queries:
         if query is not None:
             query.progress.on_following(message)
 
-    def on_event(self, link: NodeLink, message: wire.Event) -> None:
+    def on_event(self, link: NodeLink, message: wire.Event) -> bool:
         """Deliver an event to its subscriber, unless it is a duplicate.
 
+        :return: whether the event says that the node has just lost its quorum.
         :raises RemoteProtocolError: the event is malformed.
         """
         query = link.queries.get(message.query)
         if query is None:
-            return
+            return False
         event = _event(link, message)
         if query.progress.on_event(event):
             self._out.append(DeliverEvent(query.ticket, event))
+            return event.kind == "quorum_lost" and event.time_s >= query.replays_until_s
+        return False
 
     # --- time --------------------------------------------------------------------------------------
 

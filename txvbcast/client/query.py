@@ -23,6 +23,7 @@ class Query:
     :ivar begun: whether it has been sent to a node.
     :ivar asked: the number of links on which it is waiting for a response.
     :ivar retry_s: the time at which it is sent again because a node had no quorum, or None.
+    :ivar replays_until_s: the wall-clock time before which a subscription's events are history that it asked for.
     :ivar progress: a subscription's position in the event stream.
     """
 
@@ -32,6 +33,7 @@ class Query:
     begun: bool = False
     asked: int = 0
     retry_s: float | None = None
+    replays_until_s: float = 0.0
     progress: EventCursor = attrs.field(factory=EventCursor)
 
     @property

@@ -282,7 +282,9 @@ class Session:
             case wire.Following():
                 self._queries.on_following(link, message)
             case wire.Event():
-                self._queries.on_event(link, message)
+                if self._queries.on_event(link, message):
+                    self._links.on_no_quorum(now_s, link)
+                    return self._update_links(now_s)
             case wire.Pong(nodes=nodes):
                 if nodes:
                     self._links.targets.learn(nodes)
