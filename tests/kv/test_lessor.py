@@ -1,221 +1,354 @@
-"""Tests of lease timing on a master with a fake clock, while members become absent and return."""
+"""Tests of lease timing on a fake clock, with absences, stalls and changes of master."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from types import SimpleNamespace
-from typing import Any
+import sys
+from collections.abc import Callable
 
-import attrs
-import msgspec
-from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.task import Clock
 from twisted.trial import unittest
 
+from tests.kv.lease_cluster import STEP_S, LeaseCluster, no_quorum
 from txvbcast.config.settings import LimitsConfig
-from txvbcast.errors import NoQuorum, OutcomeUnknown
-from txvbcast.kv.lessor import EXPIRE_BATCH_MAX, POLL_INTERVAL_S, Lessor
-from txvbcast.wire.kv_operations import ExpireLeases
-from txvbcast.wire.messages import Standing
+from txvbcast.errors import OutcomeUnknown
+from txvbcast.kv import lease_term
+from txvbcast.kv.deadline_queue import DeadlineQueue
+from txvbcast.kv.lease_term import BATCH_MAX
+from txvbcast.wire.kv import decode_operation
+from txvbcast.wire.kv_operations import GrantLease, PutOp, RevokeLease, UpdateLeases
+from txvbcast.wire.messages import KV_LIMITS_LEVEL, LEVEL, LeaseDeadlines, LeaseTime, Standing
 
-TIMEOUT_S = 1.0
 HOLD_MAX_S = 60.0
-FULL_S = 20
+TTL_S = 20
 #: The keys of lease 7, as they are displayed.
 KEYS = ["\\xff", "leader7"]
 
 
-@attrs.define(eq=False)
-class FakeLeaseStore:
-    """A fake lease store that holds the TTL of each lease by ID."""
+class LeaseCase(unittest.TestCase):
+    """A cluster in which lease 7 has just been renewed."""
 
-    name: str = "kv"
-    leases: dict[int, int] = attrs.field(factory=dict)
-
-    def lease_times(self) -> Mapping[int, int]:
-        return self.leases
-
-    def lease_count(self) -> int:
-        return len(self.leases)
-
-    def keys_of(self, lease: int) -> Collection[str]:
-        return {f"leader{lease}", "\0\xff"}
-
-    def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
-        return lambda: None
-
-
-class FakeMaster:
-    """A fake driver for node 1, the master of three. It applies submitted commands immediately."""
-
-    def __init__(self, keys: FakeLeaseStore) -> None:
-        self.keys = keys
-        self.reasons: list[str] = []
-        self.batches: list[int] = []
-        peers = {member: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL, kind="")) for member in (2, 3)}
-        config = SimpleNamespace(heartbeat=SimpleNamespace(timeout_s=TIMEOUT_S), limits=LimitsConfig())
-        self.replica: Any = SimpleNamespace(
-            term=SimpleNamespace(epoch=65537, opened=True),
-            master=1,
-            peers=peers,
-            context=SimpleNamespace(config=config),
-        )
-
-    def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
-        return succeed(1)
-
-    def submit(self, rm: str, payload: bytes, *how: object) -> Deferred[Any]:
-        """Apply a command that expires leases."""
-        if len(payload) > self.replica.context.config.limits.payload:
-            raise ValueError("the payload exceeds limits.payload")
-        leases = msgspec.msgpack.decode(payload, type=ExpireLeases).leases
-        self.batches.append(len(leases))
-        for lease in leases:
-            del self.keys.leases[lease]
-        return succeed(None)
-
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, Any]) -> None:
-        """Record the reason of a ``lease_held`` event."""
-        assert kind == "lease_held"
-        self.reasons.append(reason)
-
-
-class LeaseTests(unittest.TestCase):
-    """Lease 7, which nobody renews, and lease 8, which is renewed every 5 seconds."""
+    level = LEVEL
 
     def setUp(self) -> None:
-        self.keys = FakeLeaseStore(leases={7: FULL_S, 8: FULL_S})
-        self.master = FakeMaster(self.keys)
-        self.clock = Clock()
-        self.leases = Lessor(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
-        self.leases.start()
-        self.addCleanup(self.leases.stop)
-        self.advance(1)
-        self.leases.keep(7)
+        self.start(HOLD_MAX_S)
 
-    def advance(self, seconds: float) -> None:
-        """Advance the clock, renewing lease 8 every 5 seconds."""
-        for step in range(int(seconds / POLL_INTERVAL_S)):
-            if step * POLL_INTERVAL_S % 5 == 0:
-                self.leases.keep(8)
-            self.clock.advance(POLL_INTERVAL_S)
+    def start(self, hold_max_s: float) -> None:
+        self.cluster = LeaseCluster(hold_max_s, self.level)
+        self.cluster.do(GrantLease(7, TTL_S), PutOp(b"leader7", b"", 7), PutOp(b"\xff", b"", 7))
+        self.renew()
 
-    def set_standing(self, member: int, standing: Standing, kind: str = "") -> None:
-        """Set a member's standing and its kind of absence."""
-        self.master.replica.peers[member].core = SimpleNamespace(standing=standing, kind=kind)
+    def renew(self, lease: int = 7) -> LeaseTime:
+        renewed = self.cluster.nodes[3].lessor.keep(lease)
+        self.cluster.run(0)
+        time: LeaseTime = self.successResultOf(renewed)
+        return time
 
+    def assert_expires_after(self, seconds: float, slack_s: float = 1.0) -> None:
+        """Check that lease 7 lasts for ``seconds`` from now, and for at most ``slack_s`` more."""
+        self.cluster.run(seconds)
+        self.assertIn(7, self.cluster.kv.store.held)
+        self.cluster.run(slack_s)
+        self.assertNotIn(7, self.cluster.kv.store.held)
+
+    def absence(self, seconds: float) -> None:
+        self.cluster.set_standing(2, Standing.INACTIVE)
+        self.cluster.run(seconds)
+        self.cluster.set_standing(2, Standing.NORMAL)
+
+
+class ExpiryTests(LeaseCase):
+    def test_lease_expires_one_ttl_after_its_last_renewal(self) -> None:
+        self.cluster.run(10)
+        self.assertEqual(self.renew(), LeaseTime(TTL_S, TTL_S * 1000))
+        self.assert_expires_after(TTL_S, 0.25)
+        self.assertEqual(self.renew(), LeaseTime(0, 0))
+
+    def test_id_that_is_revoked_and_granted_in_one_entry_gets_the_new_ttl(self) -> None:
+        self.cluster.do(RevokeLease(7), GrantLease(7, 60))
+        self.assert_expires_after(60)
+
+    def test_repeated_expiry_spares_a_new_lease_with_the_same_id(self) -> None:
+        self.cluster.submit_error = lambda payload: OutcomeUnknown("no response")
+        self.cluster.run(TTL_S + 1)
+        self.cluster.do(RevokeLease(7), GrantLease(7, 5))
+        self.cluster.submit_error = lambda payload: None
+        self.assert_expires_after(5)
+
+    def test_stall_is_repaid_with_its_own_length(self) -> None:
+        self.cluster.run(15)
+        self.cluster.stall(30)
+        self.assert_expires_after(30 + 5)
+
+    def test_renewal_waits_while_an_expiry_may_still_commit_even_after_a_stall(self) -> None:
+        errors: list[Exception] = [OutcomeUnknown("no response")]
+        self.cluster.submit_error = lambda payload: errors.pop() if errors else no_quorum(payload)
+        self.cluster.run(TTL_S + 1)
+        self.cluster.stall(2)
+        renewed = self.cluster.nodes[3].lessor.keep(7)
+        self.cluster.run(4)
+        self.assertNoResult(renewed)
+        self.cluster.submit_error = lambda payload: None
+        self.cluster.run(0.5)
+        self.assertEqual(self.successResultOf(renewed).full_s, 0)
+
+    def test_lease_can_be_renewed_after_its_expiry_was_rejected(self) -> None:
+        self.cluster.submit_error = no_quorum
+        self.cluster.run(TTL_S + 1)
+        self.assertEqual(self.renew().full_s, TTL_S)
+        self.cluster.submit_error = lambda payload: None
+        self.assert_expires_after(TTL_S)
+
+    def test_lease_does_not_expire_while_its_renewal_waits_for_the_master_to_apply_the_log(self) -> None:
+        self.cluster.run(TTL_S - 2)
+        self.cluster.barrier_s = 5.0
+        renewed = self.cluster.nodes[3].lessor.keep(7)
+        self.cluster.run(6)
+        self.assertEqual(self.successResultOf(renewed).full_s, TTL_S)
+
+    def test_new_master_counts_the_full_ttl_of_a_short_lease(self) -> None:
+        self.cluster.run(15)
+        self.cluster.crash_master(2)
+        self.assert_expires_after(TTL_S)
+
+
+class OlderLevelExpiryTests(ExpiryTests):
+    level = KV_LIMITS_LEVEL - 1
+
+    def test_no_checkpoints_are_written_and_no_deadlines_are_sent(self) -> None:
+        self.patch(lease_term, "CHECKPOINT_INTERVAL_MS", 1000)
+        self.cluster.is_lost = lambda message: self.assertNotIsInstance(message, LeaseDeadlines) or False
+        self.renew()
+        self.cluster.run(15)
+        self.cluster.hand_over(2)
+        self.assert_expires_after(TTL_S)
+        self.assertEqual(len(self.cluster.submitted), 1)
+
+
+class AbsenceTests(LeaseCase):
     def held(self) -> list[tuple[int, list[str]]]:
         """Return each absent member with the keys that its absence preserves, according to the status."""
-        return [(each["member"], each["keys"]) for each in self.leases.to_json()["held"]]
+        return [(each["member"], each["keys"]) for each in self.cluster.master.lessor.to_json()["held"]]
 
-    def test_unrenewed_lease_expires_after_its_ttl(self) -> None:
-        self.advance(FULL_S - 1)
-        self.assertIn(7, self.keys.leases)
-        self.advance(2)
-        self.assertEqual(list(self.keys.leases), [8])
+    def reports(self) -> list[tuple[object, ...]]:
+        events = [each for each in self.cluster.master.events.since(0) if each["kind"] == "lease_held"]
+        return [(each["reason"], each["member"], each["leases"]) for each in events]
 
-    def test_absence_suspends_lease_reports_it_once_and_resets_its_ttl(self) -> None:
-        self.advance(10)
-        self.set_standing(2, Standing.INACTIVE, "snapshot")
-        self.advance(9)
-        self.assertEqual((self.held(), self.master.reasons), ([], []))
-        self.advance(2)
+    def test_absence_holds_a_lease_reports_it_once_and_is_repaid_with_its_own_length(self) -> None:
+        self.cluster.run(10)
+        self.cluster.set_standing(2, Standing.INACTIVE)
+        self.cluster.run(9)
+        self.assertEqual((self.held(), self.reports()), ([], []))
+        self.cluster.run(2)
         self.assertEqual(self.held(), [(2, KEYS)])
-        self.advance(30)
+        self.cluster.set_standing(2, Standing.CATCHING_UP)
+        self.cluster.run(30)
         self.assertEqual(self.held(), [(2, KEYS)])
-        self.assertEqual(
-            self.master.reasons, ["leases are suspended while node 2 is absent (snapshot): \\xff, leader7"]
-        )
-        self.set_standing(2, Standing.NORMAL)
-        self.advance(FULL_S - 1)
+        reason = "leases are suspended while node 2 is absent (snapshot): \\xff, leader7"
+        self.assertEqual(self.reports(), [(reason, 2, 1)])
+        self.cluster.set_standing(2, Standing.NORMAL)
+        self.cluster.run(1)
         self.assertEqual(self.held(), [])
-        self.assertIn(7, self.keys.leases)
-        self.advance(2)
-        self.assertNotIn(7, self.keys.leases)
+        self.assert_expires_after(9, 1.25)
 
-    def test_lease_renewed_during_an_absence_is_no_longer_suspended(self) -> None:
-        self.set_standing(2, Standing.INACTIVE, "snapshot")
-        self.advance(FULL_S + 1)
-        self.assertEqual(self.held(), [(2, KEYS)])
-        self.leases.keep(7)
-        self.advance(1)
+    def test_lease_that_is_renewed_after_the_announcement_is_still_held(self) -> None:
+        self.cluster.set_standing(2, Standing.INACTIVE)
+        self.cluster.run(TTL_S + 1)
+        self.renew()
         self.assertEqual(self.held(), [])
-        self.advance(FULL_S)
-        self.assertNotIn(7, self.keys.leases)
+        self.assert_expires_after(TTL_S + HOLD_MAX_S)
+        self.assertEqual(len(self.reports()), 2)
 
-    def test_suspension_ends_after_hold_max(self) -> None:
-        self.set_standing(2, Standing.INACTIVE, "snapshot")
-        self.advance(HOLD_MAX_S - 1)
-        self.assertEqual(self.held(), [(2, KEYS)])
-        self.advance(2)
-        self.assertEqual(self.held(), [])
-        self.advance(FULL_S - 3)
-        self.assertIn(7, self.keys.leases)
-        self.advance(3)
-        self.assertNotIn(7, self.keys.leases)
+    def test_many_absences_share_one_budget(self) -> None:
+        for hold_max_s in (0, 10):
+            self.start(hold_max_s)
+            for _ in range((TTL_S + hold_max_s) // 2):
+                self.absence(1)
+                self.cluster.run(1)
+            self.assert_expires_after(0, 0.25)
+            self.assertEqual(bool(self.reports()), bool(hold_max_s))
 
-    def test_two_absences_do_not_extend_a_lease_twice(self) -> None:
-        self.set_standing(2, Standing.INACTIVE, "snapshot")
-        self.set_standing(3, Standing.INACTIVE, "freeze")
-        self.advance(30)
+    def test_concurrent_absences_count_once(self) -> None:
+        self.cluster.set_standing(2, Standing.INACTIVE)
+        self.cluster.run(TTL_S + 5)
+        self.cluster.set_standing(3, Standing.INACTIVE, "freeze")
+        self.cluster.run(5)
         self.assertEqual(self.held(), [(2, KEYS), (3, KEYS)])
-        self.set_standing(2, Standing.FAILED)
-        self.set_standing(3, Standing.FAILED)
-        self.advance(FULL_S - 1)
-        self.assertIn(7, self.keys.leases)
-        self.advance(2)
-        self.assertNotIn(7, self.keys.leases)
+        self.assertEqual([member for _, member, _ in self.reports()], [2, 3])
+        self.cluster.set_standing(2, Standing.FAILED)
+        self.cluster.set_standing(3, Standing.FAILED)
+        self.assert_expires_after(TTL_S, 1.25)
 
-    def test_reboot_does_not_suspend_leases(self) -> None:
-        self.set_standing(2, Standing.INACTIVE, "reboot")
-        self.advance(FULL_S + 1)
-        self.assertNotIn(7, self.keys.leases)
+    def test_reboot_does_not_hold_leases(self) -> None:
+        self.cluster.set_standing(2, Standing.INACTIVE, "reboot")
+        self.assert_expires_after(TTL_S)
 
 
-class MassExpiryTests(unittest.TestCase):
-    """Many leases with the same deadline, as after a change of master."""
+class HandoverTests(LeaseCase):
+    def delay_deadlines(self) -> list[LeaseDeadlines]:
+        """Collect the messages with deadlines instead of delivering them."""
+        messages: list[LeaseDeadlines] = []
 
-    def start(self, count: int, payload: int = LimitsConfig().payload) -> None:
-        """Run until the check at which ``count`` leases with the longest possible IDs are overdue."""
-        self.keys = FakeLeaseStore(leases={(1 << 62) + number: FULL_S for number in range(count)})
-        self.master, self.clock = FakeMaster(self.keys), Clock()
-        self.limit_payload(payload)
-        self.leases = Lessor(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
-        self.leases.start()
-        self.addCleanup(self.leases.stop)
-        self.clock.pump([POLL_INTERVAL_S] * int((FULL_S + TIMEOUT_S) / POLL_INTERVAL_S))
-        self.assertEqual(len(self.keys.leases), count)
+        def is_lost(message: object) -> bool:
+            if isinstance(message, LeaseDeadlines):
+                messages.append(message)
+            return isinstance(message, LeaseDeadlines)
 
-    def limit_payload(self, payload: int) -> None:
-        self.master.replica.context.config.limits = LimitsConfig(payload=payload)
+        self.cluster.is_lost = is_lost
+        self.cluster.run(15)
+        self.cluster.hand_over(2)
+        self.cluster.run(1)
+        return messages
 
-    def test_batches_fit_the_payload_limit(self) -> None:
-        for payload in (23, 24, 100, *range(155, 175), 1024):
-            self.start(130, payload)
-            self.clock.advance(POLL_INTERVAL_S)
-            self.assertEqual(self.keys.leases, {}, payload)
+    def test_handovers_carry_the_deadline_and_the_used_budget(self) -> None:
+        self.cluster.set_standing(3, Standing.INACTIVE)
+        for to in (2, 1) * 7:
+            self.cluster.run(5)
+            self.cluster.hand_over(to)
+        self.assert_expires_after(TTL_S + HOLD_MAX_S - 70, 0.25)
+
+    def test_late_deadlines_do_not_undo_a_renewal(self) -> None:
+        (message,) = self.delay_deadlines()
+        self.renew()
+        self.cluster.master.lessor.received(1, message)
+        self.assert_expires_after(TTL_S)
+
+    def test_deadlines_are_ignored_if_another_master_came_in_between(self) -> None:
+        (message,) = self.delay_deadlines()
+        self.renew()
+        self.cluster.crash_master(3)
+        self.cluster.run(0)
+        self.cluster.master.lessor.received(1, message)
+        self.assert_expires_after(TTL_S)
+
+    def test_deadlines_do_not_apply_to_a_later_lease_with_the_same_id(self) -> None:
+        self.cluster.run(15)
+        self.cluster.hand_over(2)
+        self.cluster.do(RevokeLease(7), GrantLease(7, TTL_S))
+        self.assert_expires_after(TTL_S)
+
+
+class CheckpointTests(LeaseCase):
+    def setUp(self) -> None:
+        self.patch(lease_term, "CHECKPOINT_INTERVAL_MS", 6000)
+        super().setUp()
+
+    def test_election_continues_from_the_last_checkpoint(self) -> None:
+        self.cluster.run(13)
+        self.cluster.crash_master(2)
+        self.assert_expires_after(TTL_S - 13, 2)
+
+    def test_checkpoint_includes_the_time_of_absences(self) -> None:
+        self.absence(7)
+        self.cluster.crash_master(2)
+        self.assert_expires_after(TTL_S)
+
+    def test_lease_that_is_renewed_often_writes_nothing(self) -> None:
+        for _ in range(5):
+            self.cluster.run(5)
+            self.renew()
+        self.assertEqual(self.cluster.submitted, [])
+
+    def test_renewal_is_acknowledged_only_after_the_checkpoint_is_cleared(self) -> None:
+        self.cluster.run(13)
+        self.cluster.submit_error = no_quorum
+        renewed = self.cluster.nodes[3].lessor.keep(7)
+        self.cluster.run(1)
+        self.assertNoResult(renewed)
+        self.cluster.submit_error = lambda payload: None
+        self.cluster.run(0.25)
+        self.assertEqual((self.successResultOf(renewed).full_s, self.cluster.kv.store.checkpoints.now), (TTL_S, {}))
+        self.cluster.crash_master(2)
+        self.assert_expires_after(TTL_S)
+
+    def test_renewal_waits_while_a_checkpoint_may_still_commit(self) -> None:
+        self.cluster.submit_error = lambda payload: OutcomeUnknown("no response")
+        self.cluster.run(7)
+        renewed = self.cluster.nodes[3].lessor.keep(7)
+        self.cluster.run(1)
+        self.assertNoResult(renewed)
+        self.cluster.submit_error = lambda payload: None
+        self.cluster.run(0.25)
+        self.successResultOf(renewed)
+        self.cluster.append(self.cluster.submitted[0])
+        self.cluster.crash_master(2)
+        self.assert_expires_after(TTL_S)
+
+
+class ManyLeasesTests(unittest.TestCase):
+    def start(self, count: int, ttl_s: int = 1, payload: int = LimitsConfig().payload) -> LeaseCluster:
+        """Return a cluster with ``count`` leases that have the longest possible IDs."""
+        cluster = LeaseCluster(HOLD_MAX_S)
+        cluster.config.limits = LimitsConfig(payload=payload)
+        cluster.do(*(GrantLease((1 << 62) + number, ttl_s) for number in range(count)))
+        return cluster
+
+    def test_commands_fit_the_payload_limit(self) -> None:
+        self.patch(lease_term, "CHECKPOINT_INTERVAL_MS", 1000)
+        for payload in (73, 100, *range(155, 165), 1024):
+            cluster = self.start(50, 2, payload)
+            cluster.run(2)
+            self.assertEqual(len(cluster.kv.store.checkpoints.now), 50)
+            cluster.run(1)
+            self.assertEqual(cluster.kv.lease_count(), 0, payload)
 
     def test_batches_are_limited_and_follow_each_other_without_a_pause(self) -> None:
-        self.start(2 * EXPIRE_BATCH_MAX + 1)
-        self.clock.advance(POLL_INTERVAL_S)
-        self.assertEqual(self.master.batches, [EXPIRE_BATCH_MAX, EXPIRE_BATCH_MAX, 1])
+        cluster = self.start(2 * BATCH_MAX + 1)
+        cluster.run(1.75)
+        commands = [each for each in map(decode_operation, cluster.submitted) if isinstance(each, UpdateLeases)]
+        self.assertEqual([len(each.expired) for each in commands], [BATCH_MAX, BATCH_MAX, 1])
 
     def test_expiry_continues_after_submit_raises(self) -> None:
-        self.start(3, payload=1)
-        self.clock.advance(POLL_INTERVAL_S)
+        cluster = self.start(3, payload=1)
+        cluster.run(1.75)
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
-        self.limit_payload(1024)
-        self.clock.advance(POLL_INTERVAL_S)
-        self.assertEqual(self.keys.leases, {})
+        cluster.config.limits = LimitsConfig()
+        cluster.run(0.25)
+        self.assertEqual(cluster.kv.lease_count(), 0)
 
-    def test_lease_cannot_be_renewed_while_an_earlier_expiry_may_still_commit(self) -> None:
-        self.start(1)
-        errors = [OutcomeUnknown("no response")]
-        patch = self.patch(self.master, "submit", lambda *_: fail(errors.pop() if errors else NoQuorum("no quorum")))
-        self.clock.pump([POLL_INTERVAL_S] * 2)
-        renewed = self.leases.keep(1 << 62)
-        self.clock.advance(0)
-        self.assertNoResult(renewed)
-        patch.restore()
-        self.clock.pump([POLL_INTERVAL_S] * 2)
-        self.assertEqual(self.successResultOf(renewed).full_s, 0)
+    def lines_run(self, action: Callable[[], object]) -> int:
+        """Return how many lines of Python an action runs, which measures its cost without a clock."""
+        lines = 0
+
+        def trace(*_: object) -> Callable[..., object]:
+            nonlocal lines
+            lines += 1
+            return trace
+
+        before = sys.gettrace()
+        sys.settrace(trace)  # type: ignore[arg-type]
+        try:
+            action()
+        finally:
+            sys.settrace(before)
+        return lines
+
+    def test_grant_renewal_absence_expiry_and_handover_cost_the_same_with_many_leases(self) -> None:
+        def cost(count: int) -> int:
+            cluster = self.start(count, 100)
+
+            cluster.run(1)
+
+            def work() -> None:
+                cluster.do(GrantLease(7, 1))
+                cluster.master.lessor.keep(7)
+                cluster.set_standing(2, Standing.INACTIVE)
+                cluster.run(STEP_S)
+                cluster.set_standing(2, Standing.NORMAL)
+                cluster.run(3)
+                self.assertEqual(cluster.kv.lease_count(), count)
+                old = cluster.master
+                cluster.hand_over(2)
+                old.follow()
+
+            return self.lines_run(work)
+
+        self.assertLess(cost(5000), 1.1 * cost(100))
+
+
+class DeadlineQueueTests(unittest.TestCase):
+    def test_only_current_deadlines_count_and_outdated_ones_do_not_pile_up(self) -> None:
+        queue = DeadlineQueue()
+        for deadline in range(1000):
+            queue.set(deadline % 4, deadline)
+        queue.discard(1)
+        self.assertLess(len(queue._heap), 100)
+        self.assertEqual([queue.pop_before(996, 5), queue.pop_before(1000, 2), list(queue)], [[], [0, 2], [3]])

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 import attrs
 from twisted.trial import unittest
 
 from txvbcast.kv import lessor
+from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.deferrable_changes import Notice
-from txvbcast.sim.lease_holders import TTL_S, Holders
+from txvbcast.sim.lease_holders import HOLD_MAX_S, TTL_S, Holders
+from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
+from txvbcast.wire.kv_operations import GrantLease, encode_command
 
 #: Seeds in which masters change and leases expire. The second one detects leases that expire early.
 SEEDS = (3, 8, 10, 17)
@@ -34,12 +35,30 @@ class LeaseTests(unittest.TestCase):
         self.assertGreater(sum(map(run, SEEDS)), 0)
 
     def test_master_that_shortens_leases_is_detected(self) -> None:
-        def sync(term: lessor.Term, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
-            term.ends_s = {lease: term.ends_s.get(lease, now_s + 0.5) for lease in times}
-
-        self.patch(lessor.Term, "sync", sync)
+        self.patch(LeaseTerm, "_ttl_ms", lambda term, lease: 1000)
         self.assertRaises(Violation, lambda: [run(seed) for seed in SEEDS])
         self.flushLoggedErrors()
+
+    def test_handovers_do_not_keep_an_unrenewed_lease_alive(self) -> None:
+        def start_lessor(node: SimNode) -> None:
+            leases = lessor.Lessor(node.driver, node.managers[0], node.clock, node.send, node.node_id, HOLD_MAX_S)
+            node.driver.on_lease_message = leases.received
+            leases.start()
+
+        holders = Holders()
+        self.patch(holders, "on_life", start_lessor)
+        self.patch(holders, "_check", lambda holder, node: None)
+        self.patch(holders, "_holders", {7: None})
+        world = World(1, 3, watchers=(holders,))
+        world.run(2)
+        world.nodes[1].driver.submit("kv", encode_command(GrantLease(7, 6)))
+        world.run(1)
+        for to in (2, 3, 1, 2, 3):
+            world.nodes[to].driver.move_master(to)
+            world.run(1)
+            self.assertEqual((world.master(), holders.ended), (to, 0))
+        world.run(1)
+        self.assertEqual(holders.ended, 1)
 
     def away(self) -> int:
         """Return the number of leases that expire during an announced pause of node 2 and its lease holder."""

@@ -1,15 +1,33 @@
 """Lease timing: the master tracks the leases' deadlines, and expires overdue leases through the log.
 
-Renewing a lease writes no log entry. A new master resets every lease to its full TTL, and so does a master that was
-paused. A lease may therefore outlast its TTL, but never expires early.
+**A lease never expires early**: once a grant or renewal is acknowledged, the lease lasts for its TTL from the time at
+which the client sent the request. This needs clocks that run at the same rate, but not synchronized ones. Every master
+keeps its deadline for a lease at or after that time, and only its own commands can expire the lease in its epoch:
 
-During an announced absence, leases that have not been renewed since it began are suspended, because their holders may
-run on the absent member's machine.
+- A master counts the TTL from the time at which it applies the grant or handles the renewal. Stalls and absences can
+  only postpone a deadline.
+- A renewal usually writes no log entry. It is acknowledged only after a quorum has confirmed the master, so every later
+  master starts after the request was sent. Such a master applies the earlier entries, and then counts the full TTL.
+- If the log has a checkpoint, the new master counts the time recorded there instead. That time was left at some earlier
+  moment, and no renewal was acknowledged since: a renewal waits until the checkpoint has been cleared through the log.
+- A renewal also waits while a command that names its lease may still take effect. A command whose outcome is unknown
+  is repeated until it commits, and the store ignores any further copies.
+- A former master sends its deadlines to its successor after its last renewal. The successor counts the remaining times
+  from their arrival, and uses them only if no other master came in between, and only for leases that it has not renewed
+  itself. If the message is lost, leases just last longer.
+- Commands and carried deadlines hold the store's count of grants, so they cannot affect a later lease with the same ID.
+
+Below ``KV_LIMITS_LEVEL`` there are no checkpoints and no carried deadlines. An expiry then names only IDs, so it can
+hit a lease that is granted again with the same ID while the command is under way.
+
+An announced absence holds all leases, because any holder may run on the absent member's machine. See
+:mod:`txvbcast.kv.lease_deadlines`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from heapq import nsmallest
 from itertools import chain, islice
 from typing import Any, Final, Protocol
@@ -19,53 +37,38 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txvbcast.core.epochs import master_of
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
-from txvbcast.runtime.clock import Clock
+from txvbcast.kv.lease_term import BATCH_MAX, LeaseTerm
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_operations import ExpireLeases, encode_command
-from txvbcast.wire.messages import KeepLeases, LeaseMessage, LeasesKept, LeaseTime, Mode, Standing
+from txvbcast.wire.kv_operations import encode_command
+from txvbcast.wire.messages import KeepLeases, LeaseDeadlines, LeaseMessage, LeasesKept, LeaseTime, Mode, Standing
 
 log = Logger()
 
 #: Interval between checks for expired leases.
 POLL_INTERVAL_S: Final = 0.25
-#: Timeout for confirming that this node is still the master, and for committing an expiry.
+#: Timeout for confirming that this node is still the master, and for committing a command.
 CONFIRM_S: Final = 2.0
-#: The most leases that one command expires.
-EXPIRE_BATCH_MAX: Final = 1000
-#: The most bytes that a lease ID takes in a command.
-LEASE_ID_BYTES: Final = 9
-#: Maximum number of keys listed when suspended leases are reported.
+#: The most ``LeaseDeadlines`` messages at one change of master, so that they fit in a link's queue. Further leases
+#: continue from their checkpoints.
+CARRIED_MESSAGES_MAX: Final = 50
+#: Maximum number of keys listed when held leases are reported.
 KEYS_NAMED: Final = 10
 #: Kinds of absence that end the processes on the member's machine. Their leases should expire so that other clients can
-#: take over, so none is suspended.
+#: take over, so none is held.
 TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
-
-
-class LeaseStore(Protocol):
-    """The replicated store that holds the leases."""
-
-    @property
-    def name(self) -> str:
-        """The resource manager name by which transactions address the store."""
-
-    def lease_times(self) -> Mapping[int, int]:
-        """Return the TTL of each lease in seconds, by lease ID."""
-
-    def lease_count(self) -> int:
-        """Return the number of leases."""
-
-    def keys_of(self, lease: int, /) -> Collection[str]:
-        """Return the names of the keys that are attached to a lease."""
-
-    def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
-        """Call ``listener`` after each applied entry. Return a function that unsubscribes."""
+#: The events that cannot wait for the next check: a master that has handed over may be paused or stopped at once.
+_URGENT_EVENTS: Final = frozenset({"mastership", "master_changed", "node_inactive"})
 
 
 class LeaseHost(Protocol):
     """The parts of the driver that :class:`Lessor` uses."""
 
     replica: Any
+    events: Any
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires once a quorum has confirmed that this node is up to date."""
@@ -77,66 +80,27 @@ class LeaseHost(Protocol):
         """Emit an event about this node."""
 
 
-@attrs.define
-class AnnouncedAbsence:
-    """A member's announced absence, as it affects leases.
-
-    :ivar since_s: the time at which this master learned of the absence.
-    :ivar held: the leases that would have expired by now if the absence had not suspended them.
-    """
-
-    member: int
-    since_s: float
-    kind: str
-    held: set[int] = attrs.field(factory=set)
-
-
 @attrs.define(eq=False)
-class Term:
-    """The lease deadlines that a master tracks during one epoch.
+class MasterState:
+    """What the lessor keeps while its node is the master.
 
-    :ivar checked_s: the time of the last check for expired leases.
-    :ivar ends_s: the deadline of each lease.
-    :ivar renewed_s: the time at which this master last received a renewal of each lease.
-    :ivar ending: the leases whose expiry has been submitted and may still commit.
-    :ivar is_submitting: whether an expiry command is outstanding.
+    :ivar master_term: the replica's state for the same epoch.
+    :ivar absent: the kind of absence of each member that holds leases.
+    :ivar reported: the absent members for which the leases that were already held have been reported.
+    :ivar newly_due: the leases that have become due during an absence since the last report.
+    :ivar waiting: the requests, by node and kind, that wait for the current command to settle.
+    :ivar is_submitting: whether a command is outstanding.
+    :ivar is_in_doubt: whether an earlier attempt to submit the current command may still commit.
     """
 
-    epoch: int
-    checked_s: float
-    ends_s: dict[int, float] = attrs.field(factory=dict)
-    renewed_s: dict[int, float] = attrs.field(factory=dict)
-    absences: dict[int, AnnouncedAbsence] = attrs.field(factory=dict)
-    ending: frozenset[int] = frozenset()
-    has_checked: bool = False
+    master_term: Any
+    term: LeaseTerm
+    absent: dict[int, str] = attrs.field(factory=dict)
+    reported: set[int] = attrs.field(factory=set)
+    newly_due: set[int] = attrs.field(factory=set)
+    waiting: dict[tuple[int, bool], KeepLeases] = attrs.field(factory=dict)
     is_submitting: bool = False
-
-    def renew(self, lease: int, full_s: float, now_s: float) -> None:
-        """Reset a lease's deadline to its full TTL."""
-        self.ends_s[lease], self.renewed_s[lease] = now_s + full_s, now_s
-
-    def sync(self, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
-        """Start tracking the leases that are new to this master, and forget those that have ended."""
-        for lease in times.keys() - self.ends_s.keys():
-            if self.has_checked:
-                self.renew(lease, times[lease], now_s)  # it was just granted
-            else:
-                self.ends_s[lease] = now_s + times[lease] + grace_s
-        self.forget(self.ends_s.keys() - times.keys())
-        self.has_checked = True
-
-    def forget(self, leases: Iterable[int]) -> None:
-        """Stop tracking leases that have ended."""
-        for lease in leases:
-            self.ends_s.pop(lease, None)
-            self.renewed_s.pop(lease, None)
-
-    def not_renewed_since(self, since_s: float) -> list[int]:
-        """Return the leases that no client has renewed after ``since_s``.
-
-        A new master resets all TTLs, but that does not count as a renewal.
-        """
-        return [lease for lease in self.ends_s if self.renewed_s.get(lease, since_s) <= since_s]
+    is_in_doubt: bool = False
 
 
 @attrs.define(eq=False)
@@ -152,47 +116,64 @@ class Lessor:
     """Expires leases while this node is the master, and forwards local clients' lease requests to the master.
 
     :param send: sends a message to a peer.
-    :param hold_max_s: the longest time for which an absence suspends a lease.
+    :param hold_max_s: the longest total time for which absences hold a lease after its last renewal.
     """
 
     def __init__(
         self,
         node: LeaseHost,
-        store: LeaseStore,
+        kv: KeyValueManager,
         clock: Clock,
-        send: Callable[[int, KeepLeases | LeasesKept], None],
+        send: Callable[[int, LeaseMessage], None],
         node_id: int,
         hold_max_s: float,
     ) -> None:
         self._node = node
-        self._store = store
+        self._kv = kv
         self._clock = clock
         self._send = send
         self._node_id = node_id
         self._hold_max_s = hold_max_s
-        self._term: Term | None = None
+        self._state: MasterState | None = None
+        self._former: MasterState | None = None  # until its deadlines have been sent to the next master
+        self._carried: deque[LeaseDeadlines] = deque(maxlen=CARRIED_MESSAGES_MAX)
         self._outstanding: dict[int, LeaseRequest] = {}
-        self._number = 0
+        # A response to a request from before a restart must not match a new request.
+        self._number: int = node.replica.context.incarnation % (1 << 22) << 40
         self._peer_requests: dict[tuple[int, bool], KeepLeases] = {}  # the latest request from each node
         self._is_confirming = False
         self._is_due = False
-        self._timer: Any = None
+        self._timer: Timer | None = None
+        self._worker: Timer | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
 
     def start(self) -> None:
         """Start checking periodically for expired leases."""
-        self._unsubscribe = self._store.subscribe(self._on_applied)
+        self._kv.store.on_lease = self._on_lease
+        self._unsubscribe = self._node.events.subscribe(self._on_event)
         self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
 
     def stop(self) -> None:
-        """Stop checking, and fail outstanding requests with NoQuorum."""
+        """Stop checking, and fail outstanding requests with NoQuorum. Call this after a handover, not before."""
         self._unsubscribe()
-        if self._timer is not None and self._timer.active():
-            self._timer.cancel()
-        self._timer = None
+        self._current()
+        for timer in (self._timer, self._worker):
+            if timer is not None and timer.active():
+                timer.cancel()
+        self._timer = self._state = None
         request, self._outstanding = self._outstanding, {}
         for each in request.values():
             each.response.errback(NoQuorum("this node is stopping"))
+
+    def _poll(self) -> None:
+        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+        if self._outstanding:
+            self._send_to_master()
+        self._confirm()
+        self._renew_queued()
+        self._work()
+        if self._state is not None:
+            self._report_held(self._state)
 
     # --- for this node's clients -------------------------------------------------------------
 
@@ -232,193 +213,211 @@ class Lessor:
                 message = KeepLeases(tuple(numbers), leases, renews)
                 self._deliver(master, message)
 
-    def _deliver(self, to: int, message: KeepLeases | LeasesKept) -> None:
+    def _deliver(self, to: int, message: LeaseMessage) -> None:
         if to == self._node_id:
             self.received(to, message)
         else:
             self._send(to, message)
 
     def received(self, peer: int, message: LeaseMessage) -> None:
-        """Handle a lease request or response from a node."""
+        """Handle a lease message from a node."""
         if isinstance(message, KeepLeases):
             self._peer_requests[peer, message.renews] = message  # it includes the peer's earlier outstanding requests
             self._confirm()
+        elif isinstance(message, LeaseDeadlines):
+            self._carried.append(message)
+            self._work_soon()
+        else:
+            for number, time in zip(message.numbers, message.times, strict=False):
+                request = self._outstanding.pop(number, None)
+                if request is not None:
+                    request.response.callback(time)
+
+    # --- changes of master ----------------------------------------------------------------------
+
+    def _on_event(self, event: Mapping[str, object]) -> None:
+        if event["kind"] in _URGENT_EVENTS:
+            self._confirm()
+
+    def _current(self) -> MasterState | None:
+        """Return the master's state with its clock advanced, or None if this node is not timing leases."""
+        replica, state = self._node.replica, self._state
+        if state is not None:
+            stall_s = replica.context.config.heartbeat.timeout_s + POLL_INTERVAL_S
+            state.term.clock.advance(self._clock.seconds(), stall_s, bool(state.absent))
+            if replica.term is state.master_term:
+                self._follow_absences(state)
+                return state
+            self._state, self._former = None, state
+        if self._former is not None:
+            self._pass_on(self._former)
+        return None
+
+    def _pass_on(self, former: MasterState) -> None:
+        """Send the deadlines of an ended term to the next master: at once in a handover, or else once it is elected."""
+        replica = self._node.replica
+        if replica.journal.promised == former.term.epoch or not (former.master_term.paused or replica.master):
             return
-        if not isinstance(message, LeasesKept):
-            return
-        for number, time in zip(message.numbers, message.times, strict=False):
-            request = self._outstanding.pop(number, None)
-            if request is not None:
-                request.response.callback(time)
+        self._former = None
+        if self._kv.store.has_kv_limits:
+            for message in islice(former.term.messages(), CARRIED_MESSAGES_MAX):
+                self._deliver(master_of(replica.journal.promised), message)
+
+    def _take_carried(self, state: MasterState | None) -> None:
+        """Use the previous master's deadlines, or keep them if this node is about to start timing leases."""
+        if state is not None:
+            for message in self._carried:
+                if message.epoch == state.master_term.follows:
+                    state.term.carry_over(message)
+        if state is not None or master_of(self._node.replica.journal.promised) != self._node_id:
+            self._carried.clear()
 
     # --- on the master --------------------------------------------------------------------------
 
-    def _confirm(self) -> None:
-        """Answer the queued lease requests once a quorum has confirmed that this node is still the master.
+    def _on_lease(self, lease: int) -> None:
+        state = self._current()
+        if state is not None:
+            state.term.on_lease(lease)
+        elif self._node.replica.term is not None:
+            self._work_soon()
 
-        Without that check, a deposed master could renew leases whose deadlines a new master already tracks.
+    def _confirm(self) -> None:
+        """Have a quorum confirm this master. Then start timing leases if necessary, and answer the queued requests.
+
+        Without that check, a deposed master could renew leases whose deadlines a new master already tracks, and a new
+        master could start from a checkpoint that a committed entry has cleared.
         """
-        term = self._term_now()
-        if self._is_confirming or not self._peer_requests or term is None:
+        state, master_term = self._current(), self._node.replica.term
+        if self._is_confirming or self._timer is None or master_term is None or not master_term.opened:
+            return
+        if not self._peer_requests and (state is not None or not self._kv.lease_count()):
             return
         requests, self._peer_requests = self._peer_requests, {}
         self._is_confirming = True
 
         def confirmed(result: int | Failure) -> None:
             self._is_confirming = False
-            if not isinstance(result, Failure) and self._term_now() is term:
-                for (peer, _), request in requests.items():
-                    self._deliver(peer, self._response(term, request))
+            if isinstance(result, Failure) or self._timer is None:
+                return  # the nodes repeat their requests
+            if self._node.replica.term is master_term:
+                self._answer(self._current() or self._begin(master_term), requests)
             self._confirm()
 
         self._node.read_barrier(CONFIRM_S).addBoth(confirmed)
 
-    def _response(self, term: Term, request: KeepLeases) -> LeasesKept:
-        """Build the response to a request to renew or look up leases.
+    def _begin(self, master_term: Any) -> MasterState:
+        term = LeaseTerm(self._kv.store, master_term.epoch, self._clock.seconds(), self._hold_max_s)
+        state = self._state = MasterState(master_term, term)
+        self._follow_absences(state)
+        self._take_carried(state)
+        term.load_some()
+        self._work_soon()
+        return state
 
-        A lease whose expiry has been submitted is omitted until it is known whether the expiry committed.
-        """
-        times, now_s = self._store.lease_times(), self._clock.seconds()
-        numbers, found = [], []
-        for number, lease in zip(request.numbers, request.leases, strict=False):
-            if lease in term.ending:
-                continue
-            full_s = times.get(lease, 0)
-            if full_s and request.renews:
-                term.renew(lease, full_s, now_s)
-            left_s = max(0.0, term.ends_s.get(lease, now_s + full_s) - now_s) if full_s else 0.0
-            numbers.append(number)
-            found.append(LeaseTime(full_s, round(left_s * 1000)))
-        return LeasesKept(tuple(numbers), tuple(found))
+    def _answer(self, state: MasterState, requests: Mapping[tuple[int, bool], KeepLeases]) -> None:
+        for (peer, renews), request in requests.items():
+            times: dict[int, LeaseTime] = {}
+            waiting: dict[int, int] = {}
+            for number, lease in zip(request.numbers, request.leases, strict=False):
+                time = state.term.answer(lease, renews)
+                if time is None:
+                    waiting[number] = lease
+                else:
+                    times[number] = time
+            if waiting:
+                state.waiting[peer, renews] = KeepLeases(tuple(waiting), tuple(waiting.values()), renews)
+                self._work_soon()
+            if times:
+                self._deliver(peer, LeasesKept(tuple(times), tuple(times.values())))
 
-    def _term_now(self) -> Term | None:
-        """Return the lease deadlines of the current epoch, or None if this node is not the master."""
-        master_term = self._node.replica.term
-        if master_term is None or not master_term.opened:
-            self._term = None
-        elif self._term is None or self._term.epoch != master_term.epoch:
-            self._term = Term(master_term.epoch, self._clock.seconds())
-        return self._term
+    def _renew_queued(self) -> None:
+        """Renew the leases of requests that are not answered yet, so that a slow confirmation does not expire them."""
+        state = self._current()
+        for request in self._peer_requests.values():
+            if state is not None and request.renews:
+                for lease in request.leases:
+                    state.term.answer(lease, renews=True)
 
-    def _on_applied(self) -> None:
-        """Start the timer of each newly granted lease."""
-        term = self._term
-        if term is None or not term.has_checked:
+    def _work_soon(self) -> None:
+        if self._timer is not None and not (self._worker is not None and self._worker.active()):
+            self._worker = self._clock.callLater(0.0, self._work)
+
+    def _work(self) -> None:
+        """Process one batch of deadlines, and continue in the next turn of the reactor if more remain."""
+        state = self._current()
+        self._take_carried(state)
+        if state is None:
+            self._confirm()
             return
-        missing = len(term.ends_s) - self._store.lease_count()
-        if missing not in (0, len(term.ending)):  # _end removes an expired batch itself, without scanning all leases
-            term.sync(self._store.lease_times(), self._clock.seconds(), 0.0)
+        is_loading = state.term.load_some()
+        due = state.term.deadlines.hold_due(BATCH_MAX)
+        if state.absent:
+            state.newly_due.update(due)
+        if is_loading or len(due) == BATCH_MAX:
+            self._work_soon()
+        if not state.is_submitting:
+            self._submit(state)
 
-    def _poll(self) -> None:
-        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
-        if self._outstanding:
-            self._send_to_master()
-        term, now_s = self._term_now(), self._clock.seconds()
-        if term is None:
+    def _submit(self, state: MasterState) -> None:
+        """Submit the next command, or repeat one whose outcome is unknown."""
+        command = state.term.next_command(self._node.replica.context.config.limits.payload)
+        if command is None:
             return
-        times = self._store.lease_times()
-        if now_s - term.checked_s > self._node.replica.context.config.heartbeat.timeout_s + POLL_INTERVAL_S:
-            self._term = Term(term.epoch, now_s)  # this node was paused, and has missed renewals
-            return
-        term.sync(times, now_s, self._node.replica.context.config.heartbeat.timeout_s)
-        self._apply_absences(term, times, now_s)
-        term.checked_s = now_s
-        self._end(term)
-
-    def _apply_absences(self, term: Term, times: Mapping[int, int], now_s: float) -> None:
-        """Suspend leases whose holders may be absent, and reset them to their full TTL when the member returns."""
-        standings = {member: peer.core for member, peer in self._node.replica.peers.items()}
-        for member, core in standings.items():
-            is_absent = core.standing is Standing.INACTIVE and core.kind not in TAKEOVER_KINDS
-            if is_absent and member not in term.absences:
-                term.absences[member] = AnnouncedAbsence(member, now_s, core.kind)
-        suspended: set[int] = set()
-        for member, absence in tuple(term.absences.items()):
-            standing = standings[member].standing if member in standings else Standing.FAILED
-            if standing is Standing.NORMAL:
-                for lease in term.not_renewed_since(absence.since_s):
-                    term.ends_s[lease] = max(term.ends_s[lease], now_s + times[lease])
-            if standing in (Standing.NORMAL, Standing.FAILED):
-                del term.absences[member]
-            else:
-                suspended.update(self._suspended_by(term, absence, now_s))
-        for lease in suspended:
-            term.ends_s[lease] += now_s - term.checked_s
-
-    def _suspended_by(self, term: Term, absence: AnnouncedAbsence, now_s: float) -> Sequence[int]:
-        """Return the leases that are suspended during an absence.
-
-        Emit an event if any of them would otherwise have expired by now.
-        """
-        if now_s >= absence.since_s + self._hold_max_s:
-            absence.held.clear()
-            return ()
-        unrenewed = term.not_renewed_since(absence.since_s)
-        suspended_s = term.checked_s - absence.since_s
-        held = {lease for lease in unrenewed if term.ends_s[lease] - suspended_s <= now_s}
-        if new := held - absence.held:
-            keys = ", ".join(self._keys(new)) or "no keys are attached"
-            reason = f"leases are suspended while node {absence.member} is absent ({absence.kind}): {keys}"
-            self._node.emit_event("lease_held", reason, {"member": absence.member, "leases": len(new)})
-        absence.held = held
-        return unrenewed
-
-    def _keys(self, leases: Iterable[int]) -> list[str]:
-        """Return the first few keys attached to these leases, for display."""
-        names = nsmallest(KEYS_NAMED, chain.from_iterable(map(self._store.keys_of, leases)))
-        return [key_of(name).decode(errors="backslashreplace") for name in names]
-
-    def _end(self, term: Term) -> None:
-        """Expire the leases that were overdue at the last check, one batch at a time.
-
-        A batch whose outcome is unknown is submitted again. Until it commits, none of its leases can be renewed.
-        """
-        if term.is_submitting or self._timer is None or self._term_now() is not term:
-            return
-        undecided = term.ending
-        overdue = (lease for lease, end_s in term.ends_s.items() if end_s <= term.checked_s and lease not in undecided)
-        batch = tuple(sorted(islice(chain(undecided, overdue), self._batch_size(term))))
-        if not batch:
-            return
-        command = encode_command(ExpireLeases(term.epoch, batch))
-        term.ending, term.is_submitting = undecided.union(batch), True
+        state.is_submitting = True
 
         def committed(_: Committed) -> None:
-            term.is_submitting = False
-            term.ending = term.ending.difference(batch)
-            term.forget(batch)
-            self._clock.callLater(0.0, self._end, term)
+            state.is_submitting = state.is_in_doubt = False
+            state.term.settle()
+            self._peer_requests, state.waiting = state.waiting | self._peer_requests, {}
+            self._confirm()
+            self._work_soon()
 
         def failed(failure: Failure) -> None:
-            term.is_submitting = False
-            if not failure.check(OutcomeUnknown):
-                term.ending = undecided
+            state.is_submitting = False
+            if failure.check(OutcomeUnknown):
+                state.is_in_doubt = True
+            if not state.is_in_doubt:
+                state.term.settle()
             if not failure.check(SubmissionError):
-                log.failure("cannot expire {count} leases; retrying", failure, count=len(batch))
+                log.failure("cannot expire or checkpoint leases; retrying", failure)
 
-        submitted = maybeDeferred(self._node.submit, self._store.name, command, Mode.BROADCAST, CONFIRM_S)
+        submitted = maybeDeferred(self._node.submit, self._kv.name, encode_command(command), Mode.BROADCAST, CONFIRM_S)
         submitted.addCallbacks(committed, failed)
 
-    def _batch_size(self, term: Term) -> int:
-        """Return how many leases one command can expire without exceeding ``limits.payload``."""
-        # The length field of a long array takes two more bytes.
-        header_bytes = len(encode_command(ExpireLeases(term.epoch, ()))) + 2
-        fitting: int = (self._node.replica.context.config.limits.payload - header_bytes) // LEASE_ID_BYTES
-        return max(1, min(fitting, EXPIRE_BATCH_MAX))
+    # --- absences -------------------------------------------------------------------------------
+
+    def _follow_absences(self, state: MasterState) -> None:
+        """Note which members hold leases: from their announcement until they have caught up or failed."""
+        absent = {}
+        for member, peer in self._node.replica.peers.items():
+            standing = peer.core.standing
+            if standing is Standing.INACTIVE and peer.core.kind not in TAKEOVER_KINDS:
+                absent[member] = peer.core.kind
+            elif member in state.absent and standing not in (Standing.NORMAL, Standing.FAILED):
+                absent[member] = state.absent[member]
+        state.absent = absent
+
+    def _report_held(self, state: MasterState) -> None:
+        """Emit an event for each absence that holds leases which would otherwise have expired by now."""
+        held = state.term.deadlines.held
+        newly_held = [lease for lease in state.newly_due if lease in held]
+        for member, kind in state.absent.items():
+            leases = newly_held if member in state.reported else held
+            if leases:
+                keys = ", ".join(self._keys(leases)) or "no keys are attached"
+                reason = f"leases are suspended while node {member} is absent ({kind}): {keys}"
+                self._node.emit_event("lease_held", reason, {"member": member, "leases": len(leases)})
+        state.reported, state.newly_due = set(state.absent), set()
+
+    def _keys(self, leases: Iterable[int]) -> list[str]:
+        """Return a few of the keys attached to these leases, for display."""
+        names = nsmallest(KEYS_NAMED, chain.from_iterable(map(self._kv.keys_of, islice(leases, BATCH_MAX))))
+        return [key_of(name).decode(errors="backslashreplace") for name in names]
 
     def to_json(self) -> dict[str, Any]:
-        """Return the lease count for ``status`` and, on the master, the suspended leases of each absent member."""
-        absences = self._term.absences.values() if self._term is not None else ()
-        return {
-            "count": self._store.lease_count(),
-            "held": [
-                {
-                    "member": absence.member,
-                    "kind": absence.kind,
-                    "leases": len(absence.held),
-                    "keys": self._keys(absence.held),
-                }
-                for absence in absences
-                if absence.held
-            ],
-        }
+        """Return the lease count for ``status`` and, on the master, the held leases for each absent member."""
+        state, held = self._state, []
+        if state is not None and (leases := state.term.deadlines.held):
+            for member, kind in state.absent.items():
+                held.append({"member": member, "kind": kind, "leases": len(leases), "keys": self._keys(leases)})
+        return {"count": self._kv.lease_count(), "held": held}

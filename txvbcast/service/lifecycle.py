@@ -40,8 +40,6 @@ async def shut_down(components: Components, started: Started | None) -> None:
         await node.stop()
     if api is not None:
         api.drain(f"node {node_id} is stopping")
-    if isinstance(node, RunningNode) and node.leases is not None:
-        node.leases.stop()
     if components.expiry_monitor is not None:
         components.expiry_monitor.stop()
     await components.adapters.stop()
@@ -50,6 +48,8 @@ async def shut_down(components: Components, started: Started | None) -> None:
             publisher.stop()
         node.disk_monitor.stop()
         await node.driver.stop()  # The handover needs the network and the store.
+        if node.leases is not None:
+            node.leases.stop()
         node.driver.halt()  # Fails outstanding requests, while their clients are still connected.
         if api is not None:
             await api.close()

@@ -21,7 +21,15 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.kv_operations import Command, ExpireLeases, GrantLease, PutOp, decode_outcome, encode_command
+from txvbcast.wire.kv_operations import (
+    Command,
+    ExpireLeases,
+    GrantLease,
+    PutOp,
+    UpdateLeases,
+    decode_outcome,
+    encode_command,
+)
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, LeaseTime, Mode, Standing
 
@@ -108,10 +116,9 @@ class Holders(Watcher):
         if entry.seq <= self._seen:
             return
         self._seen = entry.seq
-        for command in _expiries(entry) if not dead else ():
-            for lease in command.leases if command.epoch == entry.epoch else ():
-                self.ended += 1
-                self._check(self._holders[lease], node)
+        for lease in _expired(entry) if not dead else ():
+            self.ended += 1
+            self._check(self._holders[lease], node)
 
     def _check(self, holder: Holder, node: SimNode) -> None:
         now_s = self.world.clock.seconds()
@@ -126,13 +133,13 @@ class Holders(Watcher):
             raise Violation(f"a lease expired during the announced absence of its holder's node {holder.node.node_id}")
 
 
-def _expiries(entry: Entry) -> Iterator[ExpireLeases]:
-    """Yield the lease expiry commands in a log entry."""
+def _expired(entry: Entry) -> Iterator[int]:
+    """Yield the leases that a log entry expires."""
     if entry.flight is None:
         return
     names = chain.from_iterable(repeat(label.rm, label.count) for label in labels_of(entry.flight))
     for rm, payload in zip(names, entry.flight.items, strict=False):
         if rm == "kv":
             command = _commands.decode(payload)
-            if isinstance(command, ExpireLeases):
-                yield command
+            if isinstance(command, ExpireLeases | UpdateLeases) and command.epoch == entry.epoch:
+                yield from command.leases if isinstance(command, ExpireLeases) else command.expired
