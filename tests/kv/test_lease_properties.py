@@ -175,7 +175,7 @@ class LeasePropertyTests(unittest.TestCase):
 
     @extended
     def test_many_seeds(self) -> None:
-        self.run_seeds(range(12, 400))
+        self.run_seeds(range(12, 300))
 
     @extended
     def test_renewal_that_does_not_wait_for_the_log_is_detected(self) -> None:

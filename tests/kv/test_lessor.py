@@ -205,6 +205,14 @@ class HandoverTests(LeaseCase):
             self.cluster.hand_over(to)
         self.assert_expires_after(TTL_S + HOLD_MAX_S - 70, 0.25)
 
+    def test_expiry_that_commits_after_a_handover_is_harmless(self) -> None:
+        self.cluster.delay_s = lambda: 1.0
+        self.cluster.run(TTL_S + 0.5)
+        self.cluster.hand_over(2)
+        self.cluster.do(RevokeLease(7), GrantLease(8, TTL_S))
+        self.cluster.run(3)
+        self.assertEqual(self.cluster.kv.lease_times(), {8: TTL_S})
+
     def test_late_deadlines_do_not_undo_a_renewal(self) -> None:
         (message,) = self.delay_deadlines()
         self.renew()

@@ -367,16 +367,17 @@ class Lessor:
 
         def committed(_: Committed) -> None:
             state.is_submitting = state.is_in_doubt = False
-            state.term.settle()
-            self._peer_requests, state.waiting = state.waiting | self._peer_requests, {}
-            self._confirm()
-            self._work_soon()
+            if self._current() is state:
+                state.term.settle()
+                self._peer_requests, state.waiting = state.waiting | self._peer_requests, {}
+                self._confirm()
+                self._work_soon()
 
         def failed(failure: Failure) -> None:
             state.is_submitting = False
             if failure.check(OutcomeUnknown):
                 state.is_in_doubt = True
-            if not state.is_in_doubt:
+            if not state.is_in_doubt and self._current() is state:
                 state.term.settle()
             if not failure.check(SubmissionError):
                 log.failure("cannot expire or checkpoint leases; retrying", failure)
