@@ -33,8 +33,8 @@ BACKLOG_BYTES_MAX: Final = 256 << 20
 #: The size counted for each effect and each of its transactions, in addition to the payloads.
 EFFECT_BYTES: Final = 512
 TRANSACTION_BYTES: Final = 64
-#: A slice applies this many waiting entries more than have arrived since the previous slice.
-SLICE_ENTRIES: Final = 4
+#: A slice works off this much more of the backlog than has arrived since the previous slice.
+SLICE_BYTES: Final = 64 << 10
 
 
 class ApplyBacklog:
@@ -54,7 +54,7 @@ class ApplyBacklog:
         self._handlers = handlers
         self._steps: Steps[None] | None = None
         self._waiting: deque[effects.Effect] = deque()
-        self._arrived = 0
+        self._left_bytes = 0  # the size after the previous slice
 
     @property
     def overload(self) -> str:
@@ -71,13 +71,13 @@ class ApplyBacklog:
         """Queue an effect. If that exceeds the limit, work off the backlog until it is within the limit again."""
         self._waiting.append(effect)
         self.size_bytes += _size(effect)
-        self._arrived += type(effect) is effects.Apply
         while self.size_bytes > self.bytes_max:
             self.run_slice()
 
     def run_slice(self) -> None:
         """Run one step of the partly applied entry and, if that completes it, some of the waiting effects."""
-        entries, self._arrived = SLICE_ENTRIES + self._arrived, 0
+        goal_bytes = self._left_bytes - SLICE_BYTES
+        self._left_bytes = self.size_bytes
         if self._steps is not None:
             self.applied += 1  # the last step notifies the managers' listeners, which then see the entry
             for _ in self._steps:
@@ -87,13 +87,13 @@ class ApplyBacklog:
         while self._waiting and self._steps is None:
             effect = self._waiting[0]
             if type(effect) is effects.Apply:
-                if not entries:
-                    return
-                entries -= 1
+                if self.size_bytes <= goal_bytes:
+                    break
                 self.applied = effect.entry.seq
             self.size_bytes -= _size(self._waiting.popleft())
             self._handlers[type(effect)](effect)
-        self.is_active = self._steps is not None
+        self._left_bytes = self.size_bytes
+        self.is_active = self._steps is not None or bool(self._waiting)
 
     def finish(self) -> None:
         """Work off the whole backlog without pausing."""
