@@ -16,8 +16,9 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node import row_checksums
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.row_checksums import TrackedTable, checksum_steps
+from txvbcast.runtime import steps as sliced
 from txvbcast.security.users import User, Users
 from txvbcast.wire.external_messages import Chunk, Offer, encode_state_message
 from txvbcast.wire.kv import delete_payload, put_payload
@@ -142,7 +143,9 @@ class Node:
     def apply(self, rm: str, payload: bytes) -> None:
         self.seq += 1
         flight = Flight(FlightId(1, 1, self.seq), Mode.BROADCAST, 0, 1, (payload,), labels=(Label(1, rm),))
-        self.resource_managers.apply(Entry(self.seq, 1, flight), False)
+        result = self.resource_managers.apply(Entry(self.seq, 1, flight), False)
+        if not isinstance(result, ApplyResult):
+            sliced.finish(result)
 
     def checksum(self) -> SnapshotChecksum:
         return finish(self.resource_managers.checksum(self.seq))

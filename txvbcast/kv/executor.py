@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from heapq import merge
+from itertools import islice
 from operator import eq, gt, lt, ne
+from types import GeneratorType
 from typing import Any, Final
 
 import attrs
 
+from txvbcast.kv.sorted_keys import RUN_KEYS
 from txvbcast.kv.store import KvStore
+from txvbcast.runtime.steps import Steps, begin
 from txvbcast.wire.key_names import key_of, name_of
 from txvbcast.wire.kv_operations import (
     Command,
@@ -31,6 +36,13 @@ from txvbcast.wire.kv_operations import (
     UpdateLeases,
 )
 from txvbcast.wire.kv_values import StoredValue
+
+#: The number of keys that are compared or deleted before a pause, which takes a few milliseconds.
+STEP_KEYS: Final = 2000
+#: Opening a key range counts as this many keys.
+RANGE_KEYS: Final = 20
+#: After a command has deleted this many keys, they are removed from the sorted keys.
+RESORT_KEYS: Final = 50_000
 
 _RELATIONS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
     Relation.EQUAL: eq,
@@ -56,14 +68,45 @@ class CommandRejected(Exception):
         self.failure = failure
 
 
-def execute(store: KvStore, command: Command, seq: int, epoch: int) -> CommandResult:
+class Budget:
+    """Counts the keys that consecutive commands have processed since their last pause."""
+
+    __slots__ = ("_spent",)
+
+    def __init__(self) -> None:
+        self._spent = 0
+
+    def spend(self, keys: int) -> bool:
+        """Count processed keys, and return whether it is time to pause."""
+        self._spent += keys
+        if self._spent < STEP_KEYS:
+            return False
+        self._spent = 0
+        return True
+
+
+def execute(
+    store: KvStore, command: Command, seq: int, epoch: int, budget: Budget
+) -> CommandResult | Steps[CommandResult]:
     """Execute a command and return its result, which holds the failure if the command was rejected.
 
     :param seq: the sequence number of the log entry that holds the command.
     :param epoch: the epoch of that entry.
+    :returns: the result or, if the command exceeds ``budget``, the remaining steps. Nothing else may write to the store
+        until they are finished.
     """
     try:
-        done = _HANDLERS[type(command)](CommandExecutor(store, seq, epoch), command)
+        done = _HANDLERS[type(command)](CommandExecutor(store, seq, epoch, budget), command)
+    except CommandRejected as rejection:
+        return CommandResult(store.revision, rejection.failure)
+    if isinstance(done, GeneratorType):
+        return begin(_result_of(store, done))
+    return CommandResult(store.revision, done=done)
+
+
+def _result_of(store: KvStore, steps: Steps[OpResponse | None]) -> Steps[CommandResult]:
+    try:
+        done = yield from steps
     except CommandRejected as rejection:
         return CommandResult(store.revision, rejection.failure)
     return CommandResult(store.revision, done=done)
@@ -75,24 +118,27 @@ class CommandExecutor:
     :ivar revision: the revision that is assigned to the command's changes.
     """
 
-    __slots__ = ("epoch", "revision", "seq", "store")
+    __slots__ = ("budget", "epoch", "revision", "seq", "store")
 
-    def __init__(self, store: KvStore, seq: int, epoch: int) -> None:
+    def __init__(self, store: KvStore, seq: int, epoch: int, budget: Budget) -> None:
         self.store = store
+        self.budget = budget
         self.seq = seq
         self.epoch = epoch
         self.revision = store.revision + 1
 
     # --- keys -----------------------------------------------------------------------------------
 
-    def transact(self, transaction: TxnCommand) -> OpResponse:
+    def transact(self, transaction: TxnCommand) -> Steps[OpResponse]:
         """Evaluate the comparisons, validate the selected operations, and then execute them."""
         try:
             transaction.check()
         except ValueError as error:
             raise CommandRejected(CommandFailure.MALFORMED) from error
         steps = transaction.steps
-        held = [isinstance(step, Txn) and all(map(self.holds, step.compares)) for step in steps]
+        held = []
+        for step in steps:
+            held.append(isinstance(step, Txn) and (yield from self.all_hold(step.compares)))
         chosen = _Selection(steps, held)
         planned = [steps[offset] for offset in chosen.offsets(0, len(steps))]
         for step in planned:
@@ -100,12 +146,15 @@ class CommandExecutor:
             self.check_lease(step)
         for step in planned:
             self.check_read(step)
+        if self.store.is_full and any(isinstance(step, DeleteRangeOp) for step in planned):
+            yield from self.store.order.sort_keys()  # check_space() may list those ranges
         self.check_space(planned)
-        position, done = self.store.history.end, self._do(chosen, 0, len(steps))
+        position = self.store.history.end
+        done = yield from self._do(chosen, 0, len(steps))
         return OpResponse(position, self.store.revision, steps=done)
 
-    def step(self, step: Step) -> OpResponse:
-        """Execute a single operation.
+    def put(self, step: PutOp) -> OpResponse:
+        """Write a single key.
 
         If neither the operation's lease nor its key exists, the error is "no such lease", as in etcd.
         """
@@ -113,16 +162,43 @@ class CommandExecutor:
         self.check_key_exists(step)
         self.check_space((step,))
         position = self.store.history.end
-        count = self._change(step)
+        self._set(step)
+        return OpResponse(position, self.store.revision, 1)
+
+    def delete(self, step: DeleteRangeOp) -> Steps[OpResponse]:
+        """Delete a key range."""
+        position = self.store.history.end
+        count = yield from self.remove((yield from self._names(step.key, step.end)))
         return OpResponse(position, self.store.revision, count)
 
-    def holds(self, compare: Compare) -> bool:
+    def _names(self, key: bytes, end: bytes | None) -> Steps[Iterator[str]]:
+        """Return the names of the keys in a range, in order, possibly including deleted keys."""
+        if end != key + b"\0":
+            yield from self.store.order.sort_keys()
+            if self.budget.spend(RANGE_KEYS):
+                yield
+        return self.store.names(key, end)
+
+    def all_hold(self, compares: Iterable[Compare]) -> Steps[bool]:
+        """Return whether every comparison holds."""
+        for compare in compares:
+            if not (yield from self.holds(compare)):
+                return False
+        return True
+
+    def holds(self, compare: Compare) -> Steps[bool]:
         """Return whether a comparison holds for every key in its range."""
         holds, field = _RELATIONS[compare.relation], _COMPARED_FIELDS[compare.target]
-        found = [value for _, value in self.store.between(compare.key, compare.end)]
-        if not found:
-            return compare.target is not Target.VALUE and holds(0, compare.operand)
-        return all(holds(field(value), compare.operand) for value in found)
+        is_empty = True
+        for name in (yield from self._names(compare.key, compare.end)):
+            value = self.store.values.get(name)
+            if value is not None:
+                if not holds(field(value), compare.operand):
+                    return False
+                is_empty = False
+            if self.budget.spend(1):
+                yield
+        return not is_empty or compare.target is not Target.VALUE and holds(0, compare.operand)
 
     def check_key_exists(self, step: Step) -> None:
         """Check that the key exists, for a put that keeps the key's current value or lease.
@@ -177,29 +253,24 @@ class CommandExecutor:
             growth -= store.bytes_of(freed)
         return growth > 0
 
-    def _do(self, chosen: _Selection, begin: int, end: int) -> tuple[OpResponse, ...]:
+    def _do(self, chosen: _Selection, begin: int, end: int) -> Steps[tuple[OpResponse, ...]]:
         done, offset = [], begin
         while offset < end:
             step, before = chosen.steps[offset], self.store.history.end
             offset += 1
             if isinstance(step, Txn):
-                steps = self._do(chosen, *chosen.branch(offset - 1))
+                steps = yield from self._do(chosen, *chosen.branch(offset - 1))
                 count = self.store.history.end - before
                 done.append(OpResponse(before, self.store.revision, count, chosen.held[offset - 1], steps))
                 offset += step.then + step.otherwise
+            elif isinstance(step, DeleteRangeOp):
+                done.append((yield from self.delete(step)))
+            elif isinstance(step, PutOp):
+                self._set(step)
+                done.append(OpResponse(before, self.store.revision, 1))
             else:
-                count = self._change(step)
-                done.append(OpResponse(before, self.store.revision, count))
+                done.append(OpResponse(before, self.store.revision, 0))
         return tuple(done)
-
-    def _change(self, step: Step) -> int:
-        """Execute an operation other than a ``Txn``, and return the number of keys that it changed."""
-        if isinstance(step, PutOp):
-            self._set(step)
-            return 1
-        if isinstance(step, DeleteRangeOp):
-            return self.remove([name for name, _ in self.store.between(step.key, step.end)])
-        return 0
 
     def _set(self, step: PutOp) -> None:
         name = name_of(step.key)
@@ -209,13 +280,21 @@ class CommandExecutor:
         self.store.write(name, content, lease, self.seq, self.revision)
         self.store.revision = self.revision
 
-    def remove(self, names: Sequence[str]) -> int:
-        """Delete existing keys, and return the number of keys deleted."""
-        for name in names:
-            self.store.delete(name, self.seq, self.revision)
-        if names:
-            self.store.revision = self.revision
-        return len(names)
+    def remove(self, names: Iterator[str]) -> Steps[int]:
+        """Delete those of the keys that exist, and return their number."""
+        store, count = self.store, 0
+        while some := [*islice(names, STEP_KEYS)]:
+            if existing := [*filter(store.values.__contains__, some)]:
+                store.delete(existing, self.seq, self.revision)
+                store.revision = self.revision
+                count += len(existing)
+            if self.budget.spend(len(some)):
+                yield
+        if count >= RESORT_KEYS:
+            store.order.forget_deleted()
+        if count >= STEP_KEYS:  # otherwise the next reader would have to sort the keys
+            yield from store.order.sort_keys()
+        return count
 
     def compact(self, command: Compact) -> None:
         """Compact the key history, so that revisions before the requested one can no longer be read."""
@@ -235,22 +314,22 @@ class CommandExecutor:
             raise CommandRejected(CommandFailure.NO_SPACE)
         self.store.grant_lease(command.lease, command.ttl_s)
 
-    def revoke(self, command: RevokeLease) -> None:
+    def revoke(self, command: RevokeLease) -> Steps[None]:
         """Revoke a lease and delete its keys."""
         if command.lease not in self.store.held:
             raise CommandRejected(CommandFailure.NO_SUCH_LEASE)
-        self._end(command.lease)
+        yield from self._end(command.lease)
 
-    def expire(self, command: ExpireLeases) -> None:
+    def expire(self, command: ExpireLeases) -> Steps[None]:
         """Revoke the listed leases that still exist.
 
         The command is ignored if it was issued by the master of another epoch.
         """
         for lease in command.leases if command.epoch == self.epoch else ():
             if lease in self.store.held:
-                self._end(lease)
+                yield from self._end(lease)
 
-    def update_leases(self, command: UpdateLeases) -> None:
+    def update_leases(self, command: UpdateLeases) -> Steps[None]:
         """Expire leases, and set and clear checkpoints, unless the command is a duplicate or from another epoch."""
         store = self.store
         if command.epoch != self.epoch or command.updates != store.lease_updates:
@@ -263,11 +342,16 @@ class CommandExecutor:
                 store.checkpoints.put(str(lease), checkpoint)
         for lease in command.expired:
             if store.has_lease(lease, command.grants):
-                self._end(lease)
+                yield from self._end(lease)
 
-    def _end(self, lease: int) -> None:
+    def _end(self, lease: int) -> Steps[None]:
         self.revision = self.store.revision + 1
-        self.remove(sorted(self.store.held[lease], key=key_of))
+        names, runs = iter(self.store.held[lease]), []
+        while run := sorted(islice(names, RUN_KEYS), key=key_of):
+            runs.append(run)
+            if self.budget.spend(len(run)):
+                yield
+        yield from self.remove(iter(runs[0]) if len(runs) == 1 else merge(*runs, key=key_of))
         self.store.end_lease(lease)
 
 
@@ -297,9 +381,9 @@ class _Selection:
                 offset += step.then + step.otherwise
 
 
-_HANDLERS: Final[Mapping[type, Callable[[CommandExecutor, Any], OpResponse | None]]] = {
-    PutOp: CommandExecutor.step,
-    DeleteRangeOp: CommandExecutor.step,
+_HANDLERS: Final[Mapping[type, Callable[[CommandExecutor, Any], Any]]] = {
+    PutOp: CommandExecutor.put,
+    DeleteRangeOp: CommandExecutor.delete,
     TxnCommand: CommandExecutor.transact,
     Compact: CommandExecutor.compact,
     GrantLease: CommandExecutor.grant,

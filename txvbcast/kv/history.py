@@ -7,8 +7,9 @@ same on every node.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import groupby, islice, pairwise
+from itertools import chain, groupby, islice, pairwise
 from operator import attrgetter
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
 #: The history keeps at least ``CHANGES`` events, unless they exceed ``BYTES_MAX``. The store replaces both limits from
@@ -30,6 +32,8 @@ PART_CHANGES: Final = 256
 PART_BYTES: Final = 80 << 10
 #: Bytes counted for each event in addition to its key and values.
 CHANGE_BYTES: Final = 64
+#: The number of parts that are created or freed in one step.
+STEP_PARTS: Final = 32
 
 
 class HistoryPart(msgspec.Struct, array_like=True):
@@ -63,7 +67,7 @@ class HistoryPart(msgspec.Struct, array_like=True):
         """Return an immutable copy of this part of the key history."""
         return self._slice(0, len(self.names), self.size_bytes)
 
-    def split(self) -> list[HistoryPart]:
+    def split(self) -> Iterator[HistoryPart]:
         """Split this part of the key history into immutable parts, each roughly as large as the size limit.
 
         A single large event may exceed the limit.
@@ -71,13 +75,22 @@ class HistoryPart(msgspec.Struct, array_like=True):
         size = len(self.names)
         count = min(size, max(size // PART_CHANGES, self.size_bytes // PART_BYTES))
         if count <= 1:
-            return [self.copy()]
+            return iter((self.copy(),))
         offsets = [size * number // count for number in range(count + 1)]
-        return [self._slice(begin, end, self.size_bytes // count) for begin, end in pairwise(offsets)]
+        return (self._slice(begin, end, self.size_bytes // count) for begin, end in pairwise(offsets))
 
     def _slice(self, begin: int, end: int, size_bytes: int) -> HistoryPart:
         names, after, before = self.names[begin:end], self.after[begin:end], self.before[begin:end]
         return HistoryPart(self.first + begin, tuple(names), tuple(after), tuple(before), size_bytes)
+
+    def tail(self, position: int) -> HistoryPart:
+        """Return a copy of this part's events from ``position`` on."""
+        return self._slice(max(0, position - self.first), len(self.names), 0)
+
+    def head(self, position: int) -> OpenPart:
+        """Return a copy of this part's events before ``position``."""
+        end = position - self.first
+        return OpenPart(self.first, [*self.names[:end]], [*self.after[:end]], [*self.before[:end]], self.size_bytes)
 
     def since(self, position: int) -> Iterator[KeyEvent]:
         """Return this part's events from ``position`` on."""
@@ -151,6 +164,7 @@ class KeyHistory:
     bytes_max: int = 0
     _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
+    _garbage: deque[HistoryPart] = attrs.field(factory=deque)  # dropped parts that are not freed yet
 
     @property
     def latest(self) -> OpenPart:
@@ -169,10 +183,16 @@ class KeyHistory:
         """The size of all retained events, as counted towards the history's size limit."""
         return self._size_bytes + self.latest.size_bytes
 
-    def begin_part(self) -> None:
+    def begin_part(self) -> Steps[None]:
         """Finish the latest part and start a new one. Call this only after an entry has been applied completely."""
         latest = self.latest
-        parts = latest.split()
+        parts: list[HistoryPart] = []
+        for part in latest.split():
+            parts.append(part)
+            if not len(parts) % STEP_PARTS:
+                self.free_some()
+                if len(latest.names) >= STEP_PARTS * PART_CHANGES:  # few events are quick to split, however large
+                    yield
         self._changed.update({str(part.first): part for part in parts})
         self.parts[-1:] = [*parts, OpenPart(latest.end)]
         self._size_bytes += sum([part.size_bytes for part in parts])
@@ -193,7 +213,16 @@ class KeyHistory:
             if following.after[0].version != part.after[-1].version:
                 gone, self._size_bytes = position, size_bytes
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
+        self._garbage += self.parts[:gone]
         del self.parts[:gone]
+
+    def free_some(self) -> None:
+        """Free some dropped parts. Freeing all events of a huge entry at once would block the reactor.
+
+        This frees twice as many parts as a step can create, so dropped parts do not accumulate.
+        """
+        for _ in range(min(len(self._garbage), 2 * STEP_PARTS)):
+            self._garbage.popleft()
 
     def restart(self) -> None:
         """Discard all key events.
@@ -221,11 +250,24 @@ class KeyHistory:
     def since(self, position: int) -> Iterator[KeyEvent]:
         """Yield the retained events in order, starting at ``position``.
 
-        History parts that are created during the iteration are not included.
+        History parts that are created during the iteration are not included. An iterator that is kept across reactor
+        turns must not be read beyond the current :attr:`end`, where it could reach a partly applied entry.
         """
         begin = max(0, bisect_right(self.parts, position, key=_first) - 1)
         for part in self.parts[begin:]:
             yield from part.since(position)
+
+    def newest_first(self, position: int) -> Iterator[HistoryPart]:
+        """Return the events from ``position`` on in non-empty parts, newest part first. Later events are omitted."""
+        *finished, latest = self.parts[max(0, bisect_right(self.parts, position, key=_first) - 1) :]
+        parts = chain([latest.tail(position)], (part.tail(position) for part in reversed(finished)))
+        return (part for part in parts if part.names)
+
+    def up_to(self, position: int) -> KeyHistory:
+        """Return a read-only copy of the history that ends at ``position``."""
+        *finished, latest = self.parts[: bisect_right(self.parts, position, key=_first)]
+        size_bytes = sum([part.size_bytes for part in finished])
+        return attrs.evolve(self, parts=[*finished, latest.head(position)], size_bytes=size_bytes)
 
     def position_after(self, revision: int) -> int:
         """Return the history position just after the last event of ``revision``."""

@@ -27,14 +27,17 @@ from txvbcast.interfaces import (
     IResourceManagerFactory,
     IRevisionedResourceManager,
     IScannableRows,
+    ISlicedResourceManager,
     PrepareAnswer,
     Refused,
     Run,
     Tx,
 )
-from txvbcast.kv.executor import execute
+from txvbcast.kv.executor import Budget, execute
 from txvbcast.kv.history import CHANGE_BYTES
+from txvbcast.kv.past import PartialEntry, view_at
 from txvbcast.kv.store import KvStore
+from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
@@ -57,7 +60,12 @@ _KV_LIMITS_COMMANDS = (UpdateLeases,)
 
 
 @implementer(
-    IBatchResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager, IScannableRows
+    IBatchResourceManager,
+    IIncrementalResourceManager,
+    ILevelManager,
+    IRevisionedResourceManager,
+    IScannableRows,
+    ISlicedResourceManager,
 )
 class KeyValueManager:
     """The in-memory key-value store, rebuilt from the snapshot and the log when the node starts.
@@ -77,6 +85,7 @@ class KeyValueManager:
         self.store = KvStore()
         self._reserved: dict[str, tuple[str, int]] = {}
         self._reservations: dict[tuple[str, int], str] = {}
+        self._partial: PartialEntry | None = None
         self._listeners: list[Callable[[], None]] = []
 
     # --- reading ---
@@ -104,8 +113,20 @@ class KeyValueManager:
         return self.store.order.sort_keys()
 
     def evaluate(self, transaction: TxnCommand) -> CommandResult:
-        """Evaluate a read-only transaction against the current data."""
-        return execute(self.store, transaction, 0, 0)
+        """Evaluate a read-only transaction against the current data, without pausing."""
+        return finish(self.evaluate_in_slices(transaction))[0]
+
+    def evaluate_in_slices(self, transaction: TxnCommand) -> Steps[tuple[CommandResult, KvStore]]:
+        """Evaluate a read-only transaction against the data as of the first step. Writes may continue meanwhile.
+
+        :returns: the result, and a store that has that same data until the caller returns to the reactor.
+        """
+        store = self.store
+        result = execute(store, transaction, 0, 0, Budget())
+        if not isinstance(result, CommandResult):  # start again, on data that does not change
+            store = yield from view_at(store, store.history.end)
+            result = execute(store, transaction, 0, 0, Budget())
+        return result if isinstance(result, CommandResult) else (yield from result), store
 
     def lease_times(self) -> Mapping[int, int]:
         """Return the TTL of each lease in seconds, by lease ID."""
@@ -175,19 +196,43 @@ class KeyValueManager:
     def commit(self, tx: Tx) -> bytes:
         """Apply ``tx`` and return an encoded :class:`~txvbcast.wire.kv.KvResult`."""
         self._release(tx.flight, tx.index)
-        return self._apply((tx.payload,), tx.seq, 0)[0]
+        return finish(self._apply((tx.payload,), tx.seq, 0))[0]
 
     def commit_many(self, run: Run) -> list[bytes]:
         """Apply several consecutive transactions and return one result for each, as :meth:`commit` does."""
+        return finish(self._commit(run))
+
+    def commit_in_slices(self, run: Run) -> Steps[list[bytes]]:
+        """Like :meth:`commit_many`, but pause during commands that compare or delete many keys."""
+        if type(self).commit_many is not KeyValueManager.commit_many:  # a subclass relies on that call
+            return self.commit_many(run)
+        return (yield from self._commit(run))
+
+    def suspend(self, seq: int) -> None:
+        """Hide the changes of the partly applied entry ``seq`` from all readers."""
+        self._partial = self._partial or PartialEntry(self.store, seq)
+        self._partial.hide()
+
+    def resume(self) -> None:
+        """Undo :meth:`suspend`."""
+        assert self._partial is not None
+        self._partial.reveal()
+
+    def publish(self) -> None:
+        """Notify the listeners of the entry that was applied in slices."""
+        self._partial = None
+        self._notify()
+
+    def _commit(self, run: Run) -> Steps[list[bytes]]:
         if run.rm.startswith(INTERNAL_PREFIX):
             return [self._apply_internal(payload, run.seq, run.epoch) for payload in run.payloads]
         if self._reservations:
             for index in run.indices:
                 self._release(run.flight, index)
-        return self._apply(run.payloads, run.seq, run.epoch)
+        return (yield from self._apply(run.payloads, run.seq, run.epoch))
 
-    def _apply(self, payloads: Sequence[bytes], seq: int, epoch: int) -> list[bytes]:
-        store = self.store
+    def _apply(self, payloads: Sequence[bytes], seq: int, epoch: int) -> Steps[list[bytes]]:
+        store, budget = self.store, Budget()
         values, part, revision = store.values, store.history.latest, store.revision
         unchanged_up_to, hidden = store.changes.period.since, store.changes.period.hidden
         names, after, before = part.names, part.after, part.before
@@ -204,7 +249,14 @@ class KeyValueManager:
                 store.revision, store.size_bytes = revision, size_bytes
                 store.order.added += added  # the operation may read a key range
                 added = 0
-                results.append(self._apply_other(operation, seq, epoch))
+                outcome = self._apply_other(operation, seq, epoch, budget)
+                if not isinstance(outcome, bytes):
+                    store.changes.note(unchanged)  # a snapshot in progress reads on during the pauses
+                    unchanged = {}
+                    yield
+                    outcome = encode_outcome((yield from outcome))
+                    listings = [listing.before for listing in store.listings]
+                results.append(outcome)
                 revision, size_bytes = store.revision, store.size_bytes
                 continue
             name, content = operation.key, operation.value
@@ -255,12 +307,14 @@ class KeyValueManager:
         store.order.added += added
         if not store.has_kv_limits:  # earlier releases count every payload, even if it changed nothing
             written_bytes = sum(map(len, payloads)) + CHANGE_BYTES * len(payloads)
-        store.on_applied(seq, written_bytes + replaced_bytes)
+        yield from store.on_applied(seq, written_bytes + replaced_bytes)
         self._notify()
         return results
 
-    def _apply_other(self, operation: Operation | Command | None, seq: int, epoch: int) -> bytes:
-        """Apply any operation other than a plain put."""
+    def _apply_other(
+        self, operation: Operation | Command | None, seq: int, epoch: int, budget: Budget
+    ) -> bytes | Steps[CommandResult]:
+        """Apply any operation other than a plain put. Return its encoded result, or the steps that remain."""
         if isinstance(operation, Delete):
             found = self.store.version(operation.key)
             reason = mismatch(operation.key, operation.if_version, found)
@@ -273,7 +327,8 @@ class KeyValueManager:
             return encode_result(False, 0, 0, _MALFORMED)
         if isinstance(operation, _KV_LIMITS_COMMANDS) and not self.store.has_kv_limits:
             return encode_result(False, 0, 0, _MALFORMED)
-        return encode_outcome(execute(self.store, operation, seq, epoch))
+        result = execute(self.store, operation, seq, epoch, budget)
+        return encode_outcome(result) if isinstance(result, CommandResult) else result
 
     def _apply_internal(self, payload: bytes, seq: int, epoch: int) -> bytes:
         """Apply a command that was addressed to the store's internal name, which clients cannot use."""
@@ -282,7 +337,7 @@ class KeyValueManager:
             self.store.set_limits(command.limits)
         elif not isinstance(command, SetAlarm) or not self.store.set_alarm(command.alarm, command.is_raised):
             return IGNORED
-        self.store.on_applied(seq, 0)
+        finish(self.store.on_applied(seq, 0))
         self._notify()
         return APPLIED
 
@@ -350,6 +405,8 @@ class KeyValueManager:
     # --- internals ---
 
     def _notify(self) -> None:
+        if self._partial is not None:
+            return
         for listener in tuple(self._listeners):  # a listener may unsubscribe
             listener()
 

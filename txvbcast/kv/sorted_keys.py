@@ -7,7 +7,7 @@ the runs lazily. Runs are immutable, so a listing in progress is unaffected by l
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
@@ -28,11 +28,36 @@ class SortedKeys:
         self._runs: list[list[str]] = []
         self._unsorted: list[str] = []
         self.added = len(keys)  #: the number of keys added since the last sort
+        self._is_frozen = False
+
+    def frozen(self) -> SortedKeys:
+        """Return a copy that keeps the current keys, even if they are deleted from the dictionary later."""
+        other = SortedKeys({})
+        other._runs, other._unsorted = self._runs.copy(), [*self._unsorted, *islice(reversed(self._keys), self.added)]
+        other._is_frozen = True
+        return other
+
+    def include(self, keys: Iterable[str]) -> None:
+        """Add keys to a copy that :meth:`frozen` returned."""
+        self._unsorted += keys
+
+    def forget_deleted(self) -> None:
+        """Discard the sorted runs, so that listings no longer have to skip the keys that were deleted."""
+        self._runs, self._unsorted, self.added = [], [], len(self._keys)
+
+    @property
+    def is_sorted(self) -> bool:
+        """Whether :meth:`between` has at most one batch of keys to sort."""
+        return self.added + len(self._unsorted) <= RUN_KEYS and not self._has_many_deleted
+
+    @property
+    def _has_many_deleted(self) -> bool:
+        return not self._is_frozen and sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS
 
     def sort_keys(self) -> Iterator[None]:
         """Sort the new keys in batches of RUN_KEYS, yielding after each batch. At most one batch is left unsorted."""
-        if sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS:  # drop the many deleted keys
-            self._runs, self._unsorted, self.added = [], [], len(self._keys)
+        if self._has_many_deleted:
+            self.forget_deleted()
         while self.added + len(self._unsorted) > RUN_KEYS:
             self._sort()
             yield

@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from heapq import merge
 from itertools import chain, groupby, islice
 from typing import Any, Final
@@ -18,6 +19,7 @@ from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
 from txvbcast.kv.limits import ALARMS_MAX, LimitState, alarm_counter, limit_counters
 from txvbcast.kv.sorted_keys import SortedKeys
 from txvbcast.kv.table import Table
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
 from txvbcast.wire.kv_limits import Alarm, AlarmKind, StoreLimits
 from txvbcast.wire.kv_operations import LeaseCheckpoint
@@ -220,17 +222,35 @@ class KvStore:
         """Delete an existing key, and increment the revision."""
         if self.revision:
             self.revision += 1
-        self.delete(name, seq, self.revision)
+        self.delete((name,), seq, self.revision)
 
-    def delete(self, name: str, seq: int, revision: int) -> None:
-        """Delete an existing key at the given revision."""
-        row = self.values.pop(name)
-        self.size_bytes -= self._key_bytes(name) + len(row.value)
-        self.detach_lease(name, row)
-        self._record_event(name, StoredValue(b"", seq, 0, revision, 0), row)
-        self.changes.period.hidden.add(name)
+    def delete(self, names: Sequence[str], seq: int, revision: int) -> None:
+        """Delete existing keys at the given revision."""
+        rows = [*map(self.values.pop, names)]
+        value_bytes = sum([len(row.value) for row in rows])
+        self.size_bytes -= sum(map(len, map(key_of if self.revision else str.encode, names))) + value_bytes
+        since, hidden = self.changes.period.since, self.changes.period.hidden
+        unchanged: dict[str, StoredValue | None] = {}
+        for name, row in zip(names, rows, strict=True):
+            if row.lease:
+                self.held[row.lease].discard(name)
+            if row.version <= since and name not in hidden:
+                unchanged[name] = row
+        self.changes.note(unchanged)
+        hidden.update(names)
+        for listing in self.listings or ():
+            for name, row in zip(names, rows, strict=True):
+                listing.before.setdefault(name, row)
+        if self.revision:
+            part = self.history.latest
+            part.names += names
+            part.after += [StoredValue(b"", seq, 0, revision, 0)] * len(names)
+            part.before += rows
+            part.size_bytes += (
+                CHANGE_BYTES * len(names) + value_bytes + (sum(map(len, names)) if self.has_kv_limits else 0)
+            )
 
-    def on_applied(self, seq: int, size_bytes: int) -> None:
+    def on_applied(self, seq: int, size_bytes: int) -> Steps[None]:
         """Record that transactions from log entry ``seq`` were applied.
 
         :param size_bytes: the size to add to the key history, beyond what :meth:`write` and :meth:`delete` have added.
@@ -243,7 +263,8 @@ class KvStore:
             part = self.history.latest
             part.size_bytes += size_bytes
             if part.is_full:
-                self.history.begin_part()
+                yield from self.history.begin_part()
+            self.history.free_some()
 
     def detach_lease(self, name: str, row: StoredValue) -> None:
         """Detach a key from its lease, if it has one."""
@@ -364,7 +385,7 @@ class KvStore:
         :param position: the history position as of which to read, or None for the current data.
         """
         before = {} if position is None else self.history.undone(position)
-        names = self._names(key, end)
+        names = self.names(key, end)
         if before:
             gone = [name for name, value in before.items() if value is not None and name not in self.values]
             found = sorted((key_of(name), name) for name in gone)
@@ -390,7 +411,7 @@ class KvStore:
         """
         early = OpenListing()
         self.listings.add(early)
-        return self._scan(early)
+        return copy(self)._scan(early)  # a copy, because kv.past exchanges the attributes of this store
 
     def _scan(self, early: OpenListing) -> Iterator[tuple[str, StoredValue] | None]:
         """Yield every key with the value that it had when the listing ``early`` was opened.
@@ -407,7 +428,7 @@ class KvStore:
             yield None
         yield from ((name, value) for name, value in early.before.items() if value is not None)
 
-    def _names(self, key: bytes, end: bytes | None) -> Iterator[str]:
+    def names(self, key: bytes, end: bytes | None) -> Iterator[str]:
         """Return the internal names of the keys in a range, possibly including deleted keys."""
         if end == key + b"\0":
             return iter((name_of(key),))

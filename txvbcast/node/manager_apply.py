@@ -64,7 +64,8 @@ class Applier:
         :param steps: the remaining steps of applying the entry.
         :param runs: all of the entry's transactions.
         """
-        managers = [self._sliced[name] for name in sorted({run.rm for run in runs} & self._sliced.keys())]
+        names = {run.rm.removeprefix(INTERNAL_PREFIX) for run in runs}
+        managers = [manager for name, manager in self._sliced.items() if name in names]
         for manager in managers:
             manager.suspend(seq)
         return _isolated(steps, managers, seq)
