@@ -14,6 +14,7 @@ from txvbcast.core.inputs import PastAbsence
 from txvbcast.errors import Committed, SubmissionError, Unsafe
 from txvbcast.interfaces import Clearance, Tx
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.service import KeyValueService
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence_records import past_absence_to_json
 from txvbcast.node.deferrable_changes import Notice
@@ -169,6 +170,7 @@ class FakeNode:
         self.answer = "confirmed"
         self.master: int | None = 1
         self.quorum = True
+        self.no_quorum_reason = ""
         self.hindrance = ""
         self.asked: list[Any] = []
         self.outcomes: dict[str, Committed] = {}
@@ -185,6 +187,16 @@ class FakeNode:
         self.accounts.on_level(USERS_LEVEL, 1)
         self.older = ""
         self.node_metrics = NodeMetrics()
+
+    def service(self, clock: Any) -> KeyValueService:
+        """Return a key-value service for this node's store."""
+        node: Any = self
+        return KeyValueService(node, self.kv, clock, self.leases)
+
+    def lose_quorum(self) -> None:
+        """Simulate that the node has had no master for too long."""
+        self.no_quorum_reason = "no master"
+        self.events.add("quorum_lost", 0, self.no_quorum_reason)
 
     def begin_revisions(self) -> None:
         """Raise the feature level so that the key-value store has revisions."""

@@ -322,7 +322,7 @@ class LoadTests(CliCase):
     def setUp(self) -> None:
         super().setUp()
         self.addCleanup(until, lambda: not accepted())
-        http = HttpApi(self.node, 1, reactor, self.node.kv)
+        http = HttpApi(self.node, 1, reactor, self.node.service(reactor))
         self.addCleanup(http.close)
         self.port = self.listen(http.site)
 
@@ -789,7 +789,7 @@ class CommandTests(CliCase):
 
     async def test_via_selects_among_several_urls_that_must_agree_on_the_master(self) -> None:
         other = FakeNode()
-        http = HttpApi(other, 2, reactor, other.kv)
+        http = HttpApi(other, 2, reactor, other.service(reactor))
         self.addCleanup(http.close)
         status = other.status
         self.patch(other, "status", lambda: {**status(), "node_id": 2})

@@ -16,7 +16,7 @@ from tests.cli.test_commands import Child, CliCase, until
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch
 from txvbcast.errors import OutcomeUnknown
-from txvbcast.kv import change_feed
+from txvbcast.kv import watch_cursor
 from txvbcast.wire.kv import delete_payload
 from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_command
 
@@ -69,7 +69,7 @@ class WatchTests(KeyCase):
             self.assertEqual((code, says in error), (3, True), error)
 
     async def test_failover_neither_loses_nor_repeats_events(self) -> None:
-        leaving = HttpApi(self.node, 2, reactor, self.node.kv)
+        leaving = HttpApi(self.node, 2, reactor, self.node.service(reactor))
         port = reactor.listenTCP(0, leaving.site, interface="127.0.0.1")
         child = await self.watch("--json", "--node", f"127.0.0.1:{port.getHost().port},{self.url}")
         for key in "abc":
@@ -110,7 +110,7 @@ class WatchTests(KeyCase):
         self.assertEqual((code, out, "--from 8 " in error), (3, b"", True))
 
     async def test_entry_sent_in_parts_is_printed_as_one(self) -> None:
-        self.patch(change_feed, "CHANGES_AT_ONCE", 2)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 2)
         for key in "abcde":
             self.put(key)
         self.node.submit("kv", encode_command(DeleteRangeOp(b"", None)))
@@ -319,7 +319,7 @@ class LockTests(KeyCase):
         await self.end(holder)
 
     async def test_lease_renewal_fails_over_to_another_node(self) -> None:
-        other = HttpApi(self.node, 2, reactor, self.node.kv, leases=self.node.leases)
+        other = HttpApi(self.node, 2, reactor, self.node.service(reactor))
         port = reactor.listenTCP(0, other.site, interface="127.0.0.1")
         self.addCleanup(other.close)
         child = await self.hold("--ttl", "1s", "--node", f"127.0.0.1:{port.getHost().port},{self.url}")

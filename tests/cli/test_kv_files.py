@@ -224,7 +224,7 @@ class ImportTests(CliCase):
         opened: list[Any] = []
         made = ApiChannel.connectionMade
         self.patch(ApiChannel, "connectionMade", lambda channel: (opened.append(channel), made(channel)))
-        leaving = HttpApi(self.node, 2, reactor, self.node.kv)
+        leaving = HttpApi(self.node, 2, reactor, self.node.service(reactor))
         port = reactor.listenTCP(0, leaving.site, interface="127.0.0.1")
         submit = self.node.submit
 

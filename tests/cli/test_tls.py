@@ -24,7 +24,7 @@ class TlsTests(CliCase):
         super().setUp()
         self.certs = directory(Path(self.mktemp()).absolute(), CLUSTER)
         self.admin = str(self.certs.files("admin").certificate)
-        http = HttpApi(self.node, 1, reactor, self.node.kv, leases=self.node.leases)
+        http = HttpApi(self.node, 1, reactor, self.node.service(reactor))
         self.addCleanup(http.close)
         self.site = http.site
         self.site.by_authorization = Authenticator(Users(), reactor).by_header

@@ -20,7 +20,7 @@ from txvbcast.api.native.kv import WATCHES_MAX
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.config.file import load
 from txvbcast.kv import history
-from txvbcast.kv.txn_results import KEYS_MAX, VALUES_BYTES_MAX
+from txvbcast.kv.reader import KEYS_MAX, VALUES_BYTES_MAX
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
 

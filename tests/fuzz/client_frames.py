@@ -67,7 +67,7 @@ class _Connection:
     def __init__(self) -> None:
         self.clock = Clock()
         self.node = FakeNode()
-        self.connections = ClientConnections(self.node, [self.node.kv], PORT_INFO)
+        self.connections = ClientConnections(self.node, [self.node.service(Clock())], PORT_INFO)
         self.port = ClientPort(self.connections, self.clock)
         self.transport = Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         self.logged: list[str] = []

@@ -12,7 +12,7 @@ from txvbcast.errors import Committed
 from txvbcast.node.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
-from txvbcast.wire.messages import ChangeMember, LeaseTime, Mode
+from txvbcast.wire.messages import ChangeMember, Mode
 
 #: An event as subscribers receive it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and further details.
 Event = dict[str, Any]
@@ -113,6 +113,10 @@ class ApiHost(Protocol):
     def serves_local_reads(self) -> bool:
         """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 
+    @property
+    def no_quorum_reason(self) -> str:
+        """The reason why this node has given up waiting for a master, or an empty string if it has not."""
+
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
 
@@ -172,16 +176,6 @@ class ExternalManagerView(Protocol):
 
     def cast(self, life: str, votes: Iterable[ProgramVote], /) -> None:
         """Record a client's votes. ``life`` is the client's registration ID."""
-
-
-class LeaseControl(Protocol):
-    """The lessor, which tracks the remaining time of leases.  See :class:`txvbcast.kv.lessor.Lessor`."""
-
-    def keep(self, lease: int, /) -> Deferred[LeaseTime]:
-        """Renew a lease for its full TTL.  The resulting TTL is 0 if the lease does not exist."""
-
-    def look_up(self, lease: int, /) -> Deferred[LeaseTime]:
-        """Look up a lease's TTL and remaining time."""
 
 
 class BackupStreamSource(Protocol):

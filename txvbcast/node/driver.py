@@ -454,6 +454,14 @@ class Driver:
         """
         return not self.replica.journal.table.is_restored
 
+    @property
+    def no_quorum_reason(self) -> str:
+        """The reason why this node rejects transactions with NoQuorum, or an empty string if it accepts them.
+
+        It is set from a ``quorum_lost`` event until ``quorum_regained``, so an ordinary election does not set it.
+        """
+        return self.replica.submissions.refusing
+
     def _prepare(self, effect: effects.Prepare) -> None:
         def done(refused: tuple[Refusal, ...]) -> None:
             self._step(inputs.Prepared(effect.flight.id, refused))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 
 import attrs
@@ -28,6 +28,7 @@ from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
 from txvbcast.config import Address
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.reloading import Reloaded
+from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.node.user_admin import UserAdmin
@@ -46,12 +47,14 @@ LISTEN_BACKLOG = 1024
 class ApiContext:
     """The objects that the client-facing ports share.  Create it with :meth:`for_node`.
 
+    :ivar key_values: the service of each key-value store. The HTTP and etcd ports serve only the first.
     :ivar reload: reloads the configuration.
     :ivar recent_log: returns the last lines of the log, for a diagnostic bundle.
     """
 
     components: Components
     node: RunningNode
+    key_values: Sequence[KeyValueService]
     listeners: ListenerSet
     authenticator: Authenticator
     user_admin: UserAdmin
@@ -73,6 +76,12 @@ class ApiContext:
         return cls(
             components=components,
             node=node,
+            key_values=[
+                KeyValueService(
+                    node.driver, kv, components.reactor, None if index else node.leases, components.turn.at_end
+                )
+                for index, kv in enumerate(components.kv_managers)
+            ],
             listeners=listeners,
             authenticator=Authenticator(components.users, components.clock),
             user_admin=UserAdmin(node.driver, components.users, config.protocol.witness),
@@ -186,9 +195,8 @@ def _native_connections(context: ApiContext, clients_max: int) -> ClientConnecti
     )
     connections = ClientConnections(
         context.node.driver,
-        components.kv_managers,
+        context.key_values,
         port_info,
-        leases=context.node.leases,
         later=components.turn.at_end,
         managers=components.external_managers,
         access=components.users,
@@ -205,10 +213,9 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         node.driver,
         config.node_id,
         components.reactor,
-        kv=next(iter(components.kv_managers), None),
+        kv=next(iter(context.key_values), None),
         limits=HttpLimits(payload_bytes_max=config.protocol.limits.payload, requests_max=requests_max),
         backups=Backups(config, node.driver, node.store, components.reactor),
-        leases=node.leases,
         access=components.users,
         users=context.user_admin,
         reload=context.reload,
@@ -222,19 +229,17 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
 def _etcd_port(context: ApiContext, connections_max: int) -> EtcdPort | None:
     """Create the etcd server.  Return None if the configuration has no address for it or no key-value store."""
     components, node, config = context.components, context.node, context.components.config
-    if config.listen.etcd is None or node.leases is None:
+    if config.listen.etcd is None or not context.key_values:
         return None
     etcd_node = backend.Backend(
         driver=node.driver,
-        kv=components.kv_managers[0],
-        leases=node.leases,
+        kv=context.key_values[0],
         cluster_id=int.from_bytes(sha256(config.cluster_id.encode()).digest()[:8], "big"),
         node_id=config.node_id,
         addresses=lambda: {**node.network.etcd_addresses(), config.node_id: str(config.listen.etcd)},
         access=components.users,
         users=context.user_admin,
         by_password=context.authenticator.by_password,
-        later=components.turn.at_end,
     )
     return EtcdPort(
         etcd.methods(etcd_node, components.reactor),

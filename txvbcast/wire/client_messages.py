@@ -55,6 +55,8 @@ class ClientHello(msgspec.Struct, frozen=True):
     :ivar cluster_id: the ID of the cluster that the client expects; empty to accept any.
     :ivar standby: whether this is a standby connection of a client that is using another node.
     :ivar token: the token that authenticates the client over TLS; empty if it uses a certificate, or is anonymous.
+    :ivar require_quorum: whether queries that need a quorum fail with ``no-quorum`` as soon as the node has lost it,
+        instead of waiting for it to return.
     """
 
     version_min: Positive
@@ -64,6 +66,7 @@ class ClientHello(msgspec.Struct, frozen=True):
     cluster_id: str = ""
     standby: bool = False
     token: str = ""
+    require_quorum: bool = False
 
 
 class Welcome(msgspec.Struct, frozen=True):

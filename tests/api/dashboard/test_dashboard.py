@@ -47,7 +47,7 @@ class DashboardCase(HttpCase):
 
     def make(self) -> HttpApi:
         pages = ViewerTokens("own key", lambda: self.others)
-        return HttpApi(self.node, 1, self.clock, self.node.kv, limits=self.limits, leases=self.node.leases, pages=pages)
+        return HttpApi(self.node, 1, self.clock, self.node.service(self.clock), limits=self.limits, pages=pages)
 
     async def watch(self, query: str = "") -> Raw:
         client = await self.raw(f"GET /page/live{query} HTTP/1.1\r\nHost: n\r\n\r\n".encode())
@@ -203,7 +203,7 @@ class ViewerTokenTests(UsersCase):
             self.node,
             1,
             self.clock,
-            self.node.kv,
+            self.node.service(self.clock),
             limits=self.limits,
             users=None,
             access=self.node.users,

@@ -28,7 +28,7 @@ class StoredSide(Side):
 
     def methods(self) -> Any:
         driver = self.driver
-        node = Backend(driver=driver, kv=driver.kv, leases=driver.leases, cluster_id=5, node_id=1, addresses=dict)
+        node = Backend(driver=driver, kv=driver.service(self.clock), cluster_id=5, node_id=1, addresses=dict)
         return methods(node, self.clock)
 
 

@@ -53,17 +53,16 @@ class Ours:
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)
         users = self.driver.users
         admin = UserAdmin(self.driver, users)
+        self.clock = Clock()
         node = Backend(
             driver=self.driver,
-            kv=self.driver.kv,
-            leases=self.driver.leases,
+            kv=self.driver.service(self.clock),
             cluster_id=5,
             node_id=1,
             addresses=dict,
             access=users,
             users=admin,
         )
-        self.clock = Clock()
         self.methods = {method.path: method for method in methods(node, self.clock)}
         self.by_json = {method.json_path: method for method in self.methods.values()}
 

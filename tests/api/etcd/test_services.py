@@ -12,12 +12,13 @@ from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.fake_node import FakeNode
 from tests.api.grpc import in_memory_port
 from txvbcast.api.etcd import lease, watch
-from txvbcast.api.etcd.backend import REQUEST_S
 from txvbcast.api.etcd.proto.messages import LeaseKeepAliveRequest, LockRequest, WatchRequest
 from txvbcast.api.etcd.require_leader import FAILED_POLLS_MAX, POLL_INTERVAL_S
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.interfaces import Tx
+from txvbcast.kv import watch_cursor
+from txvbcast.kv.service import REQUEST_S
 from txvbcast.wire.kv_operations import PutOp, encode_command
 from txvbcast.wire.messages import MEMBERS_LEVEL, LeaseTime, Mode
 
@@ -200,7 +201,7 @@ class WatchTests(ServicesCase):
         return stream
 
     def test_watch_id_can_be_reused_while_the_cancelled_watch_was_catching_up(self) -> None:
-        self.patch(watch, "CHANGES_AT_ONCE", 1)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 1)
         for _ in range(3):
             self.ask(in_memory_port.PUT, key=b"a")
         stream = self.client.begin(in_memory_port.WATCH)
@@ -243,7 +244,7 @@ class WatchTests(ServicesCase):
         self.assertEqual([len(response.events) for response in responses], [0, 1, 1])
 
     def test_progress_request_is_answered_when_the_lagging_watch_is_cancelled(self) -> None:
-        self.patch(watch, "CHANGES_AT_ONCE", 1)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 1)
         for _ in range(3):
             self.ask(in_memory_port.PUT, key=b"a")
         stream = self.client.begin(in_memory_port.WATCH)

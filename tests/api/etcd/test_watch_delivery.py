@@ -11,9 +11,16 @@ from tests.api.grpc import in_memory_port
 from tests.kv.snapshots import install_snapshot
 from txvbcast.api.etcd import watch
 from txvbcast.api.etcd.proto.enums import EventType
-from txvbcast.api.etcd.proto.messages import LeaderRequest, LockRequest, WatchRequest
+from txvbcast.api.etcd.proto.messages import (
+    CampaignRequest,
+    CampaignResponse,
+    LeaderRequest,
+    LockRequest,
+    LockResponse,
+    WatchRequest,
+)
 from txvbcast.api.grpc.framing import with_prefix
-from txvbcast.kv import history
+from txvbcast.kv import history, watch_cursor, watches
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, GrantLease, PutOp, encode_command
 
 OBSERVE = "/v3electionpb.Election/Observe"
@@ -140,6 +147,15 @@ class CompactionTests(DeliveryCase):
         self.driver.kv.jump_revision(0, self.driver.applied)
         self.assertEqual(self.received(), [("compacted", self.side.store.revision)] * 2)
 
+    def test_large_revision_arrives_in_one_response_before_progress(self) -> None:
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 2)
+        self.patch(watches, "EVENTS_PER_TURN", 2)
+        self.apply(*[put(b"%d" % number) for number in range(7)])
+        self.watch(b"0", range_end=b"9")
+        self.driver.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
+        self.send(progress_request={})
+        self.assertEqual([(len(each.events), each.header.revision) for each in self.responses()], [(7, 9), (0, 9)])
+
     def test_idle_watch_survives_compaction(self) -> None:
         self.watch(b"a")
         self.apply(put(b"b"), put(b"b"), put(b"b"), Compact(4), put(b"a"))
@@ -181,7 +197,7 @@ class SnapshotTests(DeliveryCase):
         self.assertEqual(self.received(), [("delete", 3), ("put", 4), ("put", 4)])
 
     def test_backlog_is_split_into_limited_responses(self) -> None:
-        self.patch(watch, "CHANGES_AT_ONCE", 2)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 2)
         self.watch(b"a")
         self.miss(*[put(b"a")] * 5)
         self.assertEqual([len(response.events) for response in self.responses()], [2, 2, 1])
@@ -220,6 +236,19 @@ class SnapshotTests(DeliveryCase):
         stream = self.wait_for_lock()
         self.miss(delete(b"n/1"))
         self.assertEqual(self.client.status(stream), (0, ""))
+
+    def test_lock_response_has_the_revision_at_acquisition(self) -> None:
+        stream = self.wait_for_lock()
+        self.apply(put(b"guarded"), delete(b"n/1"))
+        [response] = self.client.messages(stream, LockResponse)
+        self.assertEqual(response.header.revision, 5)
+
+    def test_campaign_response_has_the_revision_at_acquisition(self) -> None:
+        self.apply(GrantLease(1, 60), GrantLease(2, 60), put(b"n/1", lease=1))
+        stream = self.client.call("/v3electionpb.Election/Campaign", CampaignRequest(name=b"n", lease=2))
+        self.apply(put(b"guarded"), delete(b"n/1"))
+        [response] = self.client.messages(stream, CampaignResponse)
+        self.assertEqual((response.leader.rev, response.header.revision), (3, 5))
 
     def test_waiter_acquires_a_lock_whose_holder_has_queued_again(self) -> None:
         stream = self.wait_for_lock()

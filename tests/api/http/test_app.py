@@ -87,7 +87,7 @@ class HttpCase(unittest.TestCase):
     def make(self) -> HttpApi:
         """Create the API under test."""
         return HttpApi(
-            self.node, 1, self.clock, self.node.kv, limits=self.limits, backups=self.backups, leases=self.node.leases
+            self.node, 1, self.clock, self.node.service(self.clock), limits=self.limits, backups=self.backups
         )
 
     async def ask(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:

@@ -10,9 +10,8 @@ from twisted.internet.task import deferLater
 
 from tests.api.fake_node import Revisions
 from tests.api.http.test_app import HttpCase
-from txvbcast.api.http import kv
 from txvbcast.errors import Committed
-from txvbcast.kv import history, txn_results
+from txvbcast.kv import history, reader, service
 
 
 class KeyCase(Revisions, HttpCase):
@@ -91,19 +90,19 @@ class TransactionTests(KeyCase):
         self.assertEqual((self.node.applied, self.node.asked[-1]), (2, ("barrier", 0.7)))
 
     async def test_oversized_list_is_truncated_and_marked(self) -> None:
-        self.patch(txn_results, "KEYS_MAX", 3)
+        self.patch(reader, "KEYS_MAX", 3)
         for key in "abcd":
             self.put(key)
         for prefix, count, more in (("", 3, True), ("a", 1, False)):
             (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": prefix}]}))["results"]
             self.assertEqual((len(result["items"]), result["more"]), (count, more))
-        self.patch(txn_results, "VALUES_BYTES_MAX", 5)
+        self.patch(reader, "VALUES_BYTES_MAX", 5)
         self.put("a", "longer")
         (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": ""}]}))["results"]
         self.assertEqual((len(result["items"]), result["more"]), (1, True))
 
     async def test_many_lists_yield_to_the_reactor_and_see_one_revision(self) -> None:
-        self.patch(kv, "KEYS_AT_ONCE", 1)
+        self.patch(service, "KEYS_AT_ONCE", 1)
         for key in "abc":
             self.put(key)
         asking = ensureDeferred(self.done("POST", "/v1/kv", {"then": [{"list": ""}] * 50}))

@@ -17,7 +17,7 @@ from txvbcast.api.http.kv_watch import KeyWatch
 from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.errors import NoQuorum
-from txvbcast.kv import change_feed, history
+from txvbcast.kv import history, watch_cursor
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, encode_command
 
@@ -130,7 +130,7 @@ class WatchRouteTests(Revisions, HttpCase):
         self.assertEqual(documents(content)[0], {"kind": "gap", "asked": 50, "oldest": 61})
 
     async def test_long_history_is_delivered_over_several_reactor_turns(self) -> None:
-        self.patch(kv_watch, "CHANGES_AT_ONCE", 10)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 10)
         for number in range(100):
             self.put("ab"[number % 2])
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=0&prefix=b&follow=0")
@@ -142,7 +142,7 @@ class WatchRouteTests(Revisions, HttpCase):
         (watch,) = self.api._keys._watches
         while not watch._paused:
             self.put("large", b"x" * 100_000)
-            await until(lambda: watch._call is None)
+            await until(lambda: not watch._watch.is_behind or watch._paused)
         for _ in range(50):
             self.put("large", b"x" * 100_000)
         slow.transport.resumeProducing()
@@ -151,7 +151,7 @@ class WatchRouteTests(Revisions, HttpCase):
 
     async def test_large_entry_is_split_and_only_its_last_part_has_an_id(self) -> None:
         """A client that reconnects before the last part must receive the whole entry again."""
-        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 10)
         for number in range(35):
             self.put(f"{number:02}")
         self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
@@ -164,6 +164,14 @@ class WatchRouteTests(Revisions, HttpCase):
             )
             self.assertEqual(content.count(b"id: 37\nevent"), bool(received))
 
+    async def test_loss_of_the_quorum_ends_a_watch_with_an_error_and_rejects_new_ones(self) -> None:
+        client = await self.watch()
+        self.node.lose_quorum()
+        await until(lambda: client.got.endswith(b"0\r\n\r\n"))
+        (error,) = documents(client.got)
+        self.assertEqual((error["kind"], error["type"]), ("error", "urn:txvbcast:error:no-quorum"))
+        await self.refused(503, "no-quorum", "GET", "/v1/kv?watch=1")
+
     async def test_invalid_parameter_is_rejected(self) -> None:
         for query in ("watch=2", "watch=1&from=x", "watch=1&follow=yes", "watch=1&consistency=local", "from=3"):
             await self.refused(400, "bad-request", "GET", f"/v1/kv?{query}")
@@ -174,7 +182,7 @@ class WatchRouteTests(Revisions, HttpCase):
         clients = [await self.watch() for _ in range(3)]
         await self.refused(429, "overloaded", "GET", "/v1/kv?watch=1")
         clients[0].transport.abortConnection()
-        await until(lambda: len(self.node.kv._listeners) == 2)
+        await until(lambda: len(self.api._kv.watches) == 2)
         await self.watch()
         self.api.close()
         await until(lambda: clients[1].got.endswith(b"0\r\n\r\n"))
@@ -199,7 +207,7 @@ class KeyWatchTests(unittest.TestCase):
     def watch(self, prefix: str, first: int | None = None) -> KeyWatch:
         request = ApiRequest(self.channel, parsePOSTFormSubmission=False)
         request.clientproto = b"HTTP/1.1"
-        watch = KeyWatch(request, self.node, self.node.kv, prefix, first, 15.0, self.clock)
+        watch = KeyWatch(request, self.node, self.node.service(self.clock).watches, prefix, first, 15.0, self.clock)
         watch.start(follow=True)
         return watch
 
@@ -251,8 +259,7 @@ class KeyWatchTests(unittest.TestCase):
         self.assertEqual(events, [("gap", 3), ("change", 3)])
 
     def test_gap_starts_at_a_partially_sent_entry_that_was_discarded(self) -> None:
-        for module in (change_feed, kv_watch):
-            self.patch(module, "CHANGES_AT_ONCE", 10)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 10)
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for number in range(15):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.api.http.test_app import HttpCase
 from tests.api.http.test_kv_txn import KeyCase
-from txvbcast.api.http import leases
+from txvbcast.kv import service
 from txvbcast.wire.kv_operations import RevokeLease, encode_command
 
 
@@ -55,7 +55,7 @@ class LeaseTests(KeyCase):
         self.assertEqual(asked, [])
 
     async def test_many_leases_are_listed_in_groups(self) -> None:
-        self.patch(leases, "LEASES_AT_ONCE", 2)
+        self.patch(service, "LEASES_AT_ONCE", 2)
         granted = {await self.grant() for _ in range(5)}
         found = (await self.done("GET", "/v1/leases"))["leases"]
         self.assertEqual({each["lease"] for each in found}, granted)

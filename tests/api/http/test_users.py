@@ -6,6 +6,7 @@ import base64
 from collections.abc import Iterable
 from typing import Any
 
+from twisted.internet.task import Clock
 from twisted.trial import unittest
 
 from tests.api.fake_node import FakeNode, Revisions
@@ -98,7 +99,7 @@ class UsersCase(Revisions, HttpCase):
         node = self.node
         changes = UserAdmin(node, node.users)
         return HttpApi(
-            node, 1, self.clock, node.kv, limits=self.limits, leases=node.leases, access=node.users, users=changes
+            node, 1, self.clock, node.service(self.clock), limits=self.limits, access=node.users, users=changes
         )
 
     def authenticate_as(self, auth: AuthContext) -> None:
@@ -311,7 +312,7 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
 
     def connect(self) -> None:
         self.description: list[Any] = []
-        connections = ClientConnections(self.node, [self.node.kv], FACTS, self.node.leases, access=self.node.users)
+        connections = ClientConnections(self.node, [self.node.service(Clock())], FACTS, access=self.node.users)
         self.connection = connections.open("", self.description.append, lambda: None)
         self.connection.received(HELLO)
         self.connection.auth = EVE

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
+from twisted.internet.task import Clock
 
 from tests.api.fake_node import FakeNode
 from tests.api.native.test_protocol import Client, ClientCase
 from tests.kv.snapshots import install_snapshot
 from txvbcast.api.native import kv
-from txvbcast.api.native.kv import stores
 from txvbcast.client import HistoryCompacted
 from txvbcast.client.kv_results import WatchCursor
 from txvbcast.errors import NoQuorum
-from txvbcast.kv import change_feed, history, waiters
+from txvbcast.kv import history, watch_cursor, watches
+from txvbcast.kv.service import KeyValueService
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
@@ -37,8 +36,8 @@ class KeyCase(ClientCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.later: list[Any] = []
-        self.connections.key_values = stores([self.node.kv], self.node.leases, self.later.append)
+        self.turns = Clock()
+        self.connections.key_values = {"kv": self.node.service(self.turns)}
         self.node.begin_revisions()
 
     def put(self, *keys: str) -> None:
@@ -49,9 +48,7 @@ class KeyCase(ClientCase):
 
     def turn(self) -> None:
         """Run the calls scheduled for the end of the reactor turn."""
-        later, self.later[:] = self.later[:], []
-        for call in later:
-            call()
+        self.turns.advance(0)
 
     def ask_changes(self, query: int, prefix: str = "a", first: int | None = 0) -> m.AskChanges:
         return m.AskChanges(query, "kv", prefix, first)
@@ -88,7 +85,7 @@ class WatchTests(KeyCase):
         await self.until(lambda: not self.node.kv._listeners)
 
     async def test_long_history_is_returned_over_several_responses(self) -> None:
-        self.patch(kv, "CHANGES_AT_ONCE", 10)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 10)
         self.put(*("ab"[number % 2] for number in range(40)))
         client = await self.welcomed()
         seen, answer = [], m.Changes(1, 1)
@@ -98,7 +95,7 @@ class WatchTests(KeyCase):
         self.assertEqual((seen, answer.next), (list(range(2, 42, 2)), 42))
 
     async def test_large_entry_is_split_and_reassembled_by_the_client(self) -> None:
-        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 10)
         self.put("a", *(f"a{number:02}" for number in range(25)), "a")
         self.node.submit("kv", encode_command(DeleteRangeOp(b"a", None)))
         client, watching, received = await self.welcomed(), WatchCursor("kv", "a", 28), []
@@ -115,7 +112,7 @@ class WatchTests(KeyCase):
         self.assertEqual((first.seq, second.seq, len({key.key for key in second.keys})), (28, 29, 26))
 
     async def test_large_entry_is_delivered_only_if_some_part_matches(self) -> None:
-        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 10)
         self.put(*(f"{number:02}" for number in range(35)))
         self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
         client, query = await self.welcomed(), 0
@@ -128,7 +125,7 @@ class WatchTests(KeyCase):
             self.assertEqual(len(entry.keys) if entry else 0, expected, prefix)
 
     async def test_quiet_watch_gets_its_position_before_the_history_is_discarded(self) -> None:
-        self.patch(waiters, "QUIET_CHANGES", 10)
+        self.patch(watches, "QUIET_CHANGES", 10)
         client = await self.welcomed()
         await self.waits(client, self.ask_changes(1))
         self.put(*"b" * 9)
@@ -235,7 +232,7 @@ class RangeAndLeaseTests(KeyCase):
             answer = await self.ask(client, m.AskLease(query, "kv", lease, True, 500))
             self.assertEqual(answer, m.LeaseLeft(query, full_s, full_s * 1000))
         self.assertEqual(self.node.leases.kept, [7, 8])
-        self.connections.key_values["kv"].leases = None
+        self.connections.key_values["kv"] = KeyValueService(self.node, self.node.kv, self.turns)
         answer = await self.ask(client, m.AskLease(3, "kv", 7, True, 500))
         self.assertIn("does not support leases", answer.reason)
 
@@ -245,6 +242,54 @@ class RangeAndLeaseTests(KeyCase):
         client.say(m.AskLease(1, "kv", 1 << 63, True, 500))
         await self.until(lambda: bool(client.of(m.Refused)))
         self.assertEqual(self.node.leases.kept, [])
+
+
+class NoQuorumTests(KeyCase):
+    """A node that loses its quorum."""
+
+    QUERIES = (
+        m.AskChanges(1, "kv", "a", 2),
+        m.AskChanges(2, "kv", "a", 9),
+        m.GetKeys(3, "kv", ("a",), True, 500),
+        m.ListKeys(4, "kv", "", "", 1, True, 500),
+        m.ReadSpans(5, "kv", (), 500),
+        m.AskLease(6, "kv", 7, True, 500),
+    )
+
+    async def client(self, require_quorum: bool) -> Client:
+        self.node.holding, self.node.leases.holding = [], True
+        return await self.welcomed(require_quorum=require_quorum)
+
+    async def assert_all_failed(self, client: Client) -> None:
+        client.say(m.Ping(9))
+        await self.until(lambda: len(client.of(m.QueryFailed)) == len(self.QUERIES))
+        failed = sorted((each.query, each.kind) for each in client.of(m.QueryFailed))
+        self.assertEqual(failed, [(query.query, FailureKind.NO_QUORUM) for query in self.QUERIES])
+        self.assertEqual(self.node.kv._listeners, [])
+
+    async def test_waiting_queries_fail(self) -> None:
+        client = await self.client(require_quorum=True)
+        await self.waits(client, *self.QUERIES)
+        self.node.lose_quorum()
+        await self.assert_all_failed(client)
+
+    async def test_new_queries_fail_at_once(self) -> None:
+        client = await self.client(require_quorum=True)
+        self.node.lose_quorum()
+        client.say(*self.QUERIES)
+        await self.assert_all_failed(client)
+
+    async def test_local_read_is_served_but_an_unknown_outcome_is_not(self) -> None:
+        client = await self.client(require_quorum=True)
+        self.node.lose_quorum()
+        self.assertIsInstance(await self.ask(client, m.GetKeys(1, "kv", ("a",), False, 500)), m.Values)
+        self.assertIs((await self.ask(client, m.AskOutcome(2, "id"))).kind, FailureKind.NO_QUORUM)
+
+    async def test_queries_of_an_older_client_keep_waiting(self) -> None:
+        client = await self.client(require_quorum=False)
+        await self.waits(client, *self.QUERIES[:3])
+        self.node.lose_quorum()
+        await self.waits(client, *self.QUERIES[3:])
 
 
 class BeforeRevisionsTests(ClientCase):

@@ -119,7 +119,7 @@ class ClientCase(NetCase):
         super().setUp()
         self.node = FakeNode()
         self.clock = Clock()
-        self.connections = ClientConnections(self.node, [self.node.kv], FACTS)
+        self.connections = ClientConnections(self.node, [self.node.service(reactor)], FACTS)
         self.port = ClientPort(
             self.connections, self.clock, unread_bytes_max=self.unread_bytes_max, turn=EndOfTurnQueue(reactor)
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from txvbcast.api.etcd.backend import REQUEST_S, TIMED_OUT, TOO_MANY, Backend
+from txvbcast.api.etcd.backend import TIMED_OUT, TOO_MANY, Backend
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.proto.enums import PermissionType
 from txvbcast.api.etcd.proto.messages import (
@@ -32,6 +32,7 @@ from txvbcast.api.etcd.proto.services import unary
 from txvbcast.api.grpc.calls import CallError, Code, Method, invalid
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Overloaded, SubmissionError
+from txvbcast.kv.service import REQUEST_S
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Trust, Unauthenticated
 from txvbcast.security.identity import check_user

@@ -11,7 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.api.etcd.backend import TIMED_OUT, Backend
+from txvbcast.api.etcd.backend import TIMED_OUT, Backend, etcd_errors
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.proto.enums import AlarmAction, ServingStatus
 from txvbcast.api.etcd.proto.messages import (
@@ -126,7 +126,7 @@ class ClusterService:
     async def hash_keys(self, request: Any, caller: CallInfo) -> Any:
         """Return a checksum of all keys and values at a revision."""
         header, checksum = await self._checksum(request.revision)
-        compacted = max(0, self._node.store.compacted_at)
+        compacted = max(0, self._node.kv.compacted_at)
         return HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
 
     async def _checksum(self, revision: int) -> tuple[Any, int]:
@@ -134,9 +134,9 @@ class ClusterService:
 
         Return the response header as of the start of the scan, and the checksum.
         """
-        for _ in self._node.kv.sort_keys():
-            await deferLater(self._clock, 0.0)
-        rows = self._node.store.between(b"", None, self._node.position_at(revision))
+        reader = await self._node.kv.reader(is_range=True)
+        with etcd_errors():
+            rows = reader.range(b"", None, revision)
         header, checksum = self._node.header(), 0
         while batch := tuple(islice(rows, ROWS_AT_ONCE)):
             for name, value in batch:

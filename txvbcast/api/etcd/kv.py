@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from typing import Any
 
-from txvbcast.api.etcd.backend import COMPACTED, IN_FUTURE, TIMED_OUT, Backend
+from txvbcast.api.etcd.backend import Backend, etcd_errors
 from txvbcast.api.etcd.convert import end_of, key_value
 from txvbcast.api.etcd.proto.messages import (
     CompactionResponse,
@@ -20,7 +20,6 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.etcd.proto.services import unary
 from txvbcast.api.etcd.ranges import range_chunks
 from txvbcast.api.etcd.validation import (
-    NO_SUCH_KEY,
     check_delete,
     check_put,
     check_range,
@@ -28,28 +27,12 @@ from txvbcast.api.etcd.validation import (
     put_command,
     txn_command,
 )
-from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
+from txvbcast.api.grpc.calls import ChunkedResponse, Method
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.kv.reader import KvReader
+from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Compact, DeleteRangeOp, OpResponse
-
-FAILURES: Final[Mapping[CommandFailure, CallError]] = {
-    CommandFailure.NO_SUCH_KEY: NO_SUCH_KEY,
-    CommandFailure.NO_SUCH_LEASE: CallError(Code.NOT_FOUND, "etcdserver: requested lease not found"),
-    CommandFailure.LEASE_EXISTS: CallError(Code.FAILED_PRECONDITION, "etcdserver: lease already exists"),
-    CommandFailure.COMPACTED: COMPACTED,
-    CommandFailure.IN_FUTURE: IN_FUTURE,
-}
-
-
-def response_of(result: CommandResult) -> OpResponse:
-    """Return the response of a successful command.
-
-    :raises CallError: if the command failed, in which case it changed nothing.
-    """
-    if result.failure:
-        raise FAILURES.get(result.failure) or CallError(Code.INTERNAL, f"etcdserver: {result.failure.value}")
-    return result.done or OpResponse(0, 0)
+from txvbcast.wire.kv_operations import CommandResult, Compact, DeleteRangeOp, OpResponse
 
 
 class KvService:
@@ -72,128 +55,103 @@ class KvService:
 
     # --- calls --------------------------------------------------------------------------------
 
-    def range(self, request: Any, caller: CallInfo) -> Any:
-        """Read a key range."""
+    async def range(self, request: Any, caller: CallInfo) -> Any:
+        """Read a key range. The result is a :class:`ChunkedResponse` if it takes several steps to build."""
         check_range(request)
-        if request.serializable and self._node.driver.serves_local_reads:
-            return self._read(request)
-        return self._read_current(request)
-
-    async def _read_current(self, request: Any) -> Any:
-        await self._node.read_barrier()
-        return self._read(request)
+        with etcd_errors():
+            reader = await self._node.kv.read(is_local=request.serializable, is_range=bool(request.range_end))
+            found = reader.range(request.key, end_of(request), request.revision)
+        chunks = range_chunks(request, found, self._node.header())
+        first, second = next(chunks), next(chunks, None)
+        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock)
 
     async def put(self, request: Any, caller: CallInfo) -> Any:
         """Write a key."""
         check_put(request)
         result = await self._node.submit(put_command(request))
-        return self._with_header(self._put_response(request, response_of(result)), result.revision)
+        if not request.prev_kv:
+            return PutResponse(header=self._node.header(result.revision))
+        return self._response(_put_response, await self._node.kv.reader(), request, result)
 
     async def delete(self, request: Any, caller: CallInfo) -> Any:
         """Delete a key range."""
         check_delete(request)
         result = await self._node.submit(DeleteRangeOp(request.key, end_of(request)))
-        return self._with_header(self._delete_response(request, response_of(result)), result.revision)
+        return self._response(_delete_response, await self._node.kv.reader(), request, result)
 
     async def transact(self, request: Any, caller: CallInfo) -> Any:
         """Handle Txn: evaluate the comparisons, then run the success or the failure operations."""
         check_txn(request)
-        command = txn_command(request)
+        command, ranges = txn_command(request), tuple(_ranges(request))
+        is_range = any(each.range_end for each in ranges)
         if command.changes_nothing:
-            is_local = all(step.serializable for step in _ranges(request))
-            if not (is_local and self._node.driver.serves_local_reads):
-                await self._node.read_barrier()
-            result = self._node.kv.evaluate(command)
+            reader = await self._node.read(is_local=all(each.serializable for each in ranges), is_range=is_range)
+            result = reader.evaluate(command)
         else:
             result = await self._node.submit(command)
-        response = self._txn_response(request, response_of(result).steps[0])
-        return self._with_header(response, result.revision)
+            reader = await self._node.kv.reader(is_range)
+        return self._response(_outer_txn_response, reader, request, result)
 
     async def compact(self, request: Any, caller: CallInfo) -> Any:
         """Discard the key history before a revision."""
         result = await self._node.submit(Compact(request.revision))
-        response_of(result)
-        return self._with_header(CompactionResponse(), result.revision)
+        return CompactionResponse(header=self._node.header(result.revision))
 
-    def _with_header(self, response: Any, revision: int) -> Any:
-        header = self._node.header()
-        header.revision = revision
-        response.header.CopyFrom(header)
+    def _response(
+        self, build: Callable[[KvReader, Any, OpResponse], Any], reader: KvReader, request: Any, result: CommandResult
+    ) -> Any:
+        """Build a command's response from its result and the key history."""
+        with etcd_errors():
+            response = build(reader, request, checked(result).done or OpResponse(0, 0))
+        response.header.CopyFrom(self._node.header(result.revision))
         return response
 
-    # --- reading --------------------------------------------------------------------------------
 
-    def _read(self, request: Any) -> Any:
-        """Return the range response, or a :class:`ChunkedResponse` if it takes several steps to build."""
-        chunks = self._chunks(request)
-        first, second = next(chunks), next(chunks, None)
-        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock)
+def _put_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
+    change = next(reader.events(step.place, 1), None) if request.prev_kv else None
+    if change is None or change.before is None:
+        return PutResponse()
+    return PutResponse(prev_kv=key_value(change.name, change.before))
 
-    def _chunks(self, request: Any) -> Iterator[Any]:
-        if request.range_end:
-            for _ in self._node.kv.sort_keys():
-                yield RangeResponse()
-        found = self._node.store.between(request.key, end_of(request), self._node.position_at(request.revision))
-        yield from range_chunks(request, found, self._node.header())
 
-    # --- operation responses ----------------------------------------------------------------------
+def _delete_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
+    changes = reader.events(step.place, step.count) if request.prev_kv and step.count else ()
+    previous = [key_value(change.name, change.before) for change in changes if change.before is not None]
+    return DeleteRangeResponse(deleted=step.count, prev_kvs=previous)
 
-    def _retained(self, position: int) -> int:
-        """Return ``position`` after checking that the key history still contains it.
 
-        :raises CallError: if installing a snapshot or restoring the cluster has discarded that part of the history. The
-            response cannot be built then, so the client receives a timeout, which means that the outcome is unknown.
-        """
-        if position < self._node.store.history.begin:
-            raise TIMED_OUT
-        return position
+def _outer_txn_response(reader: KvReader, request: Any, command: OpResponse) -> Any:
+    return _txn_response(reader, request, command.steps[0])
 
-    def _change(self, position: int) -> Any:
-        return next(self._node.store.history.since(self._retained(position)), None)
 
-    def _put_response(self, request: Any, step: OpResponse) -> Any:
-        change = self._change(step.place) if request.prev_kv else None
-        if change is None or change.before is None:
-            return PutResponse()
-        return PutResponse(prev_kv=key_value(change.name, change.before))
+def _txn_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
+    """Build a TxnResponse, including the responses of all operations in the branch that ran."""
+    operations = request.success if step.succeeded else request.failure
+    responses = [_op_response(reader, each, result) for each, result in zip(operations, step.steps, strict=True)]
+    return TxnResponse(succeeded=step.succeeded, responses=responses)
 
-    def _delete_response(self, request: Any, step: OpResponse) -> Any:
-        count = step.count if request.prev_kv else 0
-        changes = islice(self._node.store.history.since(self._retained(step.place)), count) if count else ()
-        return DeleteRangeResponse(
-            deleted=step.count, prev_kvs=[key_value(change.name, change.before) for change in changes]
-        )
 
-    def _txn_response(self, request: Any, step: OpResponse) -> Any:
-        """Build a TxnResponse, including the responses of all operations in the branch that ran."""
-        operations = request.success if step.succeeded else request.failure
-        responses = [self._op_response(each, result) for each, result in zip(operations, step.steps, strict=True)]
-        return TxnResponse(succeeded=step.succeeded, responses=responses)
-
-    def _op_response(self, operation: Any, step: OpResponse) -> Any:
-        kind = operation.WhichOneof("request")
-        request = getattr(operation, kind)
-        revision = ResponseHeader(revision=step.revision)
-        if kind == "request_range":
-            position = self._retained(step.place)
-            if request.revision > 0:
-                position = min(position, self._node.store.history.position_after(request.revision))
-            found = self._node.store.between(request.key, end_of(request), position)
-            response = RangeResponse()
-            for chunk in range_chunks(request, found, revision):
-                response.MergeFrom(chunk)
-            return ResponseOp(response_range=response)
-        if kind == "request_put":
-            response = self._put_response(request, step)
-            response.header.CopyFrom(revision)
-            return ResponseOp(response_put=response)
-        if kind == "request_delete_range":
-            response = self._delete_response(request, step)
-            response.header.CopyFrom(revision)
-            return ResponseOp(response_delete_range=response)
-        response = self._txn_response(request, step)
-        response.header.SetInParent()
-        return ResponseOp(response_txn=response)
+def _op_response(reader: KvReader, operation: Any, step: OpResponse) -> Any:
+    kind = operation.WhichOneof("request")
+    request = getattr(operation, kind)
+    revision = ResponseHeader(revision=step.revision)
+    if kind == "request_range":
+        found = reader.range_at(request.key, end_of(request), step.place, request.revision)
+        response = RangeResponse()
+        for chunk in range_chunks(request, found, revision):
+            response.MergeFrom(chunk)
+        return ResponseOp(response_range=response)
+    if kind == "request_put":
+        response = _put_response(reader, request, step)
+        response.header.CopyFrom(revision)
+        return ResponseOp(response_put=response)
+    if kind == "request_delete_range":
+        response = _delete_response(reader, request, step)
+        response.header.CopyFrom(revision)
+        return ResponseOp(response_delete_range=response)
+    response = _txn_response(reader, request, step)
+    response.header.SetInParent()
+    return ResponseOp(response_txn=response)
 
 
 def _ranges(request: Any) -> Iterable[Any]:

@@ -8,12 +8,10 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, FirstError, TimeoutError, gatherResults
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.python import failure
 
-from txvbcast.api.etcd.backend import NO_LEADER, REQUEST_S, TIMED_OUT, Backend
-from txvbcast.api.etcd.kv import response_of
+from txvbcast.api.etcd.backend import NO_LEADER, TIMED_OUT, Backend
 from txvbcast.api.etcd.permissions import denial
 from txvbcast.api.etcd.proto.messages import (
     LeaseGrantResponse,
@@ -26,7 +24,9 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.etcd.proto.services import streaming, unary
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
-from txvbcast.errors import Forbidden
+from txvbcast.errors import Forbidden, NoQuorum
+from txvbcast.kv.reader import CommandFailed
+from txvbcast.kv.service import REQUEST_S
 from txvbcast.security.access import AuthContext
 from txvbcast.security.requirements import check_renewal
 from txvbcast.wire.key_names import key_of
@@ -45,9 +45,8 @@ TOO_LONG: Final = CallError(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"
 class LeaseService:
     """etcd's Lease service on one node. The master keeps the leases' timers."""
 
-    def __init__(self, node: Backend, clock: IReactorTime) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
-        self._clock = clock
         begin_ms = int(time.time() * 1000) % (1 << 40)
         self._ids = count((node.node_id % (1 << 15)) << 48 | begin_ms << 8)  # unique across nodes and incarnations
 
@@ -71,61 +70,48 @@ class LeaseService:
         if request.TTL > TTL_MAX_S:
             raise TOO_LONG
         full_s = max(TTL_MIN_S, request.TTL)
-        lease = request.ID or self.new_id()
-        result = await self._node.submit(GrantLease(lease, full_s))
-        while result.failure is CommandFailure.LEASE_EXISTS and not request.ID:  # the system clock went backwards
-            lease = self.new_id()
-            result = await self._node.submit(GrantLease(lease, full_s))
-        response_of(result)
-        return LeaseGrantResponse(header=self._node.header(), ID=lease, TTL=full_s)
+        while True:
+            lease = request.ID or self.new_id()
+            try:
+                await self._node.submit(GrantLease(lease, full_s))
+            except CallError as error:
+                if request.ID or not _is_taken(error):
+                    raise
+            else:
+                return LeaseGrantResponse(header=self._node.header(), ID=lease, TTL=full_s)
 
     async def revoke(self, request: Any, caller: CallInfo) -> Any:
         """Revoke a lease, and delete its keys."""
-        response_of(await self._node.submit(RevokeLease(request.ID)))
+        await self._node.submit(RevokeLease(request.ID))
         return LeaseRevokeResponse(header=self._node.header())
 
     async def look_up(self, request: Any, caller: CallInfo) -> Any:
         """Handle LeaseTimeToLive: return a lease's remaining TTL and, on request, its keys."""
-        [found] = await self._times([request.ID])
+        try:
+            found = await self._node.kv.look_up(request.ID, REQUEST_S)
+        except NoQuorum as error:
+            raise NO_LEADER from error
+        reader = await self._node.kv.reader()
         response = LeaseTimeToLiveResponse(header=self._node.header(), ID=request.ID, TTL=-1)
         if found.full_s:
             response.TTL, response.grantedTTL = found.left_ms // 1000, found.full_s
-            names = self._node.store.held.get(request.ID, ()) if request.keys else ()
+            names = reader.lease_keys(request.ID) if request.keys else ()
             response.keys.extend(map(key_of, names))
         return response
 
     async def list(self, request: Any, caller: CallInfo) -> Any:
         """List all leases. If a master is available, they are sorted by expiry, soonest first."""
-        leases: Sequence[int] = tuple(self._node.store.held)
+        leases = (await self._node.kv.reader()).lease_ids()
         if self._node.driver.replica.master:
-            with suppress(CallError):  # the master was just lost
-                leases = await self._by_expiry()
+            with suppress(NoQuorum):  # the master was just lost
+                leases = [lease for lease, _ in await self._node.kv.leases()]
         found = [LeaseStatus(ID=lease) for lease in leases]
         return LeaseLeasesResponse(header=self._node.header(), leases=found)
 
-    async def _by_expiry(self) -> Sequence[int]:
-        """Return the IDs of the unexpired leases, sorted by expiry.
 
-        :raises CallError: if no master responds in time.
-        """
-        await self._node.read_barrier()
-        leases = tuple(self._node.store.held)
-        times = dict(zip(leases, await self._times(leases), strict=True))
-        return sorted((lease for lease in leases if times[lease].full_s), key=lambda lease: times[lease].left_ms)
-
-    async def _times(self, leases: Sequence[int]) -> Sequence[LeaseTime]:
-        """Query the master for the remaining time of each lease.
-
-        :raises CallError: if no master responds in time.
-        """
-        pending: Deferred[Any] = gatherResults(
-            [self._node.leases.look_up(lease) for lease in leases], consumeErrors=True
-        )
-        try:
-            times: Sequence[LeaseTime] = await pending.addTimeout(REQUEST_S, self._clock)
-        except (FirstError, TimeoutError) as error:
-            raise NO_LEADER from error
-        return times
+def _is_taken(error: CallError) -> bool:
+    """Return whether a grant failed because its ID exists. A generated ID can, if the system clock went backwards."""
+    return isinstance(error.__cause__, CommandFailed) and error.__cause__.failure is CommandFailure.LEASE_EXISTS
 
 
 class KeepAlive:
@@ -147,14 +133,14 @@ class KeepAlive:
         auth = self._stream.caller.auth
         if not auth.has_all_permissions:
             self._check(auth, message.ID)
-        pending = self._node.leases.keep(message.ID)
+        pending = self._node.kv.keep(message.ID)
         self._waiting.add(pending)
         pending.addBoth(self._respond, pending, message.ID)
 
     def _check(self, auth: AuthContext, lease: int) -> None:
         """Raise a permission error unless the caller may renew the lease."""
         try:
-            check_renewal(self._node.access, auth, self._node.store.held.get(lease, ()))
+            check_renewal(self._node.access, auth, self._node.kv.lease_keys(lease))
         except Forbidden as error:
             raise denial(auth) from error
 

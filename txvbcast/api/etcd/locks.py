@@ -7,12 +7,11 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import attrs
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import key_value
-from txvbcast.api.etcd.kv import response_of
 from txvbcast.api.etcd.permissions import denial, queue_range
 from txvbcast.api.etcd.proto.messages import (
     CampaignResponse,
@@ -27,8 +26,10 @@ from txvbcast.api.etcd.proto.services import streaming, unary
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden, SubmissionError
+from txvbcast.kv.reader import KvReader
 from txvbcast.security.access import Action
-from txvbcast.wire.key_names import key_of, name_of
+from txvbcast.wire.key_names import key_of, range_of
+from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_operations import (
     Command,
     CommandResult,
@@ -58,7 +59,6 @@ class QueuePosition:
     key: bytes
     created: int
     lease: int
-    revision: int
 
 
 class LockService:
@@ -83,19 +83,19 @@ class LockService:
 
     async def lock(self, request: Any, caller: CallInfo) -> Any:
         """Wait until the caller holds the lock. The lock is held until it is unlocked or its lease ends."""
-        position = await self._queue(request, None)
-        return LockResponse(header=self._header(position.revision), key=position.key)
+        position, revision = await self._queue(request, None)
+        return LockResponse(header=self._node.header(revision), key=position.key)
 
     async def unlock(self, request: Any, caller: CallInfo) -> Any:
         """Release a lock by deleting its key."""
         result = await self._submit(DeleteRangeOp(request.key, request.key + b"\0"))
-        return UnlockResponse(header=self._header(result.revision))
+        return UnlockResponse(header=self._node.header(result.revision))
 
     async def campaign(self, request: Any, caller: CallInfo) -> Any:
         """Wait until the caller is the election's leader, and publish its value."""
-        position = await self._queue(request, request.value)
+        position, revision = await self._queue(request, request.value)
         leader = LeaderKey(name=request.name, key=position.key, rev=position.created, lease=position.lease)
-        return CampaignResponse(header=self._header(position.revision), leader=leader)
+        return CampaignResponse(header=self._node.header(revision), leader=leader)
 
     async def proclaim(self, request: Any, caller: CallInfo) -> Any:
         """Update the leader's value without a new election."""
@@ -105,9 +105,10 @@ class LockService:
         lease = leader.lease or await self._implicit_lease()
         step = PutOp(leader.key, request.value, lease)
         result = await self._submit(_if_created(leader.key, leader.rev, step))
-        if not response_of(result).steps[0].succeeded:
+        assert result.done is not None
+        if not result.done.steps[0].succeeded:
             raise NOT_LEADER
-        return ProclaimResponse(header=self._header(result.revision))
+        return ProclaimResponse(header=self._node.header(result.revision))
 
     async def resign(self, request: Any, caller: CallInfo) -> Any:
         """Give up leadership, so that the next candidate takes over."""
@@ -116,20 +117,20 @@ class LockService:
         leader = request.leader
         step = DeleteRangeOp(leader.key, leader.key + b"\0")
         result = await self._submit(_if_created(leader.key, leader.rev, step))
-        return ResignResponse(header=self._header(result.revision))
+        return ResignResponse(header=self._node.header(result.revision))
 
     async def leader(self, request: Any, caller: CallInfo) -> Any:
         """Return the current leader's key and value."""
         with _failing_as_client():
-            await self._node.read_barrier()
-        found = leader_of(self._node, request.name)
+            reader = await self._node.read(is_range=True)
+        found = leader_of(reader, request.name)
         if found is None:
             raise NO_LEADER
         return LeaderResponse(header=self._node.header(), kv=found)
 
     # --- waiting ------------------------------------------------------------------------------------
 
-    async def _queue(self, request: Any, value: bytes | None) -> QueuePosition:
+    async def _queue(self, request: Any, value: bytes | None) -> tuple[QueuePosition, int]:
         """Join the queue for a lock or election, and wait until the caller is first in it.
 
         The caller's place in the queue is a key under the lock's or election's name.
@@ -138,68 +139,46 @@ class LockService:
         key's write has completed, and supplied its own lease, the key may remain until that lease ends.
 
         :param value: the value to store, even if the key already exists. None leaves an existing value unchanged.
+        :return: the caller's position, and the revision at which it was found to be first.
         """
         lease = request.lease or await self._implicit_lease()
-        prefix = request.name + b"/"
-        key = prefix + b"%x" % lease
+        key = request.name + b"/%x" % lease
         cleanup: Command | None = None if request.lease else RevokeLease(lease)
         try:
             position = await self._enter(key, value, lease)
             cleanup = cleanup or DeleteRangeOp(key, key + b"\0")
-            await self._wait(prefix, position)
+            return position, await self._wait(request.name, position)
         except CancelledError:
             if cleanup is not None:
                 submitted = Deferred.fromCoroutine(self._node.submit(cleanup))
                 submitted.addErrback(lambda failure: failure.trap(CallError))  # the lease will expire anyway
             raise
-        return position
 
     async def _enter(self, key: bytes, value: bytes | None, lease: int) -> QueuePosition:
-        result = await self._submit(_if_created(key, 0, PutOp(key, value or b"", lease)))
-        row = self._node.store.values.get(name_of(key))
+        await self._submit(_if_created(key, 0, PutOp(key, value or b"", lease)))
+        row = (await self._node.kv.reader()).row(key)
         if row is None:
             raise LEASE_LOST
         if value is not None and row.value != value:
             await self._submit(_if_created(key, row.created, PutOp(key, value, lease)))
-        return QueuePosition(key, row.created, lease, result.revision)
+        return QueuePosition(key, row.created, lease)
 
-    async def _wait(self, prefix: bytes, position: QueuePosition) -> None:
-        store = self._node.store
+    async def _wait(self, name: bytes, position: QueuePosition) -> int:
+        """Wait until no older key is left in the queue, and return the store's revision at that moment.
+
+        Creation revisions are compared, because a key can be deleted and created again within one entry or snapshot.
+        """
         while True:
-            earlier = [
-                (row.created, name)
-                for name, row in store.between(prefix, prefix[:-1] + b"0")
-                if row.created < position.created
-            ]
-            own = position.created, name_of(position.key)
-            if not self._exists(*own):
+            reader = await self._node.kv.reader(is_range=True)
+            own = reader.row(position.key)
+            if own is None or own.created != position.created:
                 raise LEASE_LOST
+            queue = reader.range(name + b"/", name + b"0")
+            earlier = [(row.created, other) for other, row in queue if row.created < position.created]
             if not earlier:
-                return
-            await self._wait_for_deletion(max(earlier), own)
-
-    def _exists(self, created: int, name: str) -> bool:
-        """Return whether the key ``name`` exists and still has the creation revision ``created``.
-
-        The revision matters because a key can be deleted and created again within one log entry or snapshot.
-        """
-        row = self._node.store.values.get(name)
-        return row is not None and row.created == created
-
-    def _wait_for_deletion(self, *keys: tuple[int, str]) -> Deferred[None]:
-        """Return a Deferred that fires when any of ``keys`` is deleted.
-
-        Each key is given as (creation revision, name).
-        """
-
-        def check() -> None:
-            if not deleted.called and not all(self._exists(*key) for key in keys):
-                unsubscribe()
-                deleted.callback(None)
-
-        unsubscribe = self._node.kv.subscribe(check)
-        deleted: Deferred[None] = Deferred(lambda _: unsubscribe())
-        return deleted
+                return reader.revision
+            keys = (key_of(max(earlier)[1]), position.key)
+            await self._node.kv.watches.next_change([KeyRange(*range_of(key)) for key in keys])
 
     # --- implicit leases -----------------------------------------------------------------------------
 
@@ -214,21 +193,14 @@ class LockService:
 
         Stop when the lease has no keys or a renewal fails.
         """
-        if self._node.store.held.get(lease):
-            renewed = self._node.leases.keep(lease)
+        if self._node.kv.lease_keys(lease):
+            renewed = self._node.kv.keep(lease)
             renewed.addCallback(lambda _: self._clock.callLater(IMPLICIT_LEASE_S / 3, self._renew, lease))
             renewed.addErrback(lambda failure: failure.trap(SubmissionError))
 
     async def _submit(self, command: Command) -> CommandResult:
         with _failing_as_client():
-            result = await self._node.submit(command)
-            response_of(result)
-        return result
-
-    def _header(self, revision: int) -> Any:
-        header = self._node.header()
-        header.revision = revision
-        return header
+            return await self._node.submit(command)
 
 
 @contextmanager
@@ -249,9 +221,9 @@ def _if_created(key: bytes, revision: int, step: PutOp | DeleteRangeOp) -> TxnCo
     return TxnCommand((Txn((compare,), 1), step))
 
 
-def leader_of(node: Backend, name: bytes) -> Any:
+def leader_of(reader: KvReader, name: bytes) -> Any:
     """Return the oldest key under an election's name as a ``KeyValue``, or None if there is no candidate."""
-    found = list(node.store.between(name + b"/", name + b"0"))
+    found = list(reader.range(name + b"/", name + b"0"))
     return key_value(*min(found, key=lambda each: each[1].created)) if found else None
 
 
@@ -261,15 +233,14 @@ class Observer:
     def __init__(self, node: Backend, stream: CallStream) -> None:
         self._node = node
         self._stream = stream
-        self._name = b""
-        self._position = 0
         self._last_sent: tuple[bytes, int] | None = None
-        self._unsubscribe: Callable[[], None] = lambda: None
+        self._name = b""
+        self._observing: Deferred[None] = succeed(None)
         self._release_permission: Callable[[], None] = lambda: None
 
     def received(self, message: Any) -> None:
         """Start observing the election specified in the request."""
-        self._unsubscribe()
+        self._observing.cancel()
         self._release_permission()
         auth = self._stream.caller.auth
         try:
@@ -279,21 +250,21 @@ class Observer:
         except Forbidden as error:
             raise denial(auth) from error
         self._name = message.name
-        self._position = self._node.store.history.end
-        self._unsubscribe = self._node.kv.subscribe(self._on_applied)
-        self.ready()
+        self._observing = Deferred.fromCoroutine(self._observe())
+        self._observing.addErrback(lambda failure: failure.trap(CancelledError))
 
-    def _on_applied(self) -> None:
-        history = self._node.store.history
-        begin, self._position = self._position, history.end
-        if begin < history.begin or any(
-            key_of(change.name).startswith(self._name + b"/") for change in history.since(begin)
-        ):
-            self.ready()
+    async def _observe(self) -> None:
+        while True:
+            self._send_leader(await self._node.kv.reader(is_range=True))
+            await self._node.kv.watches.next_change([queue_range(self._name)])
 
     def ready(self) -> None:
+        """Send the leader that was held back while the stream was full."""
+        self._node.kv.reader(is_range=True).addCallback(self._send_leader)
+
+    def _send_leader(self, reader: KvReader) -> None:
         """Send the current leader, if the leader or its value has changed since the last response."""
-        found = leader_of(self._node, self._name)
+        found = leader_of(reader, self._name)
         if found is None or self._stream.is_full or self._last_sent == (found.key, found.mod_revision):
             return
         self._last_sent = found.key, found.mod_revision
@@ -304,5 +275,5 @@ class Observer:
 
     def lost(self) -> None:
         """Stop observing the election."""
-        self._unsubscribe()
+        self._observing.cancel()
         self._release_permission()

@@ -113,7 +113,7 @@ def _read(node: Backend, auth: AuthContext, request: Any) -> None:
 def _put(node: Backend, auth: AuthContext, request: Any) -> None:
     key_range = KeyRange(request.key, request.key + b"\0")
     node.access.check(auth, Action.WRITE, key_range)
-    check_lease(node.access, auth, node.store.held.get(request.lease, ()))
+    check_lease(node.access, auth, node.kv.lease_keys(request.lease))
     if request.prev_kv:
         node.access.check(auth, Action.READ, key_range)
 
@@ -142,17 +142,17 @@ _OPERATIONS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = 
 
 
 def _revoke(node: Backend, auth: AuthContext, request: Any) -> None:
-    check_lease(node.access, auth, node.store.held.get(request.ID, ()))
+    check_lease(node.access, auth, node.kv.lease_keys(request.ID))
 
 
 def _look_up(node: Backend, auth: AuthContext, request: Any) -> None:
     if request.keys:
-        check_lease(node.access, auth, node.store.held.get(request.ID, ()), Action.READ)
+        check_lease(node.access, auth, node.kv.lease_keys(request.ID), Action.READ)
 
 
 def _enter(node: Backend, auth: AuthContext, request: Any) -> None:
     node.access.check(auth, Action.WRITE, queue_range(request.name))
-    check_lease(node.access, auth, node.store.held.get(request.lease, ()))
+    check_lease(node.access, auth, node.kv.lease_keys(request.lease))
 
 
 def _unlock(node: Backend, auth: AuthContext, request: Any) -> None:
@@ -161,7 +161,7 @@ def _unlock(node: Backend, auth: AuthContext, request: Any) -> None:
 
 def _lead(node: Backend, auth: AuthContext, request: Any) -> None:
     _unlock(node, auth, request.leader)
-    check_lease(node.access, auth, node.store.held.get(request.leader.lease, ()))
+    check_lease(node.access, auth, node.kv.lease_keys(request.leader.lease))
 
 
 def _leader(node: Backend, auth: AuthContext, request: Any) -> None:

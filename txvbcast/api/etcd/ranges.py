@@ -11,16 +11,13 @@ from typing import Any, Final
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.proto.enums import SortOrder, SortTarget
 from txvbcast.api.etcd.proto.messages import RangeResponse
+from txvbcast.kv.reader import Row
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_values import StoredValue
 
 #: The number of keys scanned per step, and the limits on the keys and value bytes in one chunk.
 ROWS_AT_ONCE: Final = 1000
 CHUNK_KEYS: Final = 200
 CHUNK_BYTES: Final = 1 << 18
-
-#: A key's name in the store, and its stored value.
-Row = tuple[str, StoredValue]
 
 _FIELD_GETTERS: Final[Mapping[SortTarget, Callable[[Row], Any]]] = {
     SortTarget.KEY: lambda row: key_of(row[0]),

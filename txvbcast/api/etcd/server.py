@@ -28,7 +28,7 @@ Document = Callable[[], tuple[int, bytes, str]]
 
 def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
     """Return the methods of all services, wrapped with the "require leader" and permission checks."""
-    leases = LeaseService(node, clock)
+    leases = LeaseService(node)
     services = (
         KvService(node, clock),
         WatchService(node, clock),

@@ -13,6 +13,7 @@ from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.proto.messages import SnapshotResponse
 from txvbcast.api.etcd.proto.services import streaming
 from txvbcast.api.grpc.calls import CallStream, Method
+from txvbcast.kv.reader import KvReader, Row
 
 #: The approximate size of one response.
 CHUNK_BYTES: Final = 32 << 10
@@ -44,13 +45,18 @@ class Snapshot:
         self._stream = stream
         self._chunks: Iterator[bytes] | None = None
         self._digest = sha256()
+        self._has_begun = False
         self._is_over = False
 
     def received(self, message: Any) -> None:
         """Start the transfer when the client's request arrives."""
-        if self._chunks is None:
-            self._chunks = _chunks(self._service.node)
-            self._send_next()
+        if not self._has_begun:
+            self._has_begun = True
+            self._service.node.kv.reader(is_range=True).addCallback(self._begin)
+
+    def _begin(self, reader: KvReader) -> None:
+        self._chunks = _chunks(reader.range(b"", None))
+        self._send_next()
 
     def _send_next(self) -> None:
         if self._is_over or self._chunks is None or self._stream.is_full:
@@ -77,12 +83,10 @@ class Snapshot:
         self._is_over = True
 
 
-def _chunks(node: Backend) -> Iterator[bytes]:
-    """Yield all keys in chunks, padded to whole pages. Empty chunks are yielded while the keys are being sorted."""
-    for _ in node.kv.sort_keys():
-        yield b""
+def _chunks(rows: Iterator[Row]) -> Iterator[bytes]:
+    """Yield the encoded keys in chunks, padded to whole pages."""
     size, buffer = 0, bytearray()
-    for name, value in node.store.between(b"", None):
+    for name, value in rows:
         data = key_value(name, value).SerializeToString()
         buffer += len(data).to_bytes(4, "big") + data
         if len(buffer) >= CHUNK_BYTES:

@@ -34,10 +34,10 @@ from txvbcast.api.http.sse import CONTENT_TYPE, last_event_id
 from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.users import UserRequests
-from txvbcast.api.interfaces import ApiHost, BackupProvider, HttpLimits, LeaseControl
+from txvbcast.api.interfaces import ApiHost, BackupProvider, HttpLimits
 from txvbcast.config.reloading import Reloaded
 from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError
-from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.service import KeyValueService
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, Open
 from txvbcast.security.requirements import (
@@ -95,11 +95,10 @@ class HttpApi:
         node: ApiHost,
         node_id: int,
         clock: IReactorTime,
-        kv: KeyValueManager | None = None,
+        kv: KeyValueService | None = None,
         *,
         limits: HttpLimits | None = None,
         backups: BackupProvider | None = None,
-        leases: LeaseControl | None = None,
         access: Access | None = None,
         users: UserAdmin | None = None,
         reload: Callable[[], Reloaded] | None = None,
@@ -117,8 +116,8 @@ class HttpApi:
         self._submitter = Submitter(node, self._limits.payload_bytes_max)
         self._kv = kv
         self._keys = KeyRequests(node, kv, self._submitter, self._limits, clock, self.access)
-        self._leases = LeaseRequests(self._keys, self._submitter, leases, clock, self.access)
-        self._users = UserRequests(self._keys, users)
+        self._leases = LeaseRequests(self._keys, self._submitter, self.access)
+        self._users = UserRequests(node, users)
         self._absences = AbsenceRequests(node)
         self._members = MemberRequests(node)
         self._dashboard = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())

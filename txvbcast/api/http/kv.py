@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from typing import Any, Final
+from collections.abc import Collection
+from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
-from txvbcast.api.http.kv_commands import PARAMETERS, submit_command
 from txvbcast.api.http.kv_json import op_result_json
 from txvbcast.api.http.kv_list import ListingProducer, chunks
 from txvbcast.api.http.kv_txn import TransactionBody, transaction
@@ -18,17 +17,16 @@ from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, respond, respond_bytes
 from txvbcast.api.http.sse import CONTENT_TYPE, last_event_id
-from txvbcast.api.http.submit import Submitter
+from txvbcast.api.http.submit import PARAMETERS, Submitter
 from txvbcast.api.interfaces import ApiHost, HttpLimits
-from txvbcast.errors import Committed
-from txvbcast.kv.cooperative import run_cooperatively, sort_cooperatively
-from txvbcast.kv.manager import KeyValueManager
-from txvbcast.kv.txn_results import results
+from txvbcast.errors import Committed, NoQuorum
+from txvbcast.kv.reader import KvReader
+from txvbcast.kv.service import KeyValueService, checked
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import check_lease, check_operation
 from txvbcast.wire.key_names import range_of
 from txvbcast.wire.key_range import KeyRange, with_prefix
-from txvbcast.wire.kv import mismatch
+from txvbcast.wire.kv import delete_payload, mismatch, put_payload
 from txvbcast.wire.kv_operations import (
     NUMBER_MAX,
     Compare,
@@ -38,13 +36,11 @@ from txvbcast.wire.kv_operations import (
     Target,
     Txn,
     TxnCommand,
-    not_yet,
+    encode_command,
 )
 from txvbcast.wire.messages import U64_MAX, Mode
 
 CONSISTENCIES: Final = ("linearizable", "local")
-#: A transaction yields to the reactor after each operation that read at least this many keys.
-KEYS_AT_ONCE: Final = 100
 #: The error message for requests to a witness.
 WITNESS: Final = "this node is a witness and stores no data; use another node"
 
@@ -55,7 +51,7 @@ class KeyRequests:
     def __init__(
         self,
         node: ApiHost,
-        kv: KeyValueManager | None,
+        kv: KeyValueService | None,
         submitter: Submitter,
         limits: HttpLimits,
         clock: IReactorTime,
@@ -74,7 +70,7 @@ class KeyRequests:
         for watch in tuple(self._watches):
             watch.close()
 
-    def store(self) -> KeyValueManager:
+    def store(self) -> KeyValueService:
         """Return the key-value store.
 
         :raises Problem: if this node has none.
@@ -85,31 +81,23 @@ class KeyRequests:
             raise Problem("not-found", detail)
         return self._kv
 
-    def store_with_revisions(self, what: str) -> KeyValueManager:
+    def store_with_revisions(self, what: str) -> KeyValueService:
         """Return the key-value store, for a feature that requires revisions.
 
         :param what: the name of the feature, for the error message.
-        :raises Problem: if this node has no store, or a member may still run a version without revisions.
+        :raises Problem: if this node has no store.
+        :raises Aborted: if a member may still run a version without revisions.
         """
         kv = self.store()
-        if not kv.store.revision:
-            raise Problem("aborted", not_yet(what))
+        kv.require_revisions(what)
         return kv
 
     def lease_keys(self, lease: int) -> Collection[str]:
         """Return the names of the keys attached to a lease."""
-        found: Collection[str] = () if self._kv is None else self._kv.store.held.get(lease, ())
-        return found
+        return () if self._kv is None else self._kv.lease_keys(lease)
 
-    async def wait_until_current(self, query: dict[str, str]) -> None:
-        """Wait until a read on this node is linearizable.
-
-        Do not wait if the client asked for a local read and the node can serve one.
-        """
-        consistency = parsing.choice("consistency", query.get("consistency", "linearizable"), CONSISTENCIES)
-        timeout_s = parsing.timeout_s(query)
-        if consistency == "linearizable" or not self._node.serves_local_reads:
-            await self._node.read_barrier(timeout_s)
+    async def _read(self, query: dict[str, str], is_range: bool = False) -> KvReader:
+        return await self.store().read(parsing.timeout_s(query), is_local=is_local(query), is_range=is_range)
 
     # --- multiple keys ---
 
@@ -120,10 +108,8 @@ class KeyRequests:
             return await self._watch(request)
         read_query(request.uri, "prefix", "consistency", "timeout_ms", "watch")
         self._access.check(auth_of(request), Action.READ, with_prefix(query.get("prefix", "").encode()))
-        kv = self.store()
-        await self.wait_until_current(query)
-        await sort_cooperatively(kv)
-        listing = ListingProducer(request, chunks(kv.items(query.get("prefix", "")), self._node.applied))
+        reader = await self._read(query, is_range=True)
+        listing = ListingProducer(request, chunks(reader.items(query.get("prefix", "")), self._node.applied))
         await listing.done
         return None
 
@@ -137,11 +123,13 @@ class KeyRequests:
         kv = self.store_with_revisions("watches")
         if len(self._watches) >= self._limits.watches_max:
             raise Problem("overloaded", f"too many watches ({len(self._watches)}); use another node")
+        if self._node.no_quorum_reason:
+            raise NoQuorum(self._node.no_quorum_reason)
         if request.method == b"HEAD":
             request.setHeader(b"Content-Type", CONTENT_TYPE)
             return b""
         watch = KeyWatch(
-            request, self._node, kv, query.get("prefix", ""), first, self._limits.keep_alive_s, self._clock
+            request, self._node, kv.watches, query.get("prefix", ""), first, self._limits.keep_alive_s, self._clock
         )
         key_range = with_prefix(query.get("prefix", "").encode())
         release = self._access.hold(auth_of(request), Action.READ, key_range, lambda error: watch.close())
@@ -162,25 +150,16 @@ class KeyRequests:
         if not auth.has_all_permissions:
             check_operation(self._access, auth, command, self.lease_keys)
         kv = self.store_with_revisions("transactions on several keys")
+        timeout_s = parsing.timeout_s(query)
         if command.changes_nothing:
-            await self._node.read_barrier(parsing.timeout_s(query))
-            await sort_cooperatively(kv)
-            result, seq = kv.evaluate(command), self._node.applied
+            reader = await kv.read(timeout_s, is_range=True)
+            result, seq = checked(reader.evaluate(command)), self._node.applied
         else:
-            committed, result = await submit_command(self._submitter, kv, command, query, "then")
+            committed, result = await self._submitter.submit_to_store(kv.submit, encode_command(command), query, "then")
             seq = committed.seq
-            await sort_cooperatively(kv)
         assert result.done is not None
         (chosen,) = result.done.steps
-        found: list[dict[str, Any]] = []
-
-        def read() -> Iterator[None]:
-            for each in results(kv.store, command, chosen):
-                found.append(op_result_json(each, seq))
-                if len(each.keys or ()) >= KEYS_AT_ONCE:
-                    yield
-
-        await run_cooperatively(read())
+        found = [op_result_json(each, seq) async for each in kv.results(command, result, timeout_s)]
         document = {"succeeded": chosen.succeeded, "seq": seq, "revision": result.revision, "results": found}
         return respond(request, document)
 
@@ -190,10 +169,9 @@ class KeyRequests:
         """Return the value of a key."""
         query = read_query(request.uri, "consistency", "timeout_ms")
         self._access.check(auth_of(request), Action.READ, KeyRange(*range_of(key.encode())))
-        kv = self.store()
-        check_key(kv, key)
-        await self.wait_until_current(query)
-        found = kv.get(key)
+        self.store()
+        check_key(key)
+        found = (await self._read(query)).get(key)
         if found is None:
             raise _no_such_key(key, self._node.applied)
         value, version = found
@@ -206,8 +184,8 @@ class KeyRequests:
         if "lease" in query:
             return await self._put_with_lease(request, key, query)
         kv = self.store()
-        check_key(kv, key)
-        payload = kv.put_payload(key, body_of(request), _if_version(query))
+        check_key(key)
+        payload = put_payload(key, body_of(request), _if_version(query))
         return await self._write(request, kv, key, payload, query)
 
     async def delete(self, request: Request, key: str) -> bytes:
@@ -215,8 +193,8 @@ class KeyRequests:
         query = read_query(request.uri, "if_version", *PARAMETERS)
         self._access.check(auth_of(request), Action.WRITE, KeyRange(*range_of(key.encode())))
         kv = self.store()
-        check_key(kv, key)
-        return await self._write(request, kv, key, kv.delete_payload(key, _if_version(query)), query)
+        check_key(key)
+        return await self._write(request, kv, key, delete_payload(key, _if_version(query)), query)
 
     async def _put_with_lease(self, request: Request, key: str, query: dict[str, str]) -> bytes:
         """Set a key and attach it to a lease.
@@ -227,32 +205,24 @@ class KeyRequests:
         wanted = parsing.number(query, "if_version", 0, NUMBER_MAX)
         kv = self.store_with_revisions("leases")
         check_lease(self._access, auth_of(request), self.lease_keys(lease or 0))
-        check_key(kv, key)
+        check_key(key)
         key_range = range_of(key.encode())
         compares = () if wanted is None else (Compare(*key_range, Target.SEQ, Relation.EQUAL, wanted),)
         operations = (RangeOp(*key_range), PutOp(key_range[0], body_of(request), lease), RangeOp(*key_range))
         command = TxnCommand((Txn(compares, 2, 1), *operations))
-        committed, result = await submit_command(self._submitter, kv, command, query, "value")
+        committed, result = await self._submitter.submit_to_store(kv.submit, encode_command(command), query, "value")
         assert result.done is not None
         (chosen,) = result.done.steps
-        read, *_ = results(kv.store, command, chosen)
+        read, *_ = [each async for each in kv.results(command, result, parsing.timeout_s(query))]
         found = None if read.keys is None else sum(value.version for _, value in read.keys)
         if not chosen.succeeded:
             raise _aborted(key, mismatch(key, wanted, found or 0), found or 0, committed.seq)
         return self._written(request, key, committed.seq, found, committed, query)
 
     async def _write(
-        self, request: Request, kv: KeyValueManager, key: str, payload: bytes, query: dict[str, str]
+        self, request: Request, kv: KeyValueService, key: str, payload: bytes, query: dict[str, str]
     ) -> bytes:
-        mode, request_id = parsing.mode(query.get("mode", Mode.BROADCAST.value)), parsing.request_id(query)
-        timeout_s = parsing.timeout_s(query)
-        committed = await self._submitter.submit(kv.name, payload, mode, timeout_s, request_id, "value")
-        try:
-            result = kv.decode_result(committed.result)
-        except ValueError as error:
-            raise bad_field(
-                "request_id", "this ID was already used for a transaction that is not a key write"
-            ) from error
+        committed, result = await self._submitter.submit_to_store(kv.write, payload, query, "value")
         if not result.ok:
             raise _aborted(key, result.reason, result.found_version, committed.seq)
         if request.method == b"DELETE" and not result.found_version:
@@ -276,13 +246,18 @@ class KeyRequests:
         return {"Vbcast-Version": version, "Vbcast-Applied": self._node.applied}
 
 
-def check_key(kv: KeyValueManager, key: str) -> None:
+def is_local(query: dict[str, str]) -> bool:
+    """Return whether a request asks for a local read instead of a linearizable one."""
+    return parsing.choice("consistency", query.get("consistency", "linearizable"), CONSISTENCIES) == "local"
+
+
+def check_key(key: str) -> None:
     """Check that the key-value store accepts ``key``.
 
     :raises Problem: if the key is invalid.
     """
     try:
-        kv.delete_payload(key)
+        delete_payload(key)
     except ValueError as error:
         raise bad_field("key", str(error)) from error
 

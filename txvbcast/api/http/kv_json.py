@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from txvbcast.api.http.parsing import bytes_field
-from txvbcast.kv.txn_results import OpResult
+from txvbcast.kv.reader import OpResult
 from txvbcast.wire.key_names import key_of, range_of
 from txvbcast.wire.kv_operations import PutOp, RangeOp
 from txvbcast.wire.kv_values import KeyEvent, StoredValue

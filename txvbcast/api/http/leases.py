@@ -3,34 +3,26 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
 from typing import Annotated, Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults
-from twisted.internet.interfaces import IReactorTime
-from twisted.python.failure import Failure
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import KeyRequests
-from txvbcast.api.http.kv_commands import no_such_lease, submit_command
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
-from txvbcast.api.interfaces import LeaseControl
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import check_lease, check_renewal
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease
+from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease, encode_command
 from txvbcast.wire.messages import LeaseTime
 
 #: The largest generated lease ID.  Every JSON parser can represent it exactly.
 GENERATED_ID_MAX: Final = (1 << 53) - 1
-#: Number of leases to look up on the master at a time.
-LEASES_AT_ONCE: Final = 1000
 
 
 class GrantBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -41,33 +33,19 @@ class GrantBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LeaseRequests:
-    """The handlers that grant, renew, revoke and list leases.
+    """The handlers that grant, renew, revoke and list leases."""
 
-    :param lessor: tracks the remaining time of leases; None if the node has no key-value store.
-    """
-
-    def __init__(
-        self, keys: KeyRequests, submitter: Submitter, lessor: LeaseControl | None, clock: IReactorTime, access: Access
-    ) -> None:
+    def __init__(self, keys: KeyRequests, submitter: Submitter, access: Access) -> None:
         self._keys = keys
         self._submitter = submitter
-        self._optional_lessor = lessor
-        self._clock = clock
         self._access = access
 
     async def list(self, request: Request) -> bytes:
         """List all leases, in order of expiry."""
         query = read_query(request.uri, "timeout_ms")
         kv = self._keys.store_with_revisions("leases")
-        await self._keys.wait_until_current(query)
-        leases = tuple(kv.store.held)
-        found: list[dict[str, Any]] = []
-        for begin in range(0, len(leases), LEASES_AT_ONCE):
-            some = leases[begin : begin + LEASES_AT_ONCE]
-            looked_up = [self._lessor.look_up(lease) for lease in some]
-            lessor = await self._await_master(gatherResults(looked_up, consumeErrors=True).addErrback(_reason), query)
-            found += [_lease_json(lease, time) for lease, time in zip(some, lessor, strict=True) if time.full_s]
-        return respond(request, {"leases": sorted(found, key=lambda document: document["left_ms"])})
+        leases = await kv.leases(parsing.timeout_s(query))
+        return respond(request, {"leases": [_lease_json(lease, time) for lease, time in leases]})
 
     async def grant(self, request: Request) -> bytes:
         """Grant a lease."""
@@ -75,17 +53,17 @@ class LeaseRequests:
         body = read_body(body_of(request), GrantBody)
         kv = self._keys.store_with_revisions("leases")
         lease = body.lease or secrets.randbelow(GENERATED_ID_MAX) + 1
-        await submit_command(self._submitter, kv, GrantLease(lease, body.ttl_s), query, "lease")
+        await self._submitter.submit_to_store(kv.submit, encode_command(GrantLease(lease, body.ttl_s)), query, "lease")
         return respond(request, _lease_json(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
 
     async def look_up(self, request: Request, lease: int) -> bytes:
         """Return a lease's remaining time and its keys."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        self._keys.store_with_revisions("leases")
-        await self._keys.wait_until_current(query)
-        time = await self._await_master(self._lessor.look_up(lease), query)
-        names = self._keys.lease_keys(lease)
+        kv, timeout_s = self._keys.store_with_revisions("leases"), parsing.timeout_s(query)
+        await kv.read(timeout_s)
+        time = await kv.look_up(lease, timeout_s)
+        names = (await kv.reader()).lease_keys(lease)
         check_lease(self._access, auth_of(request), names, Action.READ)
         keys = [bytes_field("key", key_of(name)) for name in sorted(names)]
         return respond(request, {**_existing(lease, time), "keys": keys})
@@ -95,8 +73,7 @@ class LeaseRequests:
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
         check_renewal(self._access, auth_of(request), self._keys.lease_keys(lease))
-        self._keys.store_with_revisions("leases")
-        time = await self._await_master(self._lessor.keep(lease), query)
+        time = await self._keys.store_with_revisions("leases").keep(lease, parsing.timeout_s(query))
         return respond(request, _existing(lease, time))
 
     async def revoke(self, request: Request, lease: int) -> bytes:
@@ -105,31 +82,21 @@ class LeaseRequests:
         query = read_query(request.uri, "timeout_ms")
         check_lease(self._access, auth_of(request), self._keys.lease_keys(lease))
         kv = self._keys.store_with_revisions("leases")
-        committed, result = await submit_command(self._submitter, kv, RevokeLease(lease), query, "lease")
+        payload = encode_command(RevokeLease(lease))
+        try:
+            committed, result = await self._submitter.submit_to_store(kv.submit, payload, query, "lease")
+        except Problem as problem:
+            if problem.kind == "not-found":
+                raise no_such_lease(lease) from problem
+            raise
         return respond(request, {"lease": lease, "seq": committed.seq, "revision": result.revision})
 
-    @property
-    def _lessor(self) -> LeaseControl:
-        assert self._optional_lessor is not None  # a node with a key-value store always has a lessor
-        return self._optional_lessor
 
-    async def _await_master(self, response: Deferred[Any], query: Mapping[str, str]) -> Any:
-        """Wait for the master's response.
-
-        :raises Problem: if none arrives within the request's timeout.
-        """
-        timeout_s = parsing.timeout_s(query)
-        try:
-            return await response.addTimeout(timeout_s, self._clock)
-        except TimeoutError:
-            detail = f"no master responded within {timeout_s:g} s; leases do not expire while there is no master"
-            raise Problem("no-quorum", detail) from None
-
-
-def _reason(failure: Failure) -> Failure:
-    """Unwrap the first failure from a failed ``gatherResults``."""
-    error = failure.value
-    return error.subFailure if isinstance(error, FirstError) else failure
+def no_such_lease(lease: int) -> Problem:
+    """Return the not-found error for a lease that does not exist."""
+    return Problem(
+        "not-found", f"lease {lease} not found: it has expired, was revoked, or never existed", {"lease": lease}
+    )
 
 
 def _lease_json(lease: int, time: LeaseTime) -> dict[str, Any]:

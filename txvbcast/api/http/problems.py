@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from txvbcast import errors
+from txvbcast.api.failures import report_of
+from txvbcast.kv.reader import CommandFailed
 
 TYPE_PREFIX = "urn:txvbcast:error:"
 
@@ -67,6 +69,8 @@ def bad_field(field: str, detail: str) -> Problem:
 
 def problem_from(error: errors.SubmissionError) -> Problem:
     """Convert a submission error to an HTTP :class:`Problem`."""
+    if isinstance(error, CommandFailed):
+        return Problem(report_of(error.failure).problem, str(error), {"seq": error.seq})
     kind = {
         errors.Aborted: "aborted",
         errors.Forbidden: "forbidden",

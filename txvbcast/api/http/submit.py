@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
 import attrs
 
-from txvbcast.api.http.problems import Problem, problem_from
+from txvbcast.api.http import parsing
+from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
+from txvbcast.kv.service import RequestIdReused
 from txvbcast.wire.messages import Mode
+
+#: The query parameters of a request that changes the key-value store.
+PARAMETERS: Final = ("mode", "timeout_ms", "request_id")
+
+T = TypeVar("T")
 
 
 @attrs.frozen
@@ -20,7 +31,26 @@ class Submitter:
     async def submit(
         self, rm: str, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, field: str
     ) -> Committed:
-        """Submit a transaction and wait for it to commit.
+        """Submit a transaction and wait for it to commit. ``field`` and the errors are as for :meth:`guard`."""
+        with self.guard(payload, request_id, field):
+            return await self.node.submit(rm, payload, mode, timeout_s, request_id)
+
+    async def submit_to_store(
+        self,
+        submit: Callable[[bytes, Mode, float, str | None], Awaitable[T]],
+        payload: bytes,
+        query: Mapping[str, str],
+        field: str,
+    ) -> T:
+        """Pass a payload to a method of the key-value service, with the :data:`PARAMETERS` in a request's query."""
+        mode = parsing.mode(query.get("mode", Mode.BROADCAST.value))
+        request_id, timeout_s = parsing.request_id(query), parsing.timeout_s(query)
+        with self.guard(payload, request_id, field):
+            return await submit(payload, mode, timeout_s, request_id)
+
+    @contextmanager
+    def guard(self, payload: bytes, request_id: str | None, field: str) -> Iterator[None]:
+        """Check the size of a payload, and convert the errors of its submission in the block.
 
         :param field: the request field to name in the error if the payload is too large.
         :raises Problem: if the transaction is too large or invalid, failed, or has an unknown outcome.
@@ -29,11 +59,13 @@ class Submitter:
             limit = self.payload_bytes_max
             raise Problem("too-large", f"{field}: the payload is {len(payload)} bytes, but the limit is {limit}")
         try:
-            return await self.node.submit(rm, payload, mode, timeout_s, request_id)
+            yield
         except SubmissionError as error:
             problem = problem_from(error)
             if request_id is not None:
                 problem.extensions["request_id"] = request_id
             raise problem from error
+        except RequestIdReused as error:
+            raise bad_field("request_id", str(error)) from error
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error

@@ -9,10 +9,11 @@ import msgspec
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
-from txvbcast.api.http.kv import KeyRequests
+from txvbcast.api.http.kv import is_local
 from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
+from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.validation import check_name
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Action
@@ -124,8 +125,8 @@ class UserRequests:
     :param admin: submits the changes; None if this node stores no users.
     """
 
-    def __init__(self, keys: KeyRequests, admin: UserAdmin | None) -> None:
-        self._keys = keys
+    def __init__(self, node: ApiHost, admin: UserAdmin | None) -> None:
+        self._node = node
         self._optional_admin = admin
 
     @property
@@ -141,7 +142,9 @@ class UserRequests:
     async def _wait_until_current(self, request: Request) -> UserAdmin:
         query = read_query(request.uri, "consistency", "timeout_ms")
         admin = self._admin
-        await self._keys.wait_until_current(query)
+        is_local_read, timeout_s = is_local(query), parsing.timeout_s(query)
+        if not (is_local_read and self._node.serves_local_reads):
+            await self._node.read_barrier(timeout_s)
         return admin
 
     async def _submit(self, request: Request, command: Command) -> None:

@@ -5,7 +5,7 @@ The managers use these polls to fetch transactions and vote requests.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -65,6 +65,11 @@ class ExternalManagerQueries:
         self._registered: dict[Any, ExternalManagerHost] = {}
         self._outstanding: dict[int, Any] = {}  # the registration of each unanswered query
         self._waiting: dict[int, Callable[[], None]] = {}
+
+    @property
+    def waiting(self) -> Collection[int]:
+        """The numbers of the long polls that are waiting for work."""
+        return tuple(self._waiting)
 
     def ask_work(self, served: ExternalManagerHost, query: m.AskWork, applied: int) -> m.Work | None:
         """Return the next transactions or vote requests for a client's long poll, or None if the query has to wait.

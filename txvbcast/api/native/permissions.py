@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from txvbcast.api.native.kv import WatchedKv
+from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.security.requirements import (
     ANY,
@@ -37,7 +37,7 @@ REQUIREMENTS: Final[Mapping[type, Requirement]] = {
 }
 
 
-def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[str, WatchedKv]) -> None:
+def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[str, KeyValueService]) -> None:
     """Check that the caller has the permissions for a query.
 
     :raises Forbidden: if a permission is missing.
@@ -55,7 +55,7 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
             if query.transaction is not None:
                 check_operation(access, auth, decode_operation(query.transaction), lambda lease: ())
         case m.AskLease(renews=True) if query.rm in stores:
-            check_renewal(access, auth, stores[query.rm].keys_of(query.lease))
+            check_renewal(access, auth, stores[query.rm].lease_keys(query.lease))
 
 
 def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:

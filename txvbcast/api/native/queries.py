@@ -13,15 +13,16 @@ from typing import Any, Final, Protocol
 
 import attrs
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from txvbcast import errors
 from txvbcast.api import interfaces
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
-from txvbcast.api.native.kv import KeyQueries, WatchedKv, ask_lease, read_spans
+from txvbcast.api.native.kv import KeyQueries, read_spans
 from txvbcast.api.native.permissions import check_query, held_permission
-from txvbcast.kv.cooperative import sort_cooperatively
+from txvbcast.kv.reader import KvReader
+from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import Access, AuthContext
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
@@ -82,6 +83,10 @@ class QueryNode(Protocol):
     def serves_local_reads(self) -> bool:
         """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 
+    @property
+    def no_quorum_reason(self) -> str:
+        """The reason why this node has given up waiting for a master, or an empty string if it has not."""
+
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
 
@@ -91,6 +96,8 @@ class QueryNode(Protocol):
 
 #: The queries that have a timeout.
 _TIMED: Final = (m.GetKeys, m.ListKeys, m.ReadSpans, m.AskLease)
+#: The queries that read keys.
+_READS: Final = (m.GetKeys, m.ListKeys, m.ReadSpans)
 
 
 class _BadRequest(Exception):
@@ -115,18 +122,20 @@ class QueryHandler:
     :param send: sends a response.  It may call :meth:`pause` before it returns.
     :param incarnation: identifies this node's current sequence of event IDs.
     :param get_auth: returns the authenticated caller.
+    :ivar requires_quorum: whether the client wants queries to fail, instead of waiting, while there is no quorum.
     """
 
     def __init__(
         self,
         node: QueryNode,
-        key_values: Mapping[str, WatchedKv],
+        key_values: Mapping[str, KeyValueService],
         served: Mapping[str, ExternalManagerHost],
         send: Callable[[ToClient], None],
         incarnation: str,
         access: Access,
         get_auth: Callable[[], AuthContext],
     ) -> None:
+        self.requires_quorum = False
         self._node = node
         self._access = access
         self._get_auth = get_auth
@@ -136,20 +145,17 @@ class QueryHandler:
         self._served = served
         self._send_message = send
         self._paused = False
-        self._barriers: dict[int, Deferred[Any]] = {}
+        self._barriers: dict[int, tuple[Any, Deferred[Any]]] = {}  # each waiting query, and what it waits for
         self._due: deque[Any] = deque()  # ready to be answered once the client reads
         self._subscribers: dict[int, _Subscriber] = {}
-        self._keys = KeyQueries(self._ready)
+        self._keys = KeyQueries(self._respond, lambda: self._paused)
         self._external = ExternalManagerQueries(self._ready)
         self._answers: dict[type, Callable[[Any], ToClient | None]] = {
-            m.GetKeys: self._get_keys,
-            m.ListKeys: self._list_keys,
             m.AskOutcome: self._ask_outcome,
             m.AskStatus: self._ask_status,
             m.Follow: self._follow,
             m.Unfollow: self._unfollow,
             m.AskChanges: lambda query: self._keys.ask_changes(self._store(query.rm), query, self._node.applied),
-            m.ReadSpans: lambda query: read_spans(self._store(query.rm), query, self._node.applied),
             m.AskLease: self._ask_lease,
             m.AskWork: self._ask_work,
             m.CastVotes: self._cast_votes,
@@ -165,14 +171,12 @@ class QueryHandler:
         elif isinstance(query, _TIMED) and query.timeout_ms > TIMEOUT_MS_MAX:
             reason = f"timeout must be at most {TIMEOUT_MS_MAX} ms, got {query.timeout_ms}"
             self._send_message(m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason))
-        elif isinstance(query, m.ListKeys | m.ReadSpans):
-            is_linearizable = isinstance(query, m.ReadSpans) or self._needs_barrier(query)
-            barrier = self._node.read_barrier(query.timeout_ms / 1000) if is_linearizable else succeed(0)
-            self._wait(query, barrier.addCallback(self._sort_keys, query.rm))
-        elif isinstance(query, m.GetKeys) and self._needs_barrier(query):
-            self._wait(query, self._node.read_barrier(query.timeout_ms / 1000))
+        elif self._lacks_quorum and self._needs_quorum(query):
+            self._fail(query.query, errors.NoQuorum(self._node.no_quorum_reason))
+        elif isinstance(query, _READS) and self._needs_quorum(query):
+            self._wait(query, self._node.read_barrier(query.timeout_ms / 1000), self._passed)
         elif self._is_behind(query):
-            self._wait(query, self._node.read_barrier(FOLLOW_S))
+            self._wait(query, self._node.read_barrier(FOLLOW_S), self._passed)
         else:
             self._ready(query)
 
@@ -184,7 +188,8 @@ class QueryHandler:
         """Send the responses and events that were held back, and continue until the next :meth:`pause`."""
         self._paused = False
         while self._due and not self._paused:
-            self._answer(self._due.popleft())
+            self._ready(self._due.popleft())
+        self._keys.resume()
         for query in tuple(self._subscribers):
             self._send_events(query)
 
@@ -193,9 +198,13 @@ class QueryHandler:
         self._external.leave()
 
     def on_event(self, event: interfaces.Event) -> None:
-        """Deliver a new event to this connection's subscribers."""
+        """Deliver a new event to this connection's subscribers. On ``quorum_lost``, fail the waiting queries."""
         for query in tuple(self._subscribers):
             self._send_events(query, event)
+        if event["kind"] == "quorum_lost" and self.requires_quorum:
+            waiting = [number for number, (query, _) in self._barriers.items() if self._needs_quorum(query)]
+            for number in (*waiting, *self._keys.waiting, *self._external.waiting):
+                self._fail(number, errors.NoQuorum(event["reason"]))
 
     def close(self) -> None:
         """Cancel all queries and subscriptions."""
@@ -206,23 +215,32 @@ class QueryHandler:
         self._due.clear()
         self._keys.close()
         self._external.leave()
-        for barrier in tuple(self._barriers.values()):
+        for _, barrier in tuple(self._barriers.values()):
             barrier.cancel()
 
     # --- scheduling responses ---
 
-    def _wait(self, query: Any, barrier: Deferred[Any]) -> None:
-        """Answer ``query`` once the Deferred ``barrier`` fires. It is usually a read barrier."""
-        self._barriers[query.query] = barrier
-        barrier.addCallbacks(self._passed, self._not_passed, (query,), errbackArgs=(query,))
+    @property
+    def _lacks_quorum(self) -> bool:
+        return self.requires_quorum and bool(self._node.no_quorum_reason)
 
-    def _sort_keys(self, _: object, rm: str) -> Deferred[Any] | None:
-        """Sort a store's keys without blocking the reactor."""
-        store = self._key_values.get(rm)
-        return sort_cooperatively(store.kv) if store is not None else None
+    def _needs_quorum(self, query: Any) -> bool:
+        """Return whether a query cannot be served without a quorum. Event subscriptions report its loss as an event."""
+        if isinstance(query, m.GetKeys | m.ListKeys):
+            return query.linearizable or not self._node.serves_local_reads
+        return isinstance(query, m.ReadSpans | m.AskChanges | m.AskLease | m.AskWork)
 
-    def _passed(self, _: object, query: Any) -> None:
-        del self._barriers[query.query]
+    def _wait(self, query: Any, barrier: Deferred[Any], then: Callable[[Any, Any], None]) -> None:
+        """Call ``then`` with ``query`` and the result of the Deferred ``barrier``, which is usually a read barrier."""
+
+        def passed(result: object) -> None:
+            del self._barriers[query.query]
+            then(query, result)
+
+        self._barriers[query.query] = query, barrier
+        barrier.addCallbacks(passed, self._not_passed, errbackArgs=(query,))
+
+    def _passed(self, query: Any, _: object) -> None:
         if isinstance(query, m.Follow) and query.place is not None and self._is_behind(query):
             # The client's position is beyond the end of the cluster's log, as after a restore from a backup. Every
             # retained event is therefore new to the client.
@@ -236,62 +254,67 @@ class QueryHandler:
         if isinstance(query, m.Follow):
             self._ready(query)  # subscribe anyway: the events themselves report the loss of the quorum
             return
-        if isinstance(query, m.AskChanges):  # a watch survives the loss of the quorum: the client repeats its query
+        if isinstance(query, m.AskChanges) and not self.requires_quorum:  # the client repeats its query
             assert query.first is not None
             self._send_message(m.Changes(query.query, query.first, told=query.told))
             return
         error = failure.value
         assert isinstance(error, errors.SubmissionError)
-        self._send_message(m.QueryFailed(query.query, kind_of(error), error.reason))
+        self._fail(query.query, error)
 
     def _ready(self, query: Any) -> None:
+        store = self._key_values.get(query.rm) if isinstance(query, _READS) else None
+        if store is None or self._paused:
+            self._answer(query, None)
+        else:
+            self._wait(query, store.reader(is_range=not isinstance(query, m.GetKeys)), self._answer)
+
+    def _answer(self, query: Any, reader: KvReader | None) -> None:
         if self._paused:
             self._due.append(query)
-        else:
-            self._answer(query)
-
-    def _answer(self, query: Any) -> None:
-        auth = self._get_auth()
-        if not auth.has_all_permissions:
-            self._answer_checked(query, auth)
             return
-        response = self._find(query)
-        if response is not None:
-            self._send_message(response)
-
-    def _find(self, query: Any) -> ToClient | None:
         try:
-            return self._answers[type(query)](query)
+            self._authorize(query)
+            response = self._read(query, reader) if isinstance(query, _READS) else self._answers[type(query)](query)
         except _BadRequest as error:
-            return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, str(error))
+            response = m.QueryFailed(query.query, FailureKind.BAD_REQUEST, str(error))
+        except errors.SubmissionError as error:
+            self._fail(query.query, error)
+            return
+        if response is not None:
+            self._respond(response)
+
+    def _respond(self, response: Any) -> None:
+        self._release(response.query)
+        self._send_message(response)
+
+    def _fail(self, query: int, error: errors.SubmissionError) -> None:
+        """Cancel a query, and report the error to the client."""
+        self._forget(query)
+        self._send_message(m.QueryFailed(query, kind_of(error), error.reason))
 
     # --- permissions ---
 
-    def _answer_checked(self, query: Any, auth: AuthContext) -> None:
-        """Check the caller's permissions, and then answer the query."""
-        self._release(query.query)
-        try:
-            check_query(self._access, auth, query, self._key_values)
-        except errors.Forbidden as error:
-            self._forbid(query.query, error)
+    def _authorize(self, query: Any) -> None:
+        """Check the caller's permissions, and monitor those that the query needs for as long as it is open.
+
+        :raises Forbidden: if a permission is missing.
+        """
+        auth = self._get_auth()
+        if auth.has_all_permissions:
             return
-        response, allowed = self._find(query), held_permission(query)
-        if response is not None:
-            self._send_message(response)
-        elif allowed is not None:
-            self._allowed[query.query] = self._access.hold(auth, *allowed, partial(self._forbid, query.query))
+        self._release(query.query)
+        check_query(self._access, auth, query, self._key_values)
+        allowed = held_permission(query)
+        if allowed is not None:
+            self._allowed[query.query] = self._access.hold(auth, *allowed, partial(self._fail, query.query))
 
     def _release(self, query: int) -> None:
         self._allowed.pop(query, _nothing)()
 
-    def _forbid(self, query: int, error: errors.Forbidden) -> None:
-        """Cancel a query, and report that the caller lacks the permission for it."""
-        self._forget(query)
-        self._send_message(m.QueryFailed(query, FailureKind.FORBIDDEN, error.reason))
-
     # --- keys and values -------------------------------------------------------------------
 
-    def _store(self, name: str) -> WatchedKv:
+    def _store(self, name: str) -> KeyValueService:
         store = self._key_values.get(name)
         if store is None:
             known = ", ".join(self._key_values) or "none"
@@ -300,11 +323,20 @@ class QueryHandler:
             )
         return store
 
-    def _get_keys(self, query: m.GetKeys) -> ToClient:
+    def _read(self, query: m.GetKeys | m.ListKeys | m.ReadSpans, reader: KvReader | None) -> ToClient:
+        store = self._store(query.rm)
+        assert reader is not None
+        if isinstance(query, m.GetKeys):
+            return self._get_keys(query, reader)
+        if isinstance(query, m.ListKeys):
+            return self._list_keys(query, reader)
+        store.require_revisions("transactions on several keys")
+        return read_spans(reader, query, self._node.applied)
+
+    def _get_keys(self, query: m.GetKeys, reader: KvReader) -> ToClient:
         if len(query.keys) > KEYS_MAX:
             raise _BadRequest(f"the query has {len(query.keys)} keys; the limit is {KEYS_MAX}, so split the query")
-        get = self._store(query.rm).kv.get
-        found = [get(key) or (b"", 0) for key in query.keys]
+        found = [reader.get(key) or (b"", 0) for key in query.keys]
         total_bytes = sum(len(value) for value, _ in found)
         if total_bytes > RESPONSE_BYTES_MAX and len(found) > 1:
             raise _BadRequest(
@@ -313,9 +345,9 @@ class QueryHandler:
             )
         return m.Values(query.query, self._node.applied, tuple(m.Value(*each) for each in found))
 
-    def _list_keys(self, query: m.ListKeys) -> ToClient:
+    def _list_keys(self, query: m.ListKeys, reader: KvReader) -> ToClient:
         count_max = min(query.limit, KEYS_MAX)
-        listed = self._store(query.rm).kv.items(query.prefix, query.after, count_max + 1)
+        listed = reader.items(query.prefix, query.after, count_max + 1)
         items: list[m.Item] = []
         remaining_bytes = RESPONSE_BYTES_MAX
         for key, value, version in listed:
@@ -326,15 +358,14 @@ class QueryHandler:
         return m.Items(query.query, self._node.applied, tuple(items), more=False)
 
     def _ask_lease(self, query: m.AskLease) -> ToClient | None:
-        pending = ask_lease(self._store(query.rm), query)
-        if isinstance(pending, m.QueryFailed):
-            return pending
-        self._barriers[query.query] = pending
-        pending.addCallbacks(self._on_lease_time, self._not_passed, (query,), errbackArgs=(query,))
+        store = self._store(query.rm)
+        if not store.has_leases:
+            raise _BadRequest(f"store {store.name} does not support leases; use the node's first key-value store")
+        store.require_revisions("leases")
+        self._wait(query, (store.keep if query.renews else store.look_up)(query.lease), self._on_lease_time)
         return None
 
-    def _on_lease_time(self, time: LeaseTime, query: m.AskLease) -> None:
-        del self._barriers[query.query]
+    def _on_lease_time(self, query: m.AskLease, time: LeaseTime) -> None:
         self._send_message(m.LeaseLeft(query.query, time.full_s, time.left_ms))
 
     # --- external resource managers ---
@@ -367,6 +398,8 @@ class QueryHandler:
 
     def _ask_outcome(self, query: m.AskOutcome) -> ToClient:
         found = self._node.outcome(query.request_id)
+        if found is None and self._lacks_quorum:  # the other nodes may have committed it
+            raise errors.NoQuorum(self._node.no_quorum_reason)
         if found is None:
             return m.Outcome(query.query, 0, 0, b"")
         if len(found.result) > RESPONSE_BYTES_MAX:
@@ -416,9 +449,6 @@ class QueryHandler:
         inactive = tuple(member["node_id"] for member in members if member["standing"] == "inactive")
         return m.Place(seq=self._node.applied + 1, epoch=next(epochs, 0), inactive=inactive)
 
-    def _needs_barrier(self, query: m.GetKeys | m.ListKeys) -> bool:
-        return query.linearizable or not self._node.serves_local_reads
-
     def _is_behind(self, query: Any) -> bool:
         """Return whether the client has seen log entries on another node that this node has not applied yet."""
         if isinstance(query, m.AskWork):
@@ -430,8 +460,6 @@ class QueryHandler:
 
     def _unfollow(self, query: m.Unfollow) -> ToClient | None:
         self._forget(query.query)
-        if query.query in self._barriers:
-            self._barriers[query.query].cancel()
         return None
 
     def _forget(self, query: int) -> None:
@@ -440,6 +468,8 @@ class QueryHandler:
         self._subscribers.pop(query, None)
         self._keys.forget(query)
         self._external.forget(query)
+        if query in self._barriers:
+            self._barriers[query][1].cancel()
 
     def _send_events(self, query: int, latest: interfaces.Event | None = None) -> None:
         """Send a subscriber the events that it has not received yet.

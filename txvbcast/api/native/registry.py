@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
-from txvbcast.api.interfaces import Event, ExternalManagerView, LeaseControl
+from txvbcast.api.interfaces import Event, ExternalManagerView
 from txvbcast.api.native.external_managers import served
-from txvbcast.api.native.kv import stores
 from txvbcast.api.native.session import ClientConnection, ClientNode, PortInfo
-from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import OPEN, Access, AuthContext, Open
 from txvbcast.wire.client_messages import Leaving, ToClient
 
@@ -20,7 +19,6 @@ class ClientConnections:
     A standby connection belongs to a client that uses another node and keeps this one open for failover.
 
     :param key_values: the key-value stores that clients may read.
-    :param leases: the lessor of the first store.
     :param later: calls a function at the end of the current reactor turn.
     :param managers: the external resource managers.
     :param access: checks permissions; by default everything is allowed.
@@ -31,9 +29,8 @@ class ClientConnections:
     def __init__(
         self,
         node: ClientNode,
-        key_values: Iterable[KeyValueManager],
+        key_values: Iterable[KeyValueService],
         facts: PortInfo,
-        leases: LeaseControl | None = None,
         later: Callable[[Callable[[], None]], None] = lambda call: call(),
         managers: Iterable[ExternalManagerView] = (),
         access: Access | None = None,
@@ -42,7 +39,7 @@ class ClientConnections:
         self.node = node
         self.access = access or Open()
         self.by_token = by_token
-        self.key_values = stores(key_values, leases, later)
+        self.key_values: Mapping[str, KeyValueService] = {store.name: store for store in key_values}
         self.served = served(managers, later)
         self.facts = facts
         self.incarnation = secrets.token_urlsafe(9)  # identifies this incarnation's sequence of event IDs

@@ -15,9 +15,9 @@ import msgspec
 
 from txvbcast.api.interfaces import EventSource
 from txvbcast.api.native.external_managers import ExternalManagerHost
-from txvbcast.api.native.kv import WatchedKv
 from txvbcast.api.native.queries import QueryHandler, QueryNode, kind_of
 from txvbcast.errors import Forbidden, SubmissionError
+from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, AuthContext, Unauthenticated
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
 from txvbcast.wire.client_messages import (
@@ -107,7 +107,7 @@ class ConnectionRegistry(Protocol):
     node: ClientNode
     access: Access
     by_token: Callable[[str, str], AuthContext]
-    key_values: Mapping[str, WatchedKv]
+    key_values: Mapping[str, KeyValueService]
     served: Mapping[str, ExternalManagerHost]
     facts: PortInfo
     incarnation: str
@@ -304,6 +304,7 @@ class ClientConnection:
         if rejection:
             self.reject(rejection, should_log=not hello.standby)
             return
+        self.queries.requires_quorum = hello.require_quorum
         self.session, self.program = hello.session, hello.program[:_QUOTED_CHARS_MAX]
         facts = self._connections.facts
         serving, passes_on = self._connections.usable()
@@ -398,7 +399,7 @@ class ClientConnection:
         found = []
         for offset, payload in enumerate(message.payloads):
             try:
-                check_transaction(access, auth, payload, None if store is None else store.keys_of)
+                check_transaction(access, auth, payload, None if store is None else store.lease_keys)
                 found.append(offset)
             except Forbidden as error:
                 self.send(Failed(message.batch, (offset,), FailureKind.FORBIDDEN, error.reason))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from twisted.internet.defer import CancelledError
 from twisted.trial import unittest
 
-from txvbcast.api.etcd.batcher import CommandBatcher
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.errors import Overloaded
+from txvbcast.kv.batcher import CommandBatcher
 from txvbcast.wire.messages import Label
 
 

@@ -1,0 +1,101 @@
+"""The watch engine: large backlogs, large revisions, fairness, and reads that are held back."""
+
+from __future__ import annotations
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.api.fake_node import FakeNode
+from txvbcast.kv import watch_cursor, watches
+from txvbcast.kv.watch_cursor import ENTRY, REVISION, Batch, Cursor, Unit
+from txvbcast.kv.watches import Watch, Watches
+from txvbcast.wire.key_range import with_prefix
+from txvbcast.wire.kv import put_payload
+from txvbcast.wire.kv_operations import DeleteRangeOp, encode_command
+
+
+class Sink:
+    """Records the names of the delivered events, and the gap if there is one."""
+
+    watch: Watch
+    is_full = False
+
+    def __init__(self) -> None:
+        self.received: list[str | int] = []
+
+    def on_batch(self, batch: Batch) -> None:
+        self.received += [event.name for event in batch.events]
+
+    def on_compacted(self, oldest: int) -> None:
+        self.received.append(oldest)
+
+
+class WatchesTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.patch(watch_cursor, "CHANGES_AT_ONCE", 5)
+        self.patch(watches, "EVENTS_PER_TURN", 10)
+        self.node, self.clock = FakeNode(), Clock()
+        self.node.begin_revisions()
+        self.held: list[Deferred[None]] | None = None
+        self.watches = Watches(self.node.kv, self.clock, self.readable)
+        self.names = [f"k{number:02}" for number in range(40)]
+        for name in self.names:
+            self.node.submit("kv", put_payload(name, b""))
+
+    def readable(self) -> Deferred[None]:
+        if self.held is None:
+            return succeed(None)
+        self.held.append(Deferred())
+        return self.held[-1]
+
+    def watch(self, prefix: bytes, unit: Unit = REVISION, first: int = 0) -> Sink:
+        sink = Sink()
+        sink.watch = self.watches.add(with_prefix(prefix), Cursor(unit, first or self.watches.upcoming(unit)), sink)
+        self.watches.start(sink.watch)
+        return sink
+
+    def delete_all(self) -> None:
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"k", None)))
+
+    def test_large_revision_is_dispatched_over_several_turns_before_later_events(self) -> None:
+        sinks = [self.watch(prefix, unit) for unit in (REVISION, ENTRY) for prefix in (b"k", b"k39", b"x")]
+        self.delete_all()
+        self.node.submit("kv", put_payload("k39", b""))
+        self.assertEqual([sink.received for sink in sinks], [[]] * 6)
+        self.clock.advance(0)
+        self.assertEqual([sink.received for sink in sinks], [[*self.names, "k39"], ["k39", "k39"], []] * 2)
+
+    def test_progress_does_not_pass_events_that_are_not_dispatched_yet(self) -> None:
+        sink, calls = self.watch(b"k39", ENTRY), []
+        self.delete_all()
+        self.watches.when_current(lambda: calls.append(self.watches.is_current))
+        self.assertEqual((self.watches.is_current, self.watches.delivered_seq(sink.watch), calls), (False, 41, []))
+        self.clock.advance(0)
+        self.assertEqual((self.watches.delivered_seq(sink.watch), calls), (42, [True]))
+
+    def test_many_lagging_watches_share_one_limit_per_turn(self) -> None:
+        sinks = [self.watch(b"k", first=2) for _ in range(10)]
+        self.held = []
+        self.clock.advance(0)
+        self.held.pop().callback(None)
+        self.assertEqual([len(sink.received) for sink in sinks], [10, 10] + [5] * 8)
+        self.held = None
+        self.clock.advance(0)
+        self.assertEqual([sink.received for sink in sinks], [self.names] * 10)
+
+    def test_history_is_not_read_until_the_store_is_readable(self) -> None:
+        self.held = []
+        sink = self.watch(b"k00", first=2)
+        self.assertEqual(sink.received, [])
+        self.held.pop().callback(None)
+        self.assertEqual(sink.received, ["k00"])
+
+    def test_next_change_fires_once_and_leaves_nothing_behind(self) -> None:
+        changed = self.watches.next_change([with_prefix(b"k00"), with_prefix(b"k01")])
+        self.node.submit("kv", put_payload("other", b""))
+        self.assertNoResult(changed)
+        self.delete_all()
+        self.clock.advance(0)
+        self.successResultOf(changed)
+        self.assertEqual((len(self.watches), self.clock.getDelayedCalls()), (0, []))

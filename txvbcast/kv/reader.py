@@ -1,0 +1,145 @@
+"""Read access to a key-value store: current keys, past revisions, and the results of transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+import attrs
+
+from txvbcast.errors import Aborted, OutcomeUnknown
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.wire.key_names import name_of
+from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Step, TxnCommand, why
+from txvbcast.wire.kv_values import KeyEvent, StoredValue
+
+#: Limits for one page of keys. Further keys are omitted, and the result says that there are more.
+KEYS_MAX: Final = 1000
+VALUES_BYTES_MAX: Final = 4 << 20
+
+#: A key's name in the store, and its stored value.
+Row = tuple[str, StoredValue]
+
+
+class CommandFailed(Aborted):
+    """The store rejected a command or a read, and nothing was changed.
+
+    :ivar seq: the log entry that holds the command, or 0 for a read.
+    """
+
+    def __init__(self, failure: CommandFailure, seq: int = 0) -> None:
+        super().__init__(why(failure))
+        self.failure = failure
+        self.seq = seq
+
+
+@attrs.frozen
+class OpResult:
+    """The result of one executed operation of a transaction.
+
+    :ivar count: the number of keys that it changed.
+    :ivar keys: the keys that it read, or None if the key history no longer reaches back to the transaction.
+    :ivar has_more: whether the range had more keys than were returned.
+    """
+
+    step: Step
+    count: int
+    keys: Sequence[Row] | None = ()
+    has_more: bool = False
+
+
+@attrs.frozen
+class KvReader:
+    """The read operations of a store. :meth:`txvbcast.kv.service.KeyValueService.reader` provides it.
+
+    Use it only until you yield to the reactor. The key iterators that it returns are unaffected by later writes, and
+    may be consumed at any time.
+    """
+
+    _kv: KeyValueManager
+
+    @property
+    def revision(self) -> int:
+        """The store's current revision."""
+        return self._kv.store.revision
+
+    def get(self, key: str) -> tuple[bytes, int] | None:
+        """Return the value and version of a text key, or None if it does not exist."""
+        return self._kv.get(key)
+
+    def items(self, prefix: str, after: str = "", count_max: int | None = None) -> Iterator[tuple[str, bytes, int]]:
+        """Return the key, value and version of the text keys that start with ``prefix`` and sort after ``after``."""
+        return self._kv.items(prefix, after, count_max)
+
+    def row(self, key: bytes) -> StoredValue | None:
+        """Return a key's value and metadata, or None if it does not exist."""
+        return self._kv.store.values.get(name_of(key))
+
+    def lease_ids(self) -> Sequence[int]:
+        """Return the IDs of all leases."""
+        return tuple(self._kv.store.held)
+
+    def lease_keys(self, lease: int) -> Collection[str]:
+        """Return the names of the keys that are attached to a lease."""
+        return self._kv.keys_of(lease)
+
+    def evaluate(self, transaction: TxnCommand) -> CommandResult:
+        """Evaluate a read-only transaction."""
+        return self._kv.evaluate(transaction)
+
+    def range(self, key: bytes, end: bytes | None, revision: int = 0) -> Iterator[Row]:
+        """Return the keys from ``key`` up to but excluding ``end``, at ``revision`` if that is positive.
+
+        :raises CommandFailed: the revision is in the future or has been compacted.
+        """
+        store = self._kv.store
+        if revision <= 0:
+            return store.between(key, end)
+        if revision > store.revision:
+            raise CommandFailed(CommandFailure.IN_FUTURE)
+        if revision < store.compacted:
+            raise CommandFailed(CommandFailure.COMPACTED)
+        return store.between(key, end, store.history.position_after(revision))
+
+    def range_at(self, key: bytes, end: bytes | None, position: int, revision: int = 0) -> Iterator[Row]:
+        """Return the keys that a transaction read at a history position, at ``revision`` if that is positive.
+
+        :raises OutcomeUnknown: the key history no longer contains the position.
+        """
+        self._check_retained(position)
+        if revision > 0:
+            position = min(position, self._kv.store.history.position_after(revision))
+        return self._kv.store.between(key, end, position)
+
+    def events(self, position: int, count: int) -> Iterator[KeyEvent]:
+        """Return the ``count`` key events that a command caused at a history position.
+
+        :raises OutcomeUnknown: the key history no longer contains the position.
+        """
+        self._check_retained(position)
+        return islice(self._kv.store.history.since(position), count)
+
+    def page(self, key: bytes, end: bytes | None, position: int | None) -> tuple[Sequence[Row] | None, bool]:
+        """Return the first keys of a range as of a history position, and whether there are more.
+
+        The keys are None if that position has been dropped from the history.
+        """
+        if position is not None and position < self._kv.store.history.begin:
+            return None, False
+        found = self._kv.store.between(key, end, position)
+        return list(_first(found)), next(found, None) is not None
+
+    def _check_retained(self, position: int) -> None:
+        if position < self._kv.store.history.begin:
+            raise OutcomeUnknown("the command's results are no longer in the key history")
+
+
+def _first(found: Iterable[Row]) -> Iterator[Row]:
+    """Yield the keys in ``found`` until a page's count or size limit is reached."""
+    size_bytes = 0
+    for count, (name, value) in enumerate(found, start=1):
+        yield name, value
+        size_bytes += len(value.value)
+        if count == KEYS_MAX or size_bytes >= VALUES_BYTES_MAX:
+            return
