@@ -90,7 +90,8 @@ class CliCase(unittest.TestCase):
     def setUp(self) -> None:
         self.node = FakeNode()
         limits = HttpLimits(payload_bytes_max=4096)
-        http = HttpApi(self.node, 1, reactor, self.node.service(reactor), limits=limits)
+        self.keys_service = self.node.service(reactor)
+        http = HttpApi(self.node, 1, reactor, self.keys_service, limits=limits)
         self.url = f"http://127.0.0.1:{self.listen(http.site)}"
         self.addCleanup(http.close)
 

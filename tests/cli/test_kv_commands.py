@@ -64,6 +64,7 @@ class WatchTests(KeyCase):
             (b"id: 7\n\n", "the node is shutting down; resume with --from 8 on any node"),
             (b"id: 7\n\nid: 8\nevent: ch", "; resume with --from 8 on any node"),
             (b"", "the node is shutting down\n"),
+            ("no master; resume with --from 8",),
         ):
             code, _, error = await self.run_here("kv", "watch", node=self.canned(head + events))
             self.assertEqual((code, says in error), (3, True), error)
@@ -265,7 +266,7 @@ class LockTests(KeyCase):
         waiting = []
         for count in (2, 3):
             waiting.append(self.start("kv", "lock", "--json", "backup", *self.SHOW))
-            await until(lambda count=count: len(self.keys()) == count and len(self.node.kv._listeners) == count - 1)
+            await until(lambda count=count: len(self.keys()) == count and len(self.keys_service.watches) == count - 1)
         await self.end(first)
         tokens = []
         for child in waiting:

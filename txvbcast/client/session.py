@@ -77,7 +77,9 @@ class Session:
     def _begin(self, name: str, cluster_id: str, targets: DialTargets) -> None:
         self.name = name
         self._out: list[Effect] = []
-        hello = wire.ClientHello(VERSION, VERSION, name, self._program, cluster_id, token=self._token)
+        hello = wire.ClientHello(
+            VERSION, VERSION, name, self._program, cluster_id, token=self._token, require_quorum=True
+        )
         self._links = LinkPool(targets, hello, self._silence_timeout_s, self._out)
         self._transactions = Transactions(name, *self._limits, self._out)
         self._queries = Queries(self._out)

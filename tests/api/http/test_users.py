@@ -16,6 +16,7 @@ from tests.api.native.test_protocol import FACTS, HELLO, submit
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.native.permissions import REQUIREMENTS
+from txvbcast.api.native.queries import _READS
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, AuthContext, Trust
@@ -331,7 +332,7 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
 
     def test_each_role_allows_exactly_its_queries(self) -> None:
         self.assertEqual({type(query) for query in QUERIES}, set(REQUIREMENTS))
-        self.assertEqual(set(REQUIREMENTS), set(self.connection.queries._answers))
+        self.assertEqual(set(REQUIREMENTS), {*self.connection.queries._answers, *_READS})
         self.assertEqual(self.failures(QUERIES), set(REQUIREMENTS) - {m.Unfollow})
         of_keys = {m.GetKeys, m.ListKeys, m.ReadSpans, m.AskChanges, m.AskLease}
         serving = {m.AskWork, m.CastVotes}

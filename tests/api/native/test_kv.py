@@ -6,7 +6,7 @@ import msgspec
 from twisted.internet.task import Clock
 
 from tests.api.fake_node import FakeNode
-from tests.api.native.test_protocol import Client, ClientCase
+from tests.api.native.test_protocol import HELLO, Client, ClientCase
 from tests.kv.snapshots import install_snapshot
 from txvbcast.api.native import kv
 from txvbcast.client import HistoryCompacted
@@ -258,7 +258,7 @@ class NoQuorumTests(KeyCase):
 
     async def client(self, require_quorum: bool) -> Client:
         self.node.holding, self.node.leases.holding = [], True
-        return await self.welcomed(require_quorum=require_quorum)
+        return await self.welcomed(msgspec.structs.replace(HELLO, require_quorum=require_quorum))
 
     async def assert_all_failed(self, client: Client) -> None:
         client.say(m.Ping(9))
