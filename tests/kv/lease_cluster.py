@@ -106,7 +106,8 @@ class Node:
         cluster, replica = self.cluster, self.replica
         if replica.journal.promised != cluster.epoch:
             replica.journal.promised, replica.master = cluster.epoch, epochs.master_of(cluster.epoch)
-            term = SimpleNamespace(epoch=cluster.epoch, opened=True, paused="", follows=cluster.follows)
+            term = SimpleNamespace(epoch=cluster.epoch, opened=True, paused="")
+            replica.mastership = SimpleNamespace(core=SimpleNamespace(follows=cluster.follows))
             replica.term = term if replica.master == self.node_id else None
             self.emit_event("mastership", "", {})
             self.callLater(0.0, self.on_commit, 0)

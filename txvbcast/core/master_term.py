@@ -42,7 +42,6 @@ class MasterTerm:
     :ivar opened: whether a majority of the voters (or all bootstrap members) has stored the log up to ``start_last``.
     :ivar paused: the reason why ordering is suspended, or an empty string.
     :ivar sticky: whether an operator chose this master, which disables automatic handback.
-    :ivar follows: the epoch of the log that this master adopted. No epoch between that one and this was ever opened.
     :ivar at_commit: (seq, node id or ``ALL_MEMBERS``) pairs to notify when that seq is committed.
     :ivar at_everywhere: such pairs to notify when that seq is fully replicated.
     :ivar to_notify: the members to notify at the end of this reactor turn.
@@ -56,7 +55,6 @@ class MasterTerm:
     bootstrap_members: set[int] = attrs.field(factory=set)
     founding: MembersEntry | None = None
     sticky: bool = False
-    follows: int = 0
     opened: bool = False
     paused: str = ""
     everywhere: int = 0

@@ -96,6 +96,8 @@ class MastershipCore:
     :ivar granted: the epoch that this process last granted, and the id of the candidate's process. A node whose disk
         was rolled back may claim the same epoch twice.
     :ivar lost_by: (log_epoch, stored) of the most up-to-date log in an election that this node could not win.
+    :ivar follows: the epoch of the log that this node adopted when it last became the master. No epoch between that one
+        and its own was ever opened.
     """
 
     context: ReplicaContext
@@ -106,6 +108,7 @@ class MastershipCore:
     highest_seen: int = 0
     granted: tuple[int, int] | None = None
     lost_by: tuple[int, int] = (0, 0)
+    follows: int = 0
     nonce: int = 0
     probing: Probing | None = None
     candidacy: Candidacy | None = None
@@ -206,6 +209,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         if candidacy.sticky:
             core.context.reach(CoverageProbe.STICKY_TERM_BEGUN)
         core.enter("starting", f"a quorum granted epoch {epochs.text(candidacy.epoch)}")
+        core.follows = max(grant.log_epoch for grant in candidacy.grants.values())
         core.term = MasterTerm(
             core.context,
             core.journal,
@@ -214,7 +218,6 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
             set(candidacy.bootstrap_members),
             core.journal.founding,
             candidacy.sticky,
-            follows=max(grant.log_epoch for grant in candidacy.grants.values()),
         )
         core.context.send_others(core.term.start_message())
         core.context.signal(TermBegun(candidacy.epoch))

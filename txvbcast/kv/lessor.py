@@ -267,7 +267,7 @@ class Lessor:
         """Use the previous master's deadlines, or keep them if this node is about to start timing leases."""
         if state is not None:
             for message in self._carried:
-                if message.epoch == state.master_term.follows:
+                if message.epoch == self._node.replica.mastership.core.follows:
                     state.term.carry_over(message)
         if state is not None or master_of(self._node.replica.journal.promised) != self._node_id:
             self._carried.clear()

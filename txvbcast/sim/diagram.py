@@ -59,7 +59,7 @@ FAMILIES = {
     "absence": ("#d96b0b", range(50, 60)),
     "heartbeats": ("#b9bec4", range(60, 62)),
     "reads": ("#3c8c99", range(62, 70)),
-    "leases": ("#b8860b", range(70, 72)),
+    "leases": ("#b8860b", range(70, 73)),
 }
 _FAMILY_OF = {
     type_: name

@@ -44,8 +44,8 @@ _DURATIONS = frozenset({"leeway_s", "timeout_s"})
 _EXACT = frozenset({"masterless_since_s", "ends_s", "quiet_since_s"})
 #: Fields that never change during a replica's lifetime.
 _CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s"})
-#: Fields that are only diagnostic, or that matter only under overload.
-_UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s"})
+#: Fields that are only diagnostic, that the core never reads, or that matter only under overload.
+_UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s", "follows"})
 #: Dictionaries whose order matters.
 _ORDERED = frozenset({"queued", "grants"})
 _PLAIN: frozenset[type] = frozenset({int, str, bool, bytes, type(None)})
