@@ -12,7 +12,7 @@ from txvbcast.config import CHANGE_KINDS, ProtocolConfig
 from txvbcast.core.absence_stats import predictions
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.errors import Committed, SubmissionError, Unsafe
-from txvbcast.interfaces import Clearance, Tx
+from txvbcast.interfaces import Clearance, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers.users import UsersManager
@@ -23,9 +23,12 @@ from txvbcast.node.submissions import OutcomeSink
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.labels import requests
-from txvbcast.wire.messages import MEMBERS_LEVEL, USERS_LEVEL, ChangeMember, Label, LeaseTime, Mode
+from txvbcast.wire.kv_limits import StoreLimits
+from txvbcast.wire.labels import INTERNAL_PREFIX, requests
+from txvbcast.wire.messages import KV_LIMITS_LEVEL, MEMBERS_LEVEL, USERS_LEVEL, ChangeMember, Label, LeaseTime, Mode
 from txvbcast.wire.users import USERS_MANAGER
+
+INTERNAL_KV = INTERNAL_PREFIX + "kv"
 
 
 @attrs.define(eq=False)
@@ -221,7 +224,7 @@ class FakeNode:
         request_id: str | None = None,
     ) -> Deferred[Committed]:
         self.asked.append((rm, payload, mode, timeout_s, request_id))
-        if rm not in ("kv", "echo", USERS_MANAGER):
+        if rm not in ("kv", "echo", USERS_MANAGER, INTERNAL_KV):
             raise ValueError(f"there is no resource manager {rm!r}; expected one of echo, kv")
         failing = self._failing()
         if failing is not None:
@@ -230,11 +233,21 @@ class FakeNode:
             return succeed(self.outcomes[request_id])
         self.applied += 1
         tx = Tx(rm, payload, mode, "1.1.1", 0, self.applied, request_id)
-        handlers = {"kv": self.kv.commit, USERS_MANAGER: self.accounts.commit}
+        handlers = {"kv": self.kv.commit, USERS_MANAGER: self.accounts.commit, INTERNAL_KV: self._commit_internal}
         committed = Committed(self.applied, 0, handlers[rm](tx) if rm in handlers else payload)
         if request_id is not None:
             self.outcomes[request_id] = committed
         return succeed(committed)
+
+    def _commit_internal(self, tx: Tx) -> bytes:
+        return self.kv.commit_many(Run(tx.rm, tx.mode, tx.flight, tx.seq, (0,), (tx.payload,), ()))[0]
+
+    def fill_store(self) -> None:
+        """Give the store a quota of 5 bytes, and exceed it with the key ``full``, whose value has 6 bytes."""
+        self.applied += 1
+        self.kv.on_level(KV_LIMITS_LEVEL, self.applied)
+        self.kv.store.set_limits(StoreLimits(quota_bytes=5))
+        self.submit("kv", put_payload("full", "123456"))
 
     def submit_validated(
         self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink

@@ -9,22 +9,36 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
+import attrs
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from tests.tiers import extended
 from txvbcast.cli.init import init
-from txvbcast.cli.init_files import DEFAULT_PORT, NODES_MAX, write_cluster
+from txvbcast.cli.init_files import (
+    DEFAULT_PORT,
+    NODES_MAX,
+    ClusterSpec,
+    MemberSpec,
+    NodeSpec,
+    write_cluster,
+    write_nodes,
+)
+from txvbcast.cli.init_join import _kv_limits
 from txvbcast.cli.unit import package_unit
 from txvbcast.config import Address, Config, KvConfig
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import CredentialFiles
 from txvbcast.security.credentials import load as read
 from txvbcast.security.identity import NodeIdentity
+from txvbcast.wire.kv_limits import StoreLimits
+from txvbcast.wire.messages import LEVEL
 
 
 class WriteTests(unittest.TestCase):
@@ -102,6 +116,18 @@ class WriteTests(unittest.TestCase):
 
     def test_new_cluster_has_a_quota_of_2_gib(self) -> None:
         self.assertEqual({config.kv for config in self.write()}, {KvConfig(quota_bytes=2 << 30)})
+
+    def test_joining_node_copies_the_limits_of_the_cluster(self) -> None:
+        for number, limits in enumerate((KvConfig(), KvConfig(8 << 30, 5, 1000), KvConfig(history_changes=5)), 1):
+            kv = KeyValueManager()
+            kv.on_level(LEVEL, 1)
+            kv.store.set_limits(StoreLimits(*attrs.astuple(limits)))
+            api = mock.Mock(**{"get.return_value.to_json.return_value": {"kv_stores": [kv.to_json()]}})
+            node = NodeSpec(number, "127.0.0.1", DEFAULT_PORT, False)
+            members = [MemberSpec(number, node.name, node.address(0))]
+            cluster = ClusterSpec("rack", "6f1e", members, "plain", kv=_kv_limits(api))
+            (path,) = write_nodes(self.directory, [node], cluster, False, None)
+            self.assertEqual(load(path).kv, limits)
 
     def test_shown_estimates_can_be_used(self) -> None:
         self.write()

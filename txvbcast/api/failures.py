@@ -28,6 +28,7 @@ _REPORTS: Final[Mapping[CommandFailure, Report]] = {
     CommandFailure.LEASE_EXISTS: Report("aborted", Code.FAILED_PRECONDITION, "lease already exists"),
     CommandFailure.COMPACTED: Report("aborted", Code.OUT_OF_RANGE, "mvcc: required revision has been compacted"),
     CommandFailure.IN_FUTURE: Report("aborted", Code.OUT_OF_RANGE, "mvcc: required revision is a future revision"),
+    CommandFailure.NO_SPACE: Report("no-space", Code.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"),
 }
 
 

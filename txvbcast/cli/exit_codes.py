@@ -34,6 +34,7 @@ CODES: dict[str, ExitCode] = {
     "not-found": ExitCode.REFUSED,
     "method-not-allowed": ExitCode.REFUSED,
     "aborted": ExitCode.REFUSED,
+    "no-space": ExitCode.REFUSED,
     "too-large": ExitCode.USAGE,
     "overloaded": ExitCode.REFUSED,
     "no-quorum": ExitCode.UNREACHABLE,

@@ -14,8 +14,11 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
 from txvbcast.kv.watches import Watches
 from txvbcast.wire.kv import KvResult, decode_result
+from txvbcast.wire.kv_limits import APPLIED, Alarm, SetAlarm, encode_internal
 from txvbcast.wire.kv_operations import (
+    NO_SPACE_RESULT,
     Command,
+    CommandFailure,
     CommandResult,
     RangeOp,
     TxnCommand,
@@ -23,6 +26,7 @@ from txvbcast.wire.kv_operations import (
     encode_command,
     not_yet,
 )
+from txvbcast.wire.labels import INTERNAL_PREFIX
 from txvbcast.wire.messages import LeaseTime, Mode
 
 #: How long a request that has no timeout of its own waits for a master and a quorum.
@@ -186,7 +190,7 @@ class KeyValueService:
     ) -> tuple[Committed, KvResult]:
         """Submit an encoded put or delete of one key, as :meth:`submit` does. The result reports a version mismatch."""
         committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id)
-        return committed, _decoded(decode_result, committed)
+        return committed, _decoded(decode_result, check_space(committed))
 
     async def _catch_up(self, result: CommandResult, timeout_s: float) -> None:
         """Wait until this node has applied a command. It may not have if it forwarded the command to another node."""
@@ -195,6 +199,37 @@ class KeyValueService:
                 await self._node.read_barrier(timeout_s)
             except NoQuorum as error:
                 raise OutcomeUnknown(f"the command was committed, but its results cannot be read: {error}") from error
+
+    # --- size and alarms ---
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the store's current keys and values."""
+        return self._kv.store.size_bytes
+
+    @property
+    def quota_bytes(self) -> int:
+        """The store's quota, or 0 if it has none."""
+        return self._kv.store.limits.current.quota_bytes
+
+    @property
+    def alarms(self) -> Sequence[Alarm]:
+        """The store's alarms, as of the last entry that this node has applied."""
+        return self._kv.store.alarms
+
+    @property
+    def has_alarms(self) -> bool:
+        """Whether the cluster's feature level lets clients raise alarms."""
+        return self._kv.store.has_kv_limits
+
+    async def set_alarm(self, alarm: Alarm, is_raised: bool) -> bool:
+        """Raise or clear an alarm on all nodes. Return False if too many are raised, or if there is nothing to clear.
+
+        Call this only if :attr:`has_alarms`, because earlier versions do not know the store's internal name.
+        """
+        payload = encode_internal(SetAlarm(alarm, is_raised))
+        committed = await self._node.submit(INTERNAL_PREFIX + self.name, payload, Mode.BROADCAST, REQUEST_S, None)
+        return committed.result == APPLIED
 
     # --- leases ---
 
@@ -249,6 +284,16 @@ def checked(result: CommandResult, seq: int = 0) -> CommandResult:
     if result.failure:
         raise CommandFailed(result.failure, seq)
     return result
+
+
+def check_space(committed: Committed) -> Committed:
+    """Return a committed transaction, unless a key-value store rejected it for lack of space.
+
+    :raises CommandFailed: it was rejected.
+    """
+    if committed.result == NO_SPACE_RESULT:
+        raise CommandFailed(CommandFailure.NO_SPACE, committed.seq)
+    return committed
 
 
 def _decoded(decode: Callable[[bytes], T], committed: Committed) -> T:

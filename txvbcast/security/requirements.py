@@ -50,6 +50,7 @@ TRANSACTION: Final = Requirement(
 )
 KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check)
 ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.description}", ANY.check)
+ALARM: Final = Requirement(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
 OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
 OWN_PASSWORD: Final = Requirement(
     f"{ADMIN.description}; to change your own password, the current password is enough", NOTHING.check

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -13,8 +13,9 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.api.etcd.backend import TIMED_OUT, Backend, etcd_errors
 from txvbcast.api.etcd.convert import key_value
-from txvbcast.api.etcd.proto.enums import AlarmAction, ServingStatus
+from txvbcast.api.etcd.proto.enums import AlarmAction, AlarmType, ServingStatus
 from txvbcast.api.etcd.proto.messages import (
+    AlarmMember,
     AlarmResponse,
     DefragmentResponse,
     HashKVResponse,
@@ -31,6 +32,8 @@ from txvbcast.api.grpc.calls import CallError, Code, Method, UnaryHandler
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.security.access import OPEN
+from txvbcast.wire.kv_limits import Alarm, AlarmKind
+from txvbcast.wire.kv_operations import not_yet
 from txvbcast.wire.messages import Role
 
 #: The etcd version reported to clients, which use it to decide which features are available.
@@ -39,6 +42,16 @@ VERSION: Final = "3.4.31"
 BY_VBCAST: Final = "etcdserver: members are changed with 'vbcast members'"
 NOT_LEADER: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
 BAD_TARGET: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+TOO_MANY_ALARMS: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms are raised")
+NO_ALARMS_YET: Final = CallError(Code.FAILED_PRECONDITION, f"etcdserver: {not_yet('alarms')}")
+
+_ALARM_KINDS: Final = {int(AlarmType[kind.value]): kind for kind in AlarmKind}
+
+
+def _alarm_response(alarms: Iterable[Alarm]) -> Any:
+    return AlarmResponse(
+        alarms=[AlarmMember(memberID=each.member, alarm=AlarmType[each.kind.value]) for each in alarms]
+    )
 
 
 def _reject(error: CallError, request: Any, caller: CallInfo) -> Any:
@@ -93,9 +106,12 @@ class ClusterService:
     # --- maintenance ------------------------------------------------------------------------------
 
     def status(self, request: Any, caller: CallInfo) -> Any:
-        """Report the node's commit and apply progress, its snapshot size and the current master."""
+        """Report the node's commit and apply progress, the store's size and alarms, and the current master."""
         replica, node = self._node.driver.replica, self._node
-        size = node.driver.status()["state_on_disk"]["size_bytes"]
+        size = max(1, node.kv.size_bytes)  # etcdctl 3.6 divides by it
+        errors = [] if replica.master else ["etcdserver: no leader"]
+        errors += [f"memberID:{alarm.member} alarm:{alarm.kind.value} " for alarm in node.kv.alarms]
+        members = replica.journal.table.members
         return StatusResponse(
             header=node.header(),
             version=VERSION,
@@ -105,14 +121,29 @@ class ClusterService:
             raftIndex=replica.journal.committed,
             raftTerm=node.epoch,
             raftAppliedIndex=replica.journal.applied,
-            errors=[] if replica.master else ["etcdserver: no leader"],
+            errors=errors,
+            isLearner=any(each.node_id == node.node_id and each.role is Role.LEARNER for each in members),
+            dbSizeQuota=node.kv.quota_bytes,
         )
 
-    def alarms(self, request: Any, caller: CallInfo) -> Any:
-        """Return an empty alarm list. Clients cannot raise alarms."""
+    async def alarms(self, request: Any, caller: CallInfo) -> Any:
+        """List the alarms, or raise or clear one and return it."""
         if request.action not in tuple(map(int, AlarmAction)):
             raise CallError(Code.UNKNOWN, "etcdserver: unknown alarm action")
-        return AlarmResponse()
+        kv, kind = self._node.kv, _ALARM_KINDS.get(request.alarm)
+        await self._node.read_barrier()
+        if request.action == AlarmAction.GET:
+            return _alarm_response(each for each in kv.alarms if request.alarm == AlarmType.NONE or each.kind is kind)
+        if kind is None:
+            return AlarmResponse()
+        if not kv.has_alarms:
+            raise NO_ALARMS_YET
+        alarm, is_raised = Alarm(kind, request.memberID), request.action == AlarmAction.ACTIVATE
+        with etcd_errors():
+            is_applied = await kv.set_alarm(alarm, is_raised)
+        if is_raised and not is_applied:
+            raise TOO_MANY_ALARMS
+        return _alarm_response([alarm] if is_applied else [])
 
     def defragment(self, request: Any, caller: CallInfo) -> Any:
         """Do nothing: freed space is reused without defragmentation."""
@@ -126,8 +157,9 @@ class ClusterService:
     async def hash_keys(self, request: Any, caller: CallInfo) -> Any:
         """Return a checksum of all keys and values at a revision."""
         header, checksum = await self._checksum(request.revision)
+        revision = request.revision if request.revision > 0 else header.revision
         compacted = max(0, self._node.kv.compacted_at)
-        return HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
+        return HashKVResponse(header=header, hash=checksum, compact_revision=compacted, hash_revision=revision)
 
     async def _checksum(self, revision: int) -> tuple[Any, int]:
         """Compute a checksum of all keys at a revision.

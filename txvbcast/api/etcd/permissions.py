@@ -10,6 +10,7 @@ import attrs
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import end_of
+from txvbcast.api.etcd.proto.enums import AlarmAction
 from txvbcast.api.etcd.validation import check_delete, check_put, check_range, check_txn
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamHandler, StreamReceiver, invalid
 from txvbcast.api.listeners.caller import CallInfo
@@ -179,6 +180,11 @@ def _role(node: Backend, auth: AuthContext, request: Any) -> None:
         node.access.check(auth, Action.ADMIN)
 
 
+def _alarm(node: Backend, auth: AuthContext, request: Any) -> None:
+    if request.action != AlarmAction.GET:
+        node.access.check(auth, Action.OPERATE)
+
+
 _CHECKS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = {
     "/etcdserverpb.KV/Range": _read,
     "/etcdserverpb.KV/Put": _put,
@@ -186,6 +192,7 @@ _CHECKS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = {
     "/etcdserverpb.KV/Txn": _transact,
     "/etcdserverpb.Lease/LeaseRevoke": _revoke,
     "/etcdserverpb.Lease/LeaseTimeToLive": _look_up,
+    "/etcdserverpb.Maintenance/Alarm": _alarm,
     "/etcdserverpb.Auth/UserGet": _user,
     "/etcdserverpb.Auth/RoleGet": _role,
     "/v3lockpb.Lock/Lock": _enter,

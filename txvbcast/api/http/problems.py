@@ -12,7 +12,7 @@ from txvbcast.kv.reader import CommandFailed
 TYPE_PREFIX = "urn:txvbcast:error:"
 
 #: The HTTP status and title of each error kind.  An unknown outcome is 504, as from a gateway that forwarded a request
-#: and received no response.
+#: and received no response. Lack of space is not 507, because clients take an unknown 5xx for an unknown outcome.
 KINDS: dict[str, tuple[int, str]] = {
     "bad-request": (400, "Invalid request"),
     "unauthenticated": (401, "Authentication required"),
@@ -20,6 +20,7 @@ KINDS: dict[str, tuple[int, str]] = {
     "not-found": (404, "Not found"),
     "method-not-allowed": (405, "Method not allowed"),
     "aborted": (409, "Aborted; the request did not and will not take effect"),
+    "no-space": (409, "No space in the key-value store; the request had no effect"),
     "too-large": (413, "Request too large"),
     "overloaded": (429, "Overloaded; the request had no effect, retry later"),
     "internal-error": (500, "Internal error; see the node's log"),

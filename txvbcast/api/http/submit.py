@@ -12,7 +12,7 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
-from txvbcast.kv.service import RequestIdReused
+from txvbcast.kv.service import RequestIdReused, check_space
 from txvbcast.wire.messages import Mode
 
 #: The query parameters of a request that changes the key-value store.
@@ -33,7 +33,7 @@ class Submitter:
     ) -> Committed:
         """Submit a transaction and wait for it to commit. ``field`` and the errors are as for :meth:`guard`."""
         with self.guard(payload, request_id, field):
-            return await self.node.submit(rm, payload, mode, timeout_s, request_id)
+            return check_space(await self.node.submit(rm, payload, mode, timeout_s, request_id))
 
     async def submit_to_store(
         self,

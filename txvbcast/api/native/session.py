@@ -8,6 +8,7 @@ transactions to the driver in batches, and :class:`SubmitSink` receives their re
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Final, Protocol
 
 import attrs
@@ -16,7 +17,7 @@ import msgspec
 from txvbcast.api.interfaces import EventSource
 from txvbcast.api.native.external_managers import ExternalManagerHost
 from txvbcast.api.native.queries import QueryHandler, QueryNode, kind_of
-from txvbcast.errors import Forbidden, SubmissionError
+from txvbcast.errors import Aborted, Forbidden, SubmissionError
 from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, AuthContext, Unauthenticated
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
@@ -38,6 +39,7 @@ from txvbcast.wire.client_messages import (
     Unfollow,
     Welcome,
 )
+from txvbcast.wire.kv_operations import NO_SPACE_REASON, NO_SPACE_RESULT
 from txvbcast.wire.labels import label_of_one, neighbours
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX, VERSION
 from txvbcast.wire.messages import Label, Mode
@@ -149,6 +151,9 @@ class SubmitSink:
         :param seq: the log entry that contains the transactions.
         :param index: the position of the first transaction in that entry.
         """
+        if NO_SPACE_RESULT in results:
+            self._committed_without_space(offset, seq, index, results)
+            return
         if len(results) > 1 and sum(map(len, results)) > RESULTS_BYTES_MAX:
             half = len(results) // 2
             self.committed(offset, seq, index, results[:half])
@@ -163,6 +168,16 @@ class SubmitSink:
         else:
             self._connection.send(Committed(self._number, self._begin + offset, seq, index, tuple(results)))
         self._answered(len(results))
+
+    def _committed_without_space(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        """Report the writes that a full store rejected as failed, because callers rarely check a put's result."""
+        for is_rejected, group in groupby(results, lambda result: result == NO_SPACE_RESULT):
+            some = tuple(group)
+            if is_rejected:
+                self.failed(range(offset, offset + len(some)), Aborted(NO_SPACE_REASON))
+            else:
+                self.committed(offset, seq, index, some)
+            offset, index = offset + len(some), index + len(some)
 
     def failed(self, offsets: Sequence[int], error: SubmissionError) -> None:
         """Report that the transactions at these offsets failed, or that their outcome is unknown."""

@@ -14,6 +14,7 @@ from txvbcast.api.etcd.proto import messages
 from txvbcast.api.grpc.calls import Method, StreamHandler, UnaryHandler
 from txvbcast.security.requirements import (
     ADMIN,
+    ALARM,
     ANY,
     KEEP,
     KEYS,
@@ -39,6 +40,7 @@ _REQUIREMENTS: Final = {
     "read-all": READ_ALL,
     "write-some": WRITE_SOME,
     "write-all": WRITE_ALL,
+    "alarm": ALARM,
     "operate": OPERATE,
     "admin": ADMIN,
 }
@@ -71,7 +73,7 @@ MemberList any MemberListRequest MemberListResponse /v3/cluster/member/list
 MemberPromote admin MemberPromoteRequest MemberPromoteResponse /v3/cluster/member/promote
 """,
     "etcdserverpb.Maintenance": """
-Alarm any AlarmRequest AlarmResponse /v3/maintenance/alarm
+Alarm alarm AlarmRequest AlarmResponse /v3/maintenance/alarm
 Status any StatusRequest StatusResponse /v3/maintenance/status
 Defragment operate DefragmentRequest DefragmentResponse /v3/maintenance/defragment
 Hash read-all HashRequest HashResponse /v3/maintenance/hash
