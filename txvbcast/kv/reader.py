@@ -9,7 +9,10 @@ from typing import Final
 import attrs
 
 from txvbcast.errors import Aborted, OutcomeUnknown
+from txvbcast.kv import past
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.store import KvStore
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import name_of
 from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Step, TxnCommand, why
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
@@ -54,15 +57,26 @@ class KvReader:
     """The read operations of a store. :meth:`txvbcast.kv.service.KeyValueService.reader` provides it.
 
     Use it only until you yield to the reactor. The key iterators that it returns are unaffected by later writes, and
-    may be consumed at any time.
+    may be consumed at any time. The methods that return steps read as of their first step; run them with
+    :meth:`txvbcast.kv.service.KeyValueService.run`.
     """
 
     _kv: KeyValueManager
+    _store: KvStore = attrs.field()  # from which ranges and events are read
+
+    @_store.default
+    def _current_store(self) -> KvStore:
+        return self._kv.store
 
     @property
     def revision(self) -> int:
         """The store's current revision."""
         return self._kv.store.revision
+
+    @property
+    def position(self) -> int:
+        """The history position after the latest key event."""
+        return self._store.history.end
 
     def get(self, key: str) -> tuple[bytes, int] | None:
         """Return the value and version of a text key, or None if it does not exist."""
@@ -84,33 +98,38 @@ class KvReader:
         """Return the names of the keys that are attached to a lease."""
         return self._kv.keys_of(lease)
 
-    def evaluate(self, transaction: TxnCommand) -> CommandResult:
-        """Evaluate a read-only transaction."""
-        return self._kv.evaluate(transaction)
+    def evaluate(self, transaction: TxnCommand) -> Steps[tuple[CommandResult, KvReader]]:
+        """Evaluate a read-only transaction. Return its result, and a reader for the key ranges that it saw."""
+        result, store = yield from self._kv.evaluate_in_slices(transaction)
+        return result, KvReader(self._kv, store)
 
-    def range(self, key: bytes, end: bytes | None, revision: int = 0) -> Iterator[Row]:
-        """Return the keys from ``key`` up to but excluding ``end``, at ``revision`` if that is positive.
+    def range(self, key: bytes, end: bytes | None) -> Iterator[Row]:
+        """Return the keys from ``key`` up to but excluding ``end``."""
+        return self._store.between(key, end)
+
+    def range_of_revision(self, key: bytes, end: bytes | None, revision: int) -> Steps[Iterator[Row]]:
+        """Return the keys of a range at ``revision`` if that is positive, and otherwise the current ones.
 
         :raises CommandFailed: the revision is in the future or has been compacted.
         """
-        store = self._kv.store
+        store = self._store
         if revision <= 0:
             return store.between(key, end)
         if revision > store.revision:
             raise CommandFailed(CommandFailure.IN_FUTURE)
         if revision < store.compacted:
             raise CommandFailed(CommandFailure.COMPACTED)
-        return store.between(key, end, store.history.position_after(revision))
+        return (yield from past.between(store, key, end, store.history.position_after(revision)))
 
-    def range_at(self, key: bytes, end: bytes | None, position: int, revision: int = 0) -> Iterator[Row]:
+    def range_at(self, key: bytes, end: bytes | None, position: int, revision: int = 0) -> Steps[Iterator[Row]]:
         """Return the keys that a transaction read at a history position, at ``revision`` if that is positive.
 
         :raises OutcomeUnknown: the key history no longer contains the position.
         """
         self._check_retained(position)
         if revision > 0:
-            position = min(position, self._kv.store.history.position_after(revision))
-        return self._kv.store.between(key, end, position)
+            position = min(position, self._store.history.position_after(revision))
+        return (yield from past.between(self._store, key, end, max(position, self._store.history.begin)))
 
     def events(self, position: int, count: int) -> Iterator[KeyEvent]:
         """Return the ``count`` key events that a command caused at a history position.
@@ -118,20 +137,20 @@ class KvReader:
         :raises OutcomeUnknown: the key history no longer contains the position.
         """
         self._check_retained(position)
-        return islice(self._kv.store.history.since(position), count)
+        return islice(self._store.history.since(position), count)
 
-    def page(self, key: bytes, end: bytes | None, position: int | None) -> tuple[Sequence[Row] | None, bool]:
+    def page(self, key: bytes, end: bytes | None, position: int | None) -> Steps[tuple[Sequence[Row] | None, bool]]:
         """Return the first keys of a range as of a history position, and whether there are more.
 
         The keys are None if that position has been dropped from the history.
         """
-        if position is not None and position < self._kv.store.history.begin:
+        if position is not None and position < self._store.history.begin:
             return None, False
-        found = self._kv.store.between(key, end, position)
+        found = yield from past.between(self._store, key, end, position)
         return list(_first(found)), next(found, None) is not None
 
     def _check_retained(self, position: int) -> None:
-        if position < self._kv.store.history.begin:
+        if position < self._store.history.begin:
             raise OutcomeUnknown("the command's results are no longer in the key history")
 
 

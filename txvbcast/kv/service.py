@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults, succeed
 from twisted.internet.task import deferLater
@@ -13,6 +13,7 @@ from txvbcast.kv.batcher import BatchSubmitter, CommandBatcher
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
 from txvbcast.kv.watches import Watches
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.kv import KvResult, decode_result
 from txvbcast.wire.kv_limits import APPLIED, Alarm, SetAlarm, encode_internal
 from txvbcast.wire.kv_operations import (
@@ -143,12 +144,22 @@ class KeyValueService:
             await self._node.read_barrier(timeout_s)
         return await self.reader(is_range)
 
+    async def run(self, steps: Steps[T]) -> T:
+        """Run the first of ``steps`` now and each further one in a reactor turn of its own, and return the result."""
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                return cast(T, end.value)
+            await deferLater(self._clock, 0.0)
+
     async def results(
-        self, transaction: TxnCommand, result: CommandResult, timeout_s: float
+        self, transaction: TxnCommand, result: CommandResult, timeout_s: float, seen: KvReader | None = None
     ) -> AsyncIterator[OpResult]:
         """Yield the result of each operation that a transaction executed. Reads are reconstructed from the history.
 
         :param transaction: a single ``Txn`` and its operations.
+        :param seen: for a read-only transaction, the reader that its evaluation returned.
         """
         assert result.done is not None
         (chosen,) = result.done.steps
@@ -157,8 +168,8 @@ class KeyValueService:
                 yield OpResult(step, done.count)
                 continue
             await self._catch_up(result, timeout_s)
-            reader = await self.reader(is_range=step.end != step.key + b"\0")
-            keys, has_more = reader.page(step.key, step.end, done.place)
+            reader = seen or await self.reader(is_range=step.end != step.key + b"\0")
+            keys, has_more = await self.run(reader.page(step.key, step.end, done.place))
             yield OpResult(step, 0, keys, has_more)
             if len(keys or ()) >= KEYS_AT_ONCE:
                 await deferLater(self._clock, 0.0)

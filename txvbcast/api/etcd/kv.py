@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from itertools import chain
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any
 
 from txvbcast.api.etcd.backend import Backend, etcd_errors
@@ -12,13 +12,11 @@ from txvbcast.api.etcd.proto.messages import (
     CompactionResponse,
     DeleteRangeResponse,
     PutResponse,
-    RangeResponse,
     ResponseHeader,
-    ResponseOp,
     TxnResponse,
 )
 from txvbcast.api.etcd.proto.services import unary
-from txvbcast.api.etcd.ranges import range_chunks
+from txvbcast.api.etcd.ranges import range_chunks, split_rows
 from txvbcast.api.etcd.validation import (
     check_delete,
     check_put,
@@ -32,7 +30,8 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.kv_operations import CommandResult, Compact, DeleteRangeOp, OpResponse
+from txvbcast.runtime.steps import Steps
+from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
 
 
 class KvService:
@@ -60,7 +59,7 @@ class KvService:
         check_range(request)
         with etcd_errors():
             reader = await self._node.kv.read(is_local=request.serializable, is_range=bool(request.range_end))
-            found = reader.range(request.key, end_of(request), request.revision)
+            found = await self._node.kv.run(reader.range_of_revision(request.key, end_of(request), request.revision))
         chunks = range_chunks(request, found, self._node.header())
         first, second = next(chunks), next(chunks, None)
         return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock)
@@ -71,13 +70,24 @@ class KvService:
         result = await self._node.submit(put_command(request))
         if not request.prev_kv:
             return PutResponse(header=self._node.header(result.revision))
-        return self._response(_put_response, await self._node.kv.reader(), request, result)
+        with etcd_errors():
+            response = _put_response(await self._node.kv.reader(), request, result.done or OpResponse(0, 0))
+        response.header.CopyFrom(self._node.header(result.revision))
+        return response
 
     async def delete(self, request: Any, caller: CallInfo) -> Any:
         """Delete a key range."""
         check_delete(request)
         result = await self._node.submit(DeleteRangeOp(request.key, end_of(request)))
-        return self._response(_delete_response, await self._node.kv.reader(), request, result)
+        step, header = result.done or OpResponse(0, 0), self._node.header(result.revision)
+        chunks = _delete_chunks(await self._node.kv.reader(), request, step, header)
+        with etcd_errors():
+            response, *others = islice(chunks, 3)
+        if len(others) > 1:
+            return ChunkedResponse(chain((response, *others), chunks), self._clock)
+        for other in others:
+            response.MergeFrom(other)
+        return response
 
     async def transact(self, request: Any, caller: CallInfo) -> Any:
         """Handle Txn: evaluate the comparisons, then run the success or the failure operations."""
@@ -86,25 +96,20 @@ class KvService:
         is_range = any(each.range_end for each in ranges)
         if command.changes_nothing:
             reader = await self._node.read(is_local=all(each.serializable for each in ranges), is_range=is_range)
-            result = reader.evaluate(command)
+            result, reader = await self._node.kv.run(reader.evaluate(command))
         else:
             result = await self._node.submit(command)
             reader = await self._node.kv.reader(is_range)
-        return self._response(_outer_txn_response, reader, request, result)
+        response = TxnResponse(header=self._node.header(result.revision))
+        with etcd_errors():
+            step = (checked(result).done or OpResponse(0, 0)).steps[0]
+            await self._node.kv.run(_fill_txn(response, reader, request, step))
+        return response
 
     async def compact(self, request: Any, caller: CallInfo) -> Any:
         """Discard the key history before a revision."""
         result = await self._node.submit(Compact(request.revision))
         return CompactionResponse(header=self._node.header(result.revision))
-
-    def _response(
-        self, build: Callable[[KvReader, Any, OpResponse], Any], reader: KvReader, request: Any, result: CommandResult
-    ) -> Any:
-        """Build a command's response from its result and the key history."""
-        with etcd_errors():
-            response = build(reader, request, checked(result).done or OpResponse(0, 0))
-        response.header.CopyFrom(self._node.header(result.revision))
-        return response
 
 
 def _put_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
@@ -114,44 +119,46 @@ def _put_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
     return PutResponse(prev_kv=key_value(change.name, change.before))
 
 
-def _delete_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
+def _delete_chunks(reader: KvReader, request: Any, step: OpResponse, header: Any) -> Iterator[Any]:
+    """Yield the response to a DeleteRange request in chunks; see :class:`ChunkedResponse`."""
     changes = reader.events(step.place, step.count) if request.prev_kv and step.count else ()
-    previous = [key_value(change.name, change.before) for change in changes if change.before is not None]
-    return DeleteRangeResponse(deleted=step.count, prev_kvs=previous)
+    rows = ((change.name, change.before) for change in changes if change.before is not None)
+    for chunk in split_rows(rows):
+        yield DeleteRangeResponse(prev_kvs=[key_value(*row) for row in chunk])
+    yield DeleteRangeResponse(header=header, deleted=step.count)
 
 
-def _outer_txn_response(reader: KvReader, request: Any, command: OpResponse) -> Any:
-    return _txn_response(reader, request, command.steps[0])
+def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -> Steps[None]:
+    """Add the responses of all operations in the branch that ran to a TxnResponse.
+
+    They are built in place, because protobuf copies a message that is put into another.
+    """
+    response.succeeded = step.succeeded
+    for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
+        kind = operation.WhichOneof("request")
+        yield from _fill_op(response.responses.add(), kind, reader, getattr(operation, kind), done)
 
 
-def _txn_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
-    """Build a TxnResponse, including the responses of all operations in the branch that ran."""
-    operations = request.success if step.succeeded else request.failure
-    responses = [_op_response(reader, each, result) for each, result in zip(operations, step.steps, strict=True)]
-    return TxnResponse(succeeded=step.succeeded, responses=responses)
-
-
-def _op_response(reader: KvReader, operation: Any, step: OpResponse) -> Any:
-    kind = operation.WhichOneof("request")
-    request = getattr(operation, kind)
+def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpResponse) -> Steps[None]:
     revision = ResponseHeader(revision=step.revision)
     if kind == "request_range":
-        found = reader.range_at(request.key, end_of(request), step.place, request.revision)
-        response = RangeResponse()
-        for chunk in range_chunks(request, found, revision):
-            response.MergeFrom(chunk)
-        return ResponseOp(response_range=response)
-    if kind == "request_put":
-        response = _put_response(reader, request, step)
-        response.header.CopyFrom(revision)
-        return ResponseOp(response_put=response)
-    if kind == "request_delete_range":
-        response = _delete_response(reader, request, step)
-        response.header.CopyFrom(revision)
-        return ResponseOp(response_delete_range=response)
-    response = _txn_response(reader, request, step)
-    response.header.SetInParent()
-    return ResponseOp(response_txn=response)
+        found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
+        yield from _merge(response.response_range, range_chunks(request, found, revision))
+    elif kind == "request_put":
+        response.response_put.MergeFrom(_put_response(reader, request, step))
+        response.response_put.header.CopyFrom(revision)
+    elif kind == "request_delete_range":
+        yield from _merge(response.response_delete_range, _delete_chunks(reader, request, step, revision))
+    else:
+        response.response_txn.header.SetInParent()
+        yield from _fill_txn(response.response_txn, reader, request, step)
+
+
+def _merge(response: Any, chunks: Iterator[Any]) -> Steps[None]:
+    for number, chunk in enumerate(chunks):
+        response.MergeFrom(chunk)
+        if number > 1:  # most responses have at most two chunks
+            yield
 
 
 def _ranges(request: Any) -> Iterable[Any]:

@@ -52,7 +52,7 @@ def range_chunks(request: Any, found: Iterator[Row], header: Any) -> Iterator[An
     if request.count_only:
         yield RangeResponse(header=header, count=selection.count)
         return
-    chunks = _split(selection.rows())
+    chunks = split_rows(selection.rows())
     first, second = next(chunks, []), next(chunks, None)
     rest = RangeResponse(header=header, more=selection.has_more, count=selection.count)
     if second is None:
@@ -72,7 +72,8 @@ def _key_values(request: Any, rows: list[Row]) -> list[Any]:
     return found
 
 
-def _split(rows: Iterator[Row]) -> Iterator[list[Row]]:
+def split_rows(rows: Iterator[Row]) -> Iterator[list[Row]]:
+    """Group keys into the chunks of a response."""
     chunk: list[Row] = []
     size_bytes = 0
     for row in rows:

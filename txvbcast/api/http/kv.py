@@ -153,13 +153,15 @@ class KeyRequests:
         timeout_s = parsing.timeout_s(query)
         if command.changes_nothing:
             reader = await kv.read(timeout_s, is_range=True)
-            result, seq = checked(reader.evaluate(command)), self._node.applied
+            seq = self._node.applied
+            result, seen = await kv.run(reader.evaluate(command))
+            checked(result)
         else:
             committed, result = await self._submitter.submit_to_store(kv.submit, encode_command(command), query, "then")
-            seq = committed.seq
+            seq, seen = committed.seq, None
         assert result.done is not None
         (chosen,) = result.done.steps
-        found = [op_result_json(each, seq) async for each in kv.results(command, result, timeout_s)]
+        found = [op_result_json(each, seq) async for each in kv.results(command, result, timeout_s, seen)]
         document = {"succeeded": chosen.succeeded, "seq": seq, "revision": result.revision, "results": found}
         return respond(request, document)
 

@@ -11,6 +11,7 @@ from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
 from txvbcast.kv.watches import Watch
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.key_names import key_of
@@ -120,7 +121,7 @@ def state_of(name: str, value: StoredValue) -> m.KeyState:
     return m.KeyState(key_of(name), value.value, value.version, revision, created, value.count, value.lease)
 
 
-def read_spans(reader: KvReader, query: m.ReadSpans, applied: int) -> ToClient:
+def read_spans(reader: KvReader, query: m.ReadSpans, applied: int) -> Steps[ToClient]:
     """Read as many of the query's key ranges as fit in one response.
 
     If the query includes a read-only transaction, evaluate it too.
@@ -134,19 +135,23 @@ def read_spans(reader: KvReader, query: m.ReadSpans, applied: int) -> ToClient:
         if not isinstance(transaction, TxnCommand) or not transaction.changes_nothing:
             reason = "a query can only run a read-only transaction; submit transactions that write"
             return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)
-        result = encode_outcome(reader.evaluate(transaction))
+        outcome, reader = yield from reader.evaluate(transaction)
+        result = encode_outcome(outcome)
+    now = reader.position  # all ranges are read as of the same entry, even if that takes several steps
     found: list[m.SpanRead] = []
     remaining_bytes = SPANS_BYTES_MAX
     for key_range in query.spans:
         if remaining_bytes <= 0:
             break
-        found.append(_read(reader, key_range))
+        found.append((yield from _read(reader, key_range, now)))
         remaining_bytes -= sum(len(key.value) for key in found[-1].keys)
     return m.Spans(query.query, applied, tuple(found), result)
 
 
-def _read(reader: KvReader, key_range: m.KeySpan) -> m.SpanRead:
-    found, more = reader.page(key_range.key, key_range.end, key_range.place)
+def _read(reader: KvReader, key_range: m.KeySpan, now: int) -> Steps[m.SpanRead]:
+    found, more = yield from reader.page(
+        key_range.key, key_range.end, now if key_range.place is None else key_range.place
+    )
     if found is None:
         return m.SpanRead(forgotten=True)
     return m.SpanRead(tuple(state_of(name, value) for name, value in found), more)

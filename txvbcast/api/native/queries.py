@@ -323,7 +323,7 @@ class QueryHandler:
             )
         return store
 
-    def _read(self, query: m.GetKeys | m.ListKeys | m.ReadSpans, reader: KvReader | None) -> ToClient:
+    def _read(self, query: m.GetKeys | m.ListKeys | m.ReadSpans, reader: KvReader | None) -> ToClient | None:
         store = self._store(query.rm)
         assert reader is not None
         if isinstance(query, m.GetKeys):
@@ -331,7 +331,15 @@ class QueryHandler:
         if isinstance(query, m.ListKeys):
             return self._list_keys(query, reader)
         store.require_revisions("transactions on several keys")
-        return read_spans(reader, query, self._node.applied)
+        steps = read_spans(reader, query, self._node.applied)
+        self._wait(query, Deferred.fromCoroutine(store.run(steps)), self._on_spans_read)
+        return None
+
+    def _on_spans_read(self, query: m.ReadSpans, response: ToClient) -> None:
+        if self._paused:
+            self._due.append(query)
+        else:
+            self._respond(response)
 
     def _get_keys(self, query: m.GetKeys, reader: KvReader) -> ToClient:
         if len(query.keys) > KEYS_MAX:
