@@ -146,9 +146,8 @@ class CommandExecutor:
             self.check_lease(step)
         for step in planned:
             self.check_read(step)
-        if self.store.is_full and any(isinstance(step, DeleteRangeOp) for step in planned):
-            yield from self.store.order.sort_keys()  # check_space() may list those ranges
-        self.check_space(planned)
+        if self.store.is_full:
+            yield from self.check_space(planned)
         position = self.store.history.end
         done = yield from self._do(chosen, 0, len(steps))
         return OpResponse(position, self.store.revision, steps=done)
@@ -160,7 +159,8 @@ class CommandExecutor:
         """
         self.check_lease(step)
         self.check_key_exists(step)
-        self.check_space((step,))
+        if self.store.is_full and (self.store.limits.rejects_puts or self._growth((step,), {}) > 0):
+            raise CommandRejected(CommandFailure.NO_SPACE)
         position = self.store.history.end
         self._set(step)
         return OpResponse(position, self.store.revision, 1)
@@ -226,32 +226,36 @@ class CommandExecutor:
         if isinstance(step, RangeOp) and step.revision and step.revision < self.store.compacted:
             raise CommandRejected(CommandFailure.COMPACTED)
 
-    def check_space(self, steps: Sequence[Step]) -> None:
-        """Check that the store has space for the puts among ``steps``.
+    def check_space(self, steps: Sequence[Step]) -> Steps[None]:
+        """Check that a full store can execute ``steps``. A key that is both put and deleted counts as put.
 
-        :raises CommandRejected: the store is above its quota and would grow, or a NOSPACE alarm is raised.
+        :raises CommandRejected: the steps add more bytes than they free, or have a put while a NOSPACE alarm is raised.
         """
-        if not self.store.is_full or not any(isinstance(step, PutOp) for step in steps):
-            return
-        if self.store.limits.rejects_puts or self._grows(steps):
+        puts = [step for step in steps if isinstance(step, PutOp)]
+        if puts and self.store.limits.rejects_puts:
             raise CommandRejected(CommandFailure.NO_SPACE)
-
-    def _grows(self, steps: Sequence[Step]) -> bool:
-        """Return whether ``steps`` add more bytes than they free. A key that is both put and deleted counts as put."""
-        store = self.store
-        sizes: dict[str, int] = {}  # the new size of each key that is counted so far
+        sizes: dict[str, int] = {}
+        growth = self._growth(puts, sizes)
+        if growth <= 0:
+            return
         for step in steps:
-            if isinstance(step, PutOp):
-                name = name_of(step.key)
-                kept = sizes.get(name, store.bytes_of(name))
-                sizes[name] = kept if step.value is None else len(step.key) + len(step.value)
-        growth = sum(size - store.bytes_of(name) for name, size in sizes.items())
-        ranges = (store.between(step.key, step.end) for step in steps if isinstance(step, DeleteRangeOp))
-        deleted = (name for found in ranges for name, _ in found if name not in sizes)
-        while growth > 0 and (freed := next(deleted, None)) is not None:
-            sizes[freed] = 0
-            growth -= store.bytes_of(freed)
-        return growth > 0
+            for name in (yield from self._names(step.key, step.end)) if isinstance(step, DeleteRangeOp) else ():
+                if name not in sizes:
+                    sizes[name] = 0
+                    growth -= self.store.bytes_of(name)
+                if growth <= 0:
+                    return
+                if self.budget.spend(1):
+                    yield
+        raise CommandRejected(CommandFailure.NO_SPACE)
+
+    def _growth(self, puts: Iterable[PutOp], sizes: dict[str, int]) -> int:
+        """Return the number of bytes by which ``puts`` would grow the store. Add each key's new size to ``sizes``."""
+        for step in puts:
+            name = name_of(step.key)
+            kept = sizes.get(name, self.store.bytes_of(name))
+            sizes[name] = kept if step.value is None else len(step.key) + len(step.value)
+        return sum(size - self.store.bytes_of(name) for name, size in sizes.items())
 
     def _do(self, chosen: _Selection, begin: int, end: int) -> Steps[tuple[OpResponse, ...]]:
         done, offset = [], begin
