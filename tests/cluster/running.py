@@ -24,7 +24,7 @@ from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
 from txvbcast.config.file import load as load_config
-from txvbcast.wire.labels import labels_of, requests
+from txvbcast.wire.labels import INTERNAL_PREFIX, labels_of, requests
 from txvbcast.wire.messages import Entry
 
 #: The interval is long enough that polling adds no noticeable load to the cluster.
@@ -48,7 +48,7 @@ class Logged:
 
 
 def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
-    """Yield the transactions of a log in order, except for those in fenced flights."""
+    """Yield the clients' transactions in a log in order, except for those in fenced flights."""
     since: dict[int, tuple[int, int]] = defaultdict(lambda: (0, 0))
     for entry in log:
         if entry.standing is not None:
@@ -61,7 +61,8 @@ def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
         items = enumerate(entry.flight.items)
         for label in labels_of(entry.flight):
             for request, (index, payload) in zip(requests((label,)), items, strict=False):
-                yield Logged((entry.seq, index), label.rm, payload, request.text if request is not None else None)
+                if not label.rm.startswith(INTERNAL_PREFIX):
+                    yield Logged((entry.seq, index), label.rm, payload, request.text if request is not None else None)
 
 
 @attrs.define(eq=False)
