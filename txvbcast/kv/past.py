@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from copy import copy
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 import attrs
@@ -152,7 +152,7 @@ class PartialEntry:
     def __init__(self, store: KvStore, seq: int) -> None:
         self._store = store
         self._position = store.history.position_after_entry(seq - 1)
-        self._other: Any = finish(view_at(store, self._position))
+        self._other = cast(Any, finish(view_at(store, self._position)))
         self._before: Mapping[str, StoredValue | None] = self._other.values.before
         self._leases = self._other.held = _PastLeases(store.held, self._before)
         self._other.last_applied = min(store.last_applied, seq - 1)

@@ -236,7 +236,8 @@ class Submissions:
         self._expired_s = now_s
         reason = f"timed out while this node was applying log entry {self._host.applied + 1}"
         for ticket, submission in tuple(self._pending.items()):
-            if now_s >= submission.begun_s + submission.timeout_s and self._pending.pop(ticket, None):
+            if now_s >= submission.begun_s + submission.timeout_s and ticket in self._pending:
+                del self._pending[ticket]
                 self._report_failed(submission.sink, submission.open_offsets(), errors.OutcomeUnknown(reason))
         for ticket, (_, deadline_s) in tuple(self._readers.items()):
             if now_s >= deadline_s:

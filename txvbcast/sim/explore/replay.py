@@ -20,6 +20,7 @@ from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.driver import Driver
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
+from txvbcast.runtime.steps import Steps
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.clock import NodeClock, SimClock
 from txvbcast.sim.explore.invariants import InvariantChecker, Past
@@ -80,7 +81,7 @@ class Watched(ResourceManagers):
         super().__init__([manager])
         self._watch = watch
 
-    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
         self._watch(Applied(entry, skipped))
         return super().apply(entry, skipped)
 
