@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults, succeed
 from twisted.internet.task import deferLater
@@ -13,7 +13,7 @@ from txvbcast.kv.batcher import BatchSubmitter, CommandBatcher
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
 from txvbcast.kv.watches import Watches
-from txvbcast.runtime.steps import Steps
+from txvbcast.runtime.steps import Steps, run
 from txvbcast.wire.kv import KvResult, decode_result
 from txvbcast.wire.kv_limits import APPLIED, Alarm, SetAlarm, encode_internal
 from txvbcast.wire.kv_operations import (
@@ -146,12 +146,7 @@ class KeyValueService:
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the first of ``steps`` now and each further one in a reactor turn of its own, and return the result."""
-        while True:
-            try:
-                next(steps)
-            except StopIteration as end:
-                return cast(T, end.value)
-            await deferLater(self._clock, 0.0)
+        return await run(steps, self._clock)
 
     async def results(
         self, transaction: TxnCommand, result: CommandResult, timeout_s: float, seen: KvReader | None = None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
+
+from twisted.internet.task import deferLater
 
 T = TypeVar("T")
 
@@ -27,3 +29,13 @@ def finish(steps: Steps[T]) -> T:
             next(steps)
     except StopIteration as end:
         return cast(T, end.value)
+
+
+async def run(steps: Steps[T], clock: Any) -> T:
+    """Run the next step now and each further one in a reactor turn of its own, and return the result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return cast(T, end.value)
+        await deferLater(clock, 0.0)

@@ -9,7 +9,9 @@ from twisted.trial import unittest
 from tests.api.etcd.stored import StoredClient, StoredSide
 from txvbcast.api.etcd import ranges
 from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.grpc import json_codec
 from txvbcast.kv import executor, past
+from txvbcast.runtime.steps import finish
 
 KEYS = [b"k%02d" % number for number in range(30)]
 ALL = {"key": b"k", "range_end": b"l"}
@@ -54,7 +56,11 @@ class LargeTransactionTests(unittest.SynchronousTestCase):
 
     def test_transaction_reads_the_range_that_it_then_deletes(self) -> None:
         operations = [{"request_range": ALL}, {"request_delete_range": {**ALL, "prev_kv": True}}]
-        read, deleted = self.ask("Txn", success=operations).responses
+        response = self.ask("Txn", success=operations)
+        read, deleted = response.responses
+        self.patch(json_codec, "STEP_ITEMS", 4)
+        self.assertEqual(finish(json_codec.encode_in_steps(response)), json_codec.encode(response))
+        self.assertGreater(len(list(json_codec.encode_in_steps(response))), 10)
         self.assertEqual([each.key for each in read.response_range.kvs], KEYS)
         self.assertEqual([each.key for each in deleted.response_delete_range.prev_kvs], KEYS)
         self.assertGreater(self.pauses, 10)

@@ -30,7 +30,7 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
-from txvbcast.runtime.steps import Steps
+from txvbcast.runtime.steps import Steps, begin
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
 
 
@@ -103,8 +103,11 @@ class KvService:
         response = TxnResponse(header=self._node.header(result.revision))
         with etcd_errors():
             step = (checked(result).done or OpResponse(0, 0)).steps[0]
-            await self._node.kv.run(_fill_txn(response, reader, request, step))
-        return response
+            remaining = begin(_fill_txn(response, reader, request, step))
+            if remaining is None:
+                return response
+            await self._node.kv.run(remaining)
+        return ChunkedResponse(iter((response,)), self._clock)
 
     async def compact(self, request: Any, caller: CallInfo) -> Any:
         """Discard the key history before a revision."""

@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.runtime.steps import Steps, run
 
 log = Logger()
 
@@ -27,6 +28,9 @@ class Responder(Protocol):
 
     def encode(self, message: Any, /) -> bytes:
         """Encode a response message, or one chunk of it, for the wire."""
+
+    def encode_in_steps(self, message: Any, /) -> Steps[bytes]:
+        """Like :meth:`encode`, for a chunk that may be large."""
 
     def respond(self, chunks: Sequence[bytes], /) -> None:
         """Send the response, given as encoded chunks; see :class:`~.calls.ChunkedResponse`."""
@@ -62,7 +66,7 @@ def as_call_error(method: Method, error: BaseException) -> CallError:
 async def _respond_in_chunks(response: ChunkedResponse, to: Responder) -> None:
     chunks = []
     for chunk in response.chunks:
-        chunks.append(to.encode(chunk))
+        chunks.append(await run(to.encode_in_steps(chunk), response.clock))
         await deferLater(response.clock, 0.0)
     to.respond(chunks)
 

@@ -18,6 +18,7 @@ from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream,
 from txvbcast.api.grpc.framing import too_large
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.http_request import other_site
+from txvbcast.runtime.steps import Steps
 from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext
 
 #: The body size limit, as a multiple of the message size limit. JSON is larger, because it encodes bytes as base64.
@@ -224,6 +225,10 @@ class UnaryResponse:
     def encode(self, message: Any) -> bytes:
         """Encode a response message, or one chunk of it, as JSON."""
         return json_codec.encode(message)
+
+    def encode_in_steps(self, message: Any) -> Steps[bytes]:
+        """Encode a message that may be large as JSON."""
+        return json_codec.encode_in_steps(message)
 
     def respond(self, chunks: Sequence[bytes]) -> None:
         """Merge the encoded chunks, and send them with status 200."""

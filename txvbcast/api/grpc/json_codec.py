@@ -13,6 +13,7 @@ import msgspec
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from txvbcast.api.grpc.calls import CallError, Code
+from txvbcast.runtime.steps import Steps
 
 #: The maximum nesting depth of messages, the same as for protobuf's binary encoding.
 DEPTH_MAX: Final = 100
@@ -22,6 +23,9 @@ _EXCERPT_CHARS_MAX: Final = 80
 
 _LONG_INTEGERS: Final = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 _INTEGERS: Final = (*_LONG_INTEGERS, FieldDescriptor.TYPE_UINT32)
+#: The number of items of a list that are encoded in one step.
+STEP_ITEMS: Final = 500
+
 _INTEGER: Final = re.compile("-?[0-9]+")
 _decoder = json.JSONDecoder()
 
@@ -29,6 +33,36 @@ _decoder = json.JSONDecoder()
 def encode(message: Any) -> bytes:
     """Encode a protobuf message as JSON."""
     return msgspec.json.encode(_to_json(message))
+
+
+def encode_in_steps(message: Any) -> Steps[bytes]:
+    """Return the same bytes as :func:`encode`, with pauses within long lists at any depth."""
+    output: list[bytes] = []
+    yield from _write_in_steps(message, output)
+    return b"".join(output)
+
+
+def _write_in_steps(message: Any, output: list[bytes]) -> Steps[None]:
+    output.append(b"{")
+    for number, (field, value) in enumerate(message.ListFields()):
+        name, write = _writer(field)
+        output.append(b'%b"%b":' % (b"," if number else b"", name.encode()))
+        if field.message_type is None:
+            output.append(msgspec.json.encode(write(value)))
+        elif not field.is_repeated:
+            yield from _write_in_steps(value, output)
+        else:
+            is_nested = any(each.message_type is not None for each in field.message_type.fields)
+            for begin in range(0, len(value), 1 if is_nested else STEP_ITEMS):
+                output.append(b"," if begin else b"[")
+                if begin:
+                    yield
+                if is_nested:
+                    yield from _write_in_steps(value[begin], output)
+                else:
+                    output.append(msgspec.json.encode(write(value[begin : begin + STEP_ITEMS]))[1:-1])
+            output.append(b"]")
+    output.append(b"}")
 
 
 def merged(chunks: Sequence[bytes]) -> bytes:

@@ -18,6 +18,7 @@ from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, frame
 from txvbcast.api.http2.headers import RequestHeaders, block_of
 from txvbcast.api.http2.streams import Http2Stream, RequestHandler
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.runtime.steps import Steps
 from txvbcast.security.requirements import NOTHING
 
 _RESPONSE_FIELDS: Final = [(":status", "200"), ("content-type", "application/grpc")]
@@ -168,6 +169,11 @@ class UnaryCall:
         """Serialize a response message, or one chunk of it."""
         data: bytes = message.SerializeToString()
         return data
+
+    def encode_in_steps(self, message: Any) -> Steps[bytes]:
+        """Serialize a message that may be large. Protobuf can only do that in one step."""
+        yield from ()
+        return self.encode(message)
 
     def respond(self, chunks: Sequence[bytes]) -> None:
         """Send the response message, followed by trailers with status OK."""
