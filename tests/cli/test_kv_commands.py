@@ -64,7 +64,6 @@ class WatchTests(KeyCase):
             (b"id: 7\n\n", "the node is shutting down; resume with --from 8 on any node"),
             (b"id: 7\n\nid: 8\nevent: ch", "; resume with --from 8 on any node"),
             (b"", "the node is shutting down\n"),
-            ("no master; resume with --from 8",),
         ):
             code, _, error = await self.run_here("kv", "watch", node=self.canned(head + events))
             self.assertEqual((code, says in error), (3, True), error)

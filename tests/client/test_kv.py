@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, recipes,
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
+from txvbcast.kv.lessor import Lessor
 from txvbcast.wire.client_messages import AskChanges, Changes
 from txvbcast.wire.kv import encode_result
 from txvbcast.wire.kv_operations import CommandResult, Compact, OpResponse, encode_command, encode_outcome
@@ -124,13 +126,19 @@ class MethodTests(ClientCase):
 class LeaseAndLockTests(ClientCase):
     def outlived(self, lease: int) -> bool:
         """Return whether a one-second lease was renewed after its first TTL would have expired."""
-        term = self.services[0]._running.node.leases._term
-        begun_s = self.begun_s.setdefault(lease, term.renewed_s[lease])
-        return bool(term.renewed_s[lease] > begun_s + 1.3)
+        times_s = self.renewed_s.get(lease)
+        return bool(times_s and times_s[-1] > times_s[0] + 1.3)
 
     async def test_lease_is_renewed_inside_its_block_and_revoked_afterwards(self) -> None:
         await self.start()
-        self.begun_s: dict[int, float] = {}
+        self.renewed_s: dict[int, list[float]] = {}
+        keep = Lessor.keep
+
+        def recording(lessor: Lessor, lease: int) -> Any:
+            self.renewed_s.setdefault(lease, []).append(time.monotonic())
+            return keep(lessor, lease)
+
+        self.patch(Lessor, "keep", recording)
         held = self.services[0]._components.kv_managers[0].lease_times
         client, blocking_client = await self.client(1), await self.blocking_client(2)
         async with await client.lease(1) as lease:
