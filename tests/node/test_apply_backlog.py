@@ -8,6 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.tiers import cpu_bound, extended
+from txvbcast.config.settings import QueueConfig
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.options import Options
@@ -16,7 +17,7 @@ from txvbcast.sim.slices import SlicedRecorder, SlowApplies
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import Mode
+from txvbcast.wire.messages import Mode, Standing
 
 
 class Stalls(Watcher):
@@ -104,6 +105,32 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
         self.stalls.is_on = False
         self.assertEqual(self.world.nodes[self.master].recorder.registers[b"k"], b"long")
         self.settle()
+
+    def test_backlog_is_worked_off_before_a_snapshot_is_installed(self) -> None:
+        config = attrs.evolve(self.world.config, state_bytes=5000, queue=QueueConfig(max_bytes=1000))
+        self.world = World(1, 3, config=config, watchers=[self.stalls])
+        self.settle()
+        self.master = self.world.master()
+        lagging = self.world.nodes[self.master % 3 + 1]
+        self.begin_long()
+        lagging.driver.slice_pause_s = 1.0
+        lagging.deafen()
+        lagging.reset_links("test")
+        for number in range(40):
+            self.world.submit(self.master, b"k=%d" % number)
+            self.world.run(0.1)
+        self.assertTrue(lagging.driver.backlog.is_active)
+        lagging.listen()
+        self.settle()  # long before the remaining pauses would be over
+        self.assertEqual(lagging.recorder.registers, {b"k": b"39"})
+
+    def test_announcement_is_confirmed_during_a_long_entry(self) -> None:
+        self.begin_long()
+        member = self.master % 3 + 1
+        self.world.nodes[member].driver.absences.begin("migrate_out", expected_s=1.0)
+        self.world.run(0.5)
+        self.assertIs(self.driver.replica.journal.applied_table[member].standing, Standing.INACTIVE)
+        self.assertTrue(self.driver.backlog.is_active)
 
     def test_shutdown_does_not_wait_for_the_whole_entry(self) -> None:
         long = self.begin_long()
