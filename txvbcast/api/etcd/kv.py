@@ -26,11 +26,11 @@ from txvbcast.api.etcd.validation import (
     txn_command,
 )
 from txvbcast.api.grpc.calls import ChunkedResponse, Method
+from txvbcast.api.grpc.response_budget import ResponseBudget
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
-from txvbcast.runtime.steps import Steps, begin
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
 
 
@@ -40,6 +40,7 @@ class KvService:
     def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node
         self._clock = clock
+        self._budget = ResponseBudget(clock)
 
     def methods(self) -> Sequence[Method]:
         """Return the service's gRPC methods."""
@@ -62,7 +63,7 @@ class KvService:
             found = await self._node.kv.run(reader.range_of_revision(request.key, end_of(request), request.revision))
         chunks = range_chunks(request, found, self._node.header())
         first, second = next(chunks), next(chunks, None)
-        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock)
+        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock, self._budget)
 
     async def put(self, request: Any, caller: CallInfo) -> Any:
         """Write a key."""
@@ -84,7 +85,7 @@ class KvService:
         with etcd_errors():
             response, *others = islice(chunks, 3)
         if len(others) > 1:
-            return ChunkedResponse(chain((response, *others), chunks), self._clock)
+            return ChunkedResponse(chain((response, *others), chunks), self._clock, self._budget)
         for other in others:
             response.MergeFrom(other)
         return response
@@ -103,11 +104,9 @@ class KvService:
         response = TxnResponse(header=self._node.header(result.revision))
         with etcd_errors():
             step = (checked(result).done or OpResponse(0, 0)).steps[0]
-            remaining = begin(_fill_txn(response, reader, request, step))
-            if remaining is None:
-                return response
-            await self._node.kv.run(remaining)
-        return ChunkedResponse(iter((response,)), self._clock)
+        chunks = _txn_chunks(response, _fill_txn(response, reader, request, step))
+        first = next(chunks)
+        return first if first is response else ChunkedResponse(chain((first,), chunks), self._clock, self._budget)
 
     async def compact(self, request: Any, caller: CallInfo) -> Any:
         """Discard the key history before a revision."""
@@ -131,10 +130,19 @@ def _delete_chunks(reader: KvReader, request: Any, step: OpResponse, header: Any
     yield DeleteRangeResponse(header=header, deleted=step.count)
 
 
-def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -> Steps[None]:
+def _txn_chunks(response: Any, steps: Iterator[int | None]) -> Iterator[Any]:
+    """Yield the growth of a TxnResponse in each step that builds it, and then the response itself."""
+    with etcd_errors():
+        for size_bytes in steps:
+            yield size_bytes or 0
+    yield response
+
+
+def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -> Iterator[int | None]:
     """Add the responses of all operations in the branch that ran to a TxnResponse.
 
-    They are built in place, because protobuf copies a message that is put into another.
+    They are built in place, because protobuf copies a message that is put into another. Yield after each step of the
+    work, with the number of bytes that it added if there are any.
     """
     response.succeeded = step.succeeded
     for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
@@ -142,7 +150,7 @@ def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -
         yield from _fill_op(response.responses.add(), kind, reader, getattr(operation, kind), done)
 
 
-def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpResponse) -> Steps[None]:
+def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpResponse) -> Iterator[int | None]:
     revision = ResponseHeader(revision=step.revision)
     if kind == "request_range":
         found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
@@ -157,11 +165,11 @@ def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpR
         yield from _fill_txn(response.response_txn, reader, request, step)
 
 
-def _merge(response: Any, chunks: Iterator[Any]) -> Steps[None]:
+def _merge(response: Any, chunks: Iterator[Any]) -> Iterator[int | None]:
     for number, chunk in enumerate(chunks):
         response.MergeFrom(chunk)
         if number > 1:  # most responses have at most two chunks
-            yield
+            yield chunk.ByteSize()
 
 
 def _ranges(request: Any) -> Iterable[Any]:

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import attrs
 
+from txvbcast.api.grpc.response_budget import ResponseBudget
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.requirements import Requirement
 
@@ -53,12 +54,15 @@ class ChunkedResponse:
     """A large response that is built and encoded in chunks, so that the node can do other work in between.
 
     :ivar chunks: messages that form the response when merged. Every chunk but the last is empty or holds only items of
-        one repeated field. The last chunk holds all other fields.
+        one repeated field. The last chunk holds all other fields. If that chunk is built in steps, each step yields
+        the number of bytes that it added instead of a message.
     :ivar clock: an IReactorTime provider.
+    :ivar budget: the memory budget that the encoded chunks are charged to.
     """
 
     chunks: Iterator[Any]
     clock: Any
+    budget: ResponseBudget
 
 
 #: The handler of a unary method. It takes the request and the caller, and returns the response (a message or a

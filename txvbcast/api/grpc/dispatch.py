@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -11,10 +12,14 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
+from txvbcast.api.grpc.response_budget import Share
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.steps import Steps, run
 
 log = Logger()
+
+#: A response above this size is passed to the transport in pieces of this size, as fast as the client reads.
+PIECE_BYTES: Final = 1 << 17
 
 #: The error for calls that are in progress when the node stops.
 STOPPED: Final = CallError(Code.UNAVAILABLE, "etcdserver: server stopped")
@@ -23,8 +28,37 @@ STOPPED: Final = CallError(Code.UNAVAILABLE, "etcdserver: server stopped")
 DEADLINE_EXCEEDED: Final = CallError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
+class BodyWriter(Protocol):
+    """Writes the body of a response whose headers have been sent."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the send buffer is full."""
+
+    def send(self, data: bytes, /) -> None:
+        """Send a piece of the body."""
+
+    def end(self) -> None:
+        """Finish the response."""
+
+    def abort(self) -> None:
+        """Abandon the response, and discard its unsent data."""
+
+
 class Responder(Protocol):
-    """The transport's side of a unary call, which receives either :meth:`respond` or :meth:`fail`."""
+    """The transport's side of a unary call, which receives one of :meth:`respond`, :meth:`begin` and :meth:`fail`.
+
+    :ivar on_ready: called when the send buffer has drained.
+    """
+
+    on_ready: Callable[[], None] | None
+
+    @property
+    def body(self) -> BodyWriter:
+        """The writer for the body of a response that was started with :meth:`begin`."""
+
+    def begin(self, chunks: Sequence[bytes], /) -> bytes:
+        """Send the headers of a response that is given as encoded chunks. Return the body, for the caller to write."""
 
     def encode(self, message: Any, /) -> bytes:
         """Encode a response message, or one chunk of it, for the wire."""
@@ -64,11 +98,42 @@ def as_call_error(method: Method, error: BaseException) -> CallError:
 
 
 async def _respond_in_chunks(response: ChunkedResponse, to: Responder) -> None:
-    chunks = []
-    for chunk in response.chunks:
-        chunks.append(await run(to.encode_in_steps(chunk), response.clock))
-        await deferLater(response.clock, 0.0)
-    to.respond(chunks)
+    budget, share = response.budget, Share(to.body.abort)
+    chunks: list[bytes] = []
+    try:
+        for chunk in response.chunks:
+            if not isinstance(chunk, int):
+                chunks.append(await run(to.encode_in_steps(chunk), response.clock))
+            budget.charge(share, chunk if isinstance(chunk, int) else len(chunks[-1]))
+            await deferLater(response.clock, 0.0)
+            if share.size_bytes > PIECE_BYTES:  # a long scan with a small result never waits
+                await budget.admit(share)
+        if share.size_bytes <= PIECE_BYTES:
+            to.respond(chunks)
+            return
+        body = to.begin(chunks)
+        chunks.clear()
+        budget.begin_sending(share)
+        await _send(body, to, share)
+    finally:
+        budget.release(share)
+
+
+async def _send(body: bytes, to: Responder, share: Share) -> None:
+    """Write a response's body as fast as the client reads it."""
+    for begin in range(0, len(body), PIECE_BYTES):
+        if to.body.is_full:
+            drained: Deferred[None] = Deferred()
+            to.on_ready = partial(_fire, drained)
+            await drained
+        share.has_progressed = True
+        to.body.send(body[begin : begin + PIECE_BYTES])
+    to.body.end()
+
+
+def _fire(drained: Deferred[None]) -> None:
+    if not drained.called:
+        drained.callback(None)
 
 
 def invoke(method: Method, request: Any, caller: CallInfo, to: Responder) -> Deferred[Any] | None:

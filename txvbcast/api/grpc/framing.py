@@ -13,9 +13,14 @@ _GZIP: Final = 31
 _PLAIN: Final = ("", "identity")
 
 
+def prefix(size_bytes: int) -> bytes:
+    """Return the prefix of an uncompressed message of the given size."""
+    return b"\0" + size_bytes.to_bytes(4)
+
+
 def with_prefix(message: bytes) -> bytes:
     """Frame ``message`` as an uncompressed, length-prefixed message."""
-    return b"\0" + len(message).to_bytes(4) + message
+    return prefix(len(message)) + message
 
 
 def too_large(size_bytes: int, bytes_max: int) -> CallError:

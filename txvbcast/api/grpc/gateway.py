@@ -90,6 +90,9 @@ class WebResponse(Protocol):
     def end(self) -> None:
         """Finish a streamed response."""
 
+    def abort(self) -> None:
+        """Abandon a streamed response, and discard its unsent data."""
+
 
 class PendingResponse(Protocol):
     """An HTTP response that is not complete yet."""
@@ -219,6 +222,7 @@ class UnaryResponse:
         self.is_over = False
         self._to = to
         self._deadlines = deadlines
+        self.on_ready: Callable[[], None] | None = None
         self._pending: Deferred[Any] | None = None
         self._pending = invoke(method, messages[0], caller, self)
 
@@ -234,6 +238,18 @@ class UnaryResponse:
         """Merge the encoded chunks, and send them with status 200."""
         self._end(200, _JSON, json_codec.merged(chunks))
 
+    def begin(self, chunks: Sequence[bytes]) -> bytes:
+        """Start a streamed response with status 200, and return the merged chunks."""
+        self._deadlines.remove(self)
+        self.is_over = True
+        self._to.begin(200, _JSON)
+        return json_codec.merged(chunks)
+
+    @property
+    def body(self) -> WebResponse:
+        """The writer for the body that :meth:`begin` returned."""
+        return self._to
+
     def fail(self, error: CallError) -> None:
         """Send a JSON error response."""
         self._end(*_failure(error))
@@ -245,7 +261,9 @@ class UnaryResponse:
             self._to.respond(status, content_type, body)
 
     def ready(self) -> None:
-        """Do nothing: a unary response is written all at once."""
+        """Continue a large response, because the send buffer has drained."""
+        if self.on_ready is not None:
+            self.on_ready()
 
     def lost(self) -> None:
         """Cancel the call, because the client has disconnected."""

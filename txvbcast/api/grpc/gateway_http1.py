@@ -110,6 +110,10 @@ class Http1Response:
         self._request.unregisterProducer()
         self._request.finish()
 
+    def abort(self) -> None:
+        """Abort the connection, because HTTP/1.1 cannot abandon a single response."""
+        self._request.channel.transport.abortConnection()
+
     # --- connection events ---
 
     def pauseProducing(self) -> None:

@@ -88,6 +88,10 @@ class WebStream:
         """Finish a streamed response."""
         self._stream.send(b"", self._last())
 
+    def abort(self) -> None:
+        """Reset the stream."""
+        self._stream.on_stalled()
+
     def _last(self) -> bytes:
         return frame(DATA, END_STREAM, self._stream.stream_id)
 

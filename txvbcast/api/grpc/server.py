@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NoReturn
 from urllib.parse import quote
 
@@ -13,7 +13,7 @@ from txvbcast.api.grpc.callers import ByToken, authenticate
 from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
-from txvbcast.api.grpc.framing import MessageReader, with_prefix
+from txvbcast.api.grpc.framing import MessageReader, prefix, with_prefix
 from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, frame
 from txvbcast.api.http2.headers import RequestHeaders, block_of
 from txvbcast.api.http2.streams import Http2Stream, RequestHandler
@@ -104,11 +104,32 @@ def _parsed(method: Method, message: bytes) -> Any:
         raise CallError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
 
 
+class _MessageWriter:
+    """Writes a large unary response in pieces. Implements :class:`~.dispatch.BodyWriter`."""
+
+    def __init__(self, stream: Http2Stream) -> None:
+        self._stream = stream
+
+    @property
+    def is_full(self) -> bool:
+        return self._stream.is_full
+
+    def send(self, data: bytes) -> None:
+        self._stream.send(data)
+
+    def end(self) -> None:
+        self._stream.send(b"", _trailers(self._stream, _OK))
+
+    def abort(self) -> None:
+        self._stream.on_stalled()
+
+
 class UnaryCall:
     """A unary gRPC call. Implements :class:`RequestHandler` and :class:`~.dispatch.Responder`."""
 
     __slots__ = (
-        "_caller", "_deadlines", "_is_over", "_message", "_method", "_pending", "_reader", "_stream", "_timeout_s"
+        "_caller", "_deadlines", "_is_over", "_message", "_method", "_pending", "_reader", "_stream", "_timeout_s",
+        "on_ready",
     )  # fmt: skip
 
     def __init__(
@@ -129,6 +150,7 @@ class UnaryCall:
         self._message: bytes | None = None  # the request
         self._pending: Deferred[Any] | None = None  # the response
         self._is_over = False
+        self.on_ready: Callable[[], None] | None = None
 
     # --- the request ---
 
@@ -180,6 +202,17 @@ class UnaryCall:
         if self._end():
             self._stream.respond(_RESPONSE_HEADERS, with_prefix(b"".join(chunks)), _trailers(self._stream, _OK))
 
+    def begin(self, chunks: Sequence[bytes]) -> bytes:
+        """Send the response headers, and return the length-prefixed message."""
+        self._end()
+        self._stream.begin(_RESPONSE_HEADERS)
+        return b"".join([prefix(sum(map(len, chunks))), *chunks])
+
+    @property
+    def body(self) -> _MessageWriter:
+        """The writer for the message that :meth:`begin` returned."""
+        return _MessageWriter(self._stream)
+
     def fail(self, error: CallError) -> None:
         """Send a trailers-only response with the error's status."""
         if self._end():
@@ -195,7 +228,9 @@ class UnaryCall:
     # --- stream events ---
 
     def ready(self) -> None:
-        """Do nothing: a unary response is written all at once."""
+        """Continue a large response, because the send buffer has drained."""
+        if self.on_ready is not None:
+            self.on_ready()
 
     def lost(self) -> None:
         """Cancel the call, because the client has reset the stream or disconnected."""

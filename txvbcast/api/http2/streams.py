@@ -146,7 +146,7 @@ class Http2Stream(OutStream):
         self._grant(self._wanted_bytes)
 
     def on_stalled(self) -> None:
-        """Reset the stream, because its request has stalled while other requests are waiting for memory."""
+        """Reset the stream, because its client has stalled while other calls are waiting for memory."""
         self._owner.reset(self, ErrorCode.ENHANCE_YOUR_CALM)
 
     def release_budget(self) -> None:

@@ -1,0 +1,103 @@
+"""Large responses on different connections share one memory budget."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.api.etcd.stored import StoredClient, StoredSide
+from tests.api.grpc import in_memory_port
+from txvbcast.api.etcd import kv, ranges
+from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, TxnRequest, TxnResponse
+from txvbcast.api.grpc import dispatch, json_codec, response_budget
+from txvbcast.api.grpc.response_budget import STALL_S, ResponseBudget
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+KEYS, VALUE_BYTES = 40, 10_000
+LISTING_BYTES = KEYS * VALUE_BYTES
+
+
+class BudgetTests(SynchronousTestCase):
+    """A listing is larger than the budget, and the client does not read until it is told to."""
+
+    def setUp(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", LISTING_BYTES // 2)
+        self.patch(ranges, "CHUNK_KEYS", 2)
+        self.patch(dispatch, "PIECE_BYTES", 2 * VALUE_BYTES)
+        self.patch(kv, "ResponseBudget", self.make_budget)
+        self.side = StoredSide()
+        self.client = StoredClient(self.side, 65_535)
+        for number in range(KEYS):
+            self.client.ask(in_memory_port.PUT, key=b"%d" % number, value=bytes(VALUE_BYTES))
+        self.client.acknowledges = False
+
+    def make_budget(self, clock: Any) -> ResponseBudget:
+        self.budget = ResponseBudget(clock)
+        return self.budget
+
+    def list(self) -> int:
+        return self.client.call(in_memory_port.RANGE, RangeRequest(**ALL))
+
+    def read(self, *streams: int) -> None:
+        for stream in (None, *streams):
+            self.client.h2.increment_flow_control_window(1 << 24, stream)
+        self.client.pump()
+
+    def assert_released(self) -> None:
+        self.assertEqual((self.budget.used_bytes, self.side.clock.getDelayedCalls()), (0, []))
+
+    def test_listings_wait_for_memory_and_are_all_answered(self) -> None:
+        streams = [self.list() for _ in range(6)]
+        self.assertLess(self.budget.used_bytes, 1.5 * LISTING_BYTES)
+        self.read(*streams)
+        self.assertEqual([len(self.client.messages(each, RangeResponse)[0].kvs) for each in streams], [KEYS] * 6)
+        self.assert_released()
+
+    def test_small_responses_do_not_wait(self) -> None:
+        self.patch(ranges, "ROWS_AT_ONCE", 5)
+        self.list()
+        self.read()
+        self.assertEqual(self.client.ask(in_memory_port.RANGE, **ALL, count_only=True).count, KEYS)
+        self.assertEqual(self.client.ask(in_memory_port.RANGE, key=b"1").count, 1)
+
+    def test_transaction_with_a_large_range_waits_and_sees_its_own_revision(self) -> None:
+        first = self.list()
+        request = TxnRequest(success=[{"request_put": {"key": b"x"}}, {"request_range": ALL}])
+        stream = self.client.call(in_memory_port.TXN, request)
+        self.read(stream)
+        self.client.ask(in_memory_port.DELETE, **ALL)
+        self.assertIsNone(self.client.status(stream))
+        self.read(first)
+        [response] = self.client.messages(stream, TxnResponse)
+        self.assertEqual(len(response.responses[1].response_range.kvs), KEYS + 1)
+        self.assert_released()
+
+    def test_unread_response_is_reset_only_when_another_waits(self) -> None:
+        first = self.list()
+        self.side.clock.advance(10 * STALL_S)
+        second = self.list()
+        self.assertIsNone(self.client.reset_code(first))
+        self.side.clock.advance(STALL_S)
+        self.read(second)
+        self.assertEqual((self.client.reset_code(first), self.client.status(second)), (11, (0, "")))
+        self.assert_released()
+
+    def test_cancelled_calls_release_their_memory(self) -> None:
+        for stream in reversed([self.list() for _ in range(3)]):
+            self.client.h2.reset_stream(stream)
+        self.client.pump()
+        self.assert_released()
+
+    def test_json_over_http_1_holds_its_share_until_the_client_reads(self) -> None:
+        self.side.connect()
+        body, transport = json_codec.encode(RangeRequest(**ALL)), self.side.transport
+        write = transport.writeSequence
+        self.patch(transport, "writeSequence", lambda data: (write(data), transport.producer.pauseProducing()))
+        received = self.side.feed(b"POST /v3/kv/range HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+        self.patch(transport, "writeSequence", write)
+        self.assertGreater(self.budget.used_bytes, LISTING_BYTES)
+        transport.producer.resumeProducing()
+        lines = (received + self.side.drain()).partition(b"\r\n\r\n")[2].split(b"\r\n")
+        self.assertEqual((len(json.loads(b"".join(lines[1::2]))["kvs"]), self.budget.used_bytes), (KEYS, 0))

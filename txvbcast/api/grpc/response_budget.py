@@ -1,0 +1,103 @@
+"""Limit the total memory that a node spends on large responses.
+
+A gRPC message starts with its length, so a response must be encoded completely before any of it is sent. Its size is
+not known in advance, so it is charged chunk by chunk. When the budget is used up, only the oldest response continues,
+so that partial responses cannot block each other, and even that one waits while unread responses fill the budget. The
+responses therefore take at most twice the budget, plus the largest one, plus one chunk for each waiting call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred, succeed
+
+from txvbcast.runtime.clock import Clock, Timer
+
+BUDGET_BYTES: Final = 64 << 20
+#: How long a client may leave its response unread while other responses are waiting for memory.
+STALL_S: Final = 15.0
+
+
+@attrs.define(eq=False)
+class Share:
+    """The memory that one response holds.
+
+    :ivar abort: ends the response, because its client does not read it.
+    :ivar has_progressed: set when the client reads a part of the response, and cleared by the check for stalls.
+    """
+
+    abort: Callable[[], None]
+    size_bytes: int = 0
+    has_progressed: bool = True
+
+
+class ResponseBudget:
+    """The memory budget that the large responses of all connections share."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._building: dict[Share, None] = {}  # oldest first
+        self._sending: dict[Share, None] = {}
+        self._waiting: dict[Share, Deferred[None]] = {}
+        self._sending_bytes = 0
+        self._next_check: Timer | None = None
+        self.used_bytes = 0
+
+    def admit(self, share: Share) -> Deferred[None]:
+        """Return a Deferred that fires when a response may build its next chunk."""
+        self._building.setdefault(share)
+        if self._has_room(share):
+            return succeed(None)
+        admitted = self._waiting[share] = Deferred()
+        self._watch()
+        return admitted
+
+    def charge(self, share: Share, size_bytes: int) -> None:
+        """Record that a response has grown."""
+        share.size_bytes += size_bytes
+        self.used_bytes += size_bytes
+
+    def begin_sending(self, share: Share) -> None:
+        """Record that a response is complete, and only waits for its client."""
+        self._building.pop(share, None)
+        self._sending[share] = None
+        self._sending_bytes += share.size_bytes
+        self._wake()
+
+    def release(self, share: Share) -> None:
+        """Free the memory of a response that was sent or abandoned."""
+        self._building.pop(share, None)
+        self._waiting.pop(share, None)
+        if share in self._sending:
+            del self._sending[share]
+            self._sending_bytes -= share.size_bytes
+        self.used_bytes -= share.size_bytes
+        self._wake()
+
+    def _has_room(self, share: Share) -> bool:
+        is_oldest = share is next(iter(self._building))
+        return (self._sending_bytes if is_oldest else self.used_bytes) < BUDGET_BYTES
+
+    def _wake(self) -> None:
+        for share in tuple(self._waiting):
+            if share in self._waiting and self._has_room(share):
+                self._waiting.pop(share).callback(None)
+        if not self._waiting and self._next_check is not None:
+            self._next_check.cancel()
+            self._next_check = None
+
+    def _watch(self) -> None:
+        if self._waiting and self._next_check is None:
+            for share in self._sending:
+                share.has_progressed = False
+            self._next_check = self._clock.callLater(STALL_S, self._abort_stalled)
+
+    def _abort_stalled(self) -> None:
+        self._next_check = None
+        for share in [share for share in self._sending if not share.has_progressed]:
+            if self._waiting and share in self._sending:
+                share.abort()
+        self._watch()
