@@ -7,6 +7,7 @@ from typing import Any
 from unittest import mock
 
 import attrs
+from msgspec.structs import replace
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError
 from twisted.internet.protocol import DatagramProtocol
 from twisted.internet.testing import MemoryReactorClock
@@ -38,7 +39,8 @@ from txvbcast.net import dialler, link, link_manager, rejections
 from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import encode_frame
-from txvbcast.wire.messages import Flight, FlightId, Hello, HelloRefused, Message, Mode, Propose, Read
+from txvbcast.wire.hello import members_digest
+from txvbcast.wire.messages import Flight, FlightId, Hello, HelloRefused, MemberLine, Message, Mode, Propose, Read
 
 
 def reads(first: int, count: int) -> list[Message]:
@@ -738,6 +740,43 @@ class FakeTransportTests(MemoryCase):
         self.assertEqual(transport.writes, [encode_frame(Read(nonce=1))])
         self.clock.advance(0)
         self.assertEqual(len(transport.writes), 1)
+
+
+class UnknownMemberTests(MemoryCase):
+    """Hello messages whose member list comes from a log, and has a node 4 that this node does not know."""
+
+    def greet(self, node_id: int, peer: str = f"{LOOPBACK}:1004", **changes: Any) -> Link:
+        known = hello(2, PAIR)
+        lines = (*known.members, MemberLine(4, "n4", peer))
+        newer = replace(known, node_id=node_id, names_members=True, log_epoch=65537, stored=5)
+        newer = replace(newer, members=lines, members_digest=members_digest(lines))
+        accepted, _ = self.connect()
+        accepted.dataReceived(encode_frame(replace(newer, **changes)))
+        return accepted
+
+    def assert_rejected(self, accepted: Link) -> None:
+        self.assertTrue(accepted.is_closing())
+        self.assertEqual((self.links.links(), self.linked), ({2: False, 3: False}, []))
+
+    def test_node_with_a_newer_log_becomes_a_member(self) -> None:
+        self.greet(4)
+        self.assertEqual(self.links.links(), {2: False, 3: False, 4: True})
+
+    def test_node_whose_log_is_not_newer_is_rejected(self) -> None:
+        self.assert_rejected(self.greet(4, log_epoch=0, stored=0))
+
+    def test_node_that_does_not_list_itself_is_rejected(self) -> None:
+        self.assert_rejected(self.greet(5))
+
+    def test_hello_with_a_wrong_digest_adds_no_member(self) -> None:
+        self.assert_rejected(self.greet(2, members_digest="0" * 64))
+
+    def test_hello_with_another_cluster_name_adds_no_member(self) -> None:
+        self.assert_rejected(self.greet(2, cluster_name="another"))
+
+    def test_hello_with_an_invalid_address_is_rejected(self) -> None:
+        self.assert_rejected(self.greet(2, peer="no port"))
+        self.assertIn("invalid peer address for node 4", self.links.objections()[2])
 
 
 class DiallingTests(unittest.TestCase):

@@ -342,13 +342,16 @@ class LinkManager:
             removal = self._removal_rejection(theirs.node_id)
             if removal is not None:
                 return removal
-            self._learn_members(theirs)
-        reason = self.objection(theirs, link.dialled)
+        further = self._unknown_members(theirs)
+        reason = self.objection(theirs, link.dialled) or self._check_membership(theirs.node_id, further)
         if reason is not None:
             is_duplicate = theirs.node_id == self._config.node_id and self._up
             return HelloRefused(reason, rival_ms=self._linked_ms() if is_duplicate else msgspec.UNSET)
         older = self._up.get(theirs.node_id)
-        return None if older is None or older.is_closing() else self._duplicates.contest(older, link, theirs)
+        refusal = None if older is None or older.is_closing() else self._duplicates.contest(older, link, theirs)
+        if further and refusal is None:
+            self.on_new_members((*self._members, *further))
+        return refusal
 
     def _is_peer(self, link: Link, theirs: Hello) -> bool:
         """Return whether ``theirs`` is from another node of this cluster, and from the node expected on ``link``."""
@@ -361,13 +364,23 @@ class LinkManager:
         if self._is_peer(link, theirs):
             self.receiver.peer_diverged(theirs.node_id, identity_of(theirs), reason)
 
-    def _learn_members(self, theirs: Hello) -> None:
-        """Add unknown members from a peer with a newer log, because this node may need them to obtain that log."""
+    def _unknown_members(self, theirs: Hello) -> tuple[MemberLine, ...]:
+        """Return the members to add from a peer with a newer log. This node may need them to obtain that log."""
         ours, known = self.receiver.identity(), {member.id for member in self._members}
         further = tuple(member for member in theirs.members if member.id not in known)
         is_newer = (theirs.log_epoch, theirs.stored) > (ours.log_epoch, ours.stored)
-        if further and is_newer and theirs.names_members:
-            self.on_new_members((*self._members, *further))
+        return further if is_newer and theirs.names_members else ()
+
+    def _check_membership(self, peer: int, further: tuple[MemberLine, ...]) -> str | None:
+        """Return why ``peer`` cannot be linked even with the ``further`` members that it lists, or None."""
+        if all(member.id != peer for member in (*self._members, *further)):
+            return f"node {peer} is not in the member list of node {self.node_id}"
+        for member in further:
+            try:
+                parse_address(member.peer)
+            except ValueError:
+                return f"the member list of node {peer} has an invalid peer address for node {member.id}"
+        return None
 
     def _outranks(self, peer: int, one: Identity, other: Identity) -> bool:
         """Return whether only ``one`` uses the registered disk of ``peer``, and this node's log is new enough to
