@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from twisted.trial import unittest
 
 from tests.cluster.test_upgrade import WITHOUT_CHAIN, unpack_earlier
 from tests.tiers import extended
-from txvbcast.conformance.catalog import all_cases
+from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.requirements import SECTIONS, load_requirements
 from txvbcast.conformance.results import Outcome
 from txvbcast.conformance.runner import run_cases
-from txvbcast.conformance.target import DEFAULT_COMMAND, Target
+from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 
 #: The cases that the release fails, by their full names, each with the bug that has been fixed since.
 RELEASE_FAULTS: dict[str, str] = {
@@ -23,25 +25,45 @@ RELEASE_FAULTS: dict[str, str] = {
     "test_catch_up.AdoptionTests.test_log_with_another_epoch_at_a_committed_seq_is_not_adopted": (
         "it acknowledges the log of a new master that differs in a committed entry"
     ),
+    "test_handshake.AcceptingTests.test_non_member_that_names_the_members_is_rejected_unless_its_log_is_newer": (
+        "it accepts the link, and then drops it with a KeyError"
+    ),
     "test_voting.ParticipantTests.test_withdraw_from_another_member_than_the_origin_is_ignored": (
         "it accepts a WITHDRAW from any member"
     ),
 }
 
 
-class SampleTests(unittest.SynchronousTestCase):
+_STRICT_NODE = Path(__file__).with_name("strict_node.py")
+
+
+class NodeCase(unittest.SynchronousTestCase):
+    def assert_all_pass(self, cases: Sequence[Case], jobs: int = 1) -> None:
+        """Check that this version passes ``cases``, and logs no traceback in any of them."""
+        tracebacks = Path(self.mktemp()).absolute()
+        run = run_cases(Target(strict_command(tracebacks)), cases, jobs)
+        self.assertEqual(len(run.having(Outcome.PASSED)), len(cases), to_text(run))
+        self.assertEqual(tracebacks.read_text(), "")
+
+
+def strict_command(tracebacks: Path) -> tuple[str, ...]:
+    """Return the command of a node that exits when it logs a traceback, and appends that to ``tracebacks``."""
+    tracebacks.touch()
+    twistd = ("--nodaemon", "--pidfile=", "vbcast", "--config", PLACEHOLDER)
+    return (sys.executable, "-P", str(_STRICT_NODE), str(tracebacks), *twistd)
+
+
+class SampleTests(NodeCase):
     def test_first_case_of_each_section_passes(self) -> None:
         first = {case.section: case for case in reversed(all_cases())}
-        run = run_cases(Target(), list(first.values()))
-        self.assertEqual(len(run.having(Outcome.PASSED)), len(first), to_text(run))
+        self.assert_all_pass(list(first.values()))
         self.assertEqual([section for section in SECTIONS if section not in first], [])
 
 
 @extended
-class WholeSuiteTests(unittest.SynchronousTestCase):
+class WholeSuiteTests(NodeCase):
     def test_this_version_passes_every_case_and_skips_none(self) -> None:
-        run = run_cases(Target(), all_cases(), jobs=2)
-        self.assertEqual(len(run.having(Outcome.PASSED)), len(all_cases()), to_text(run))
+        self.assert_all_pass(all_cases(), jobs=2)
 
     def test_release_fails_only_for_known_faults_and_skips_only_later_feature_levels(self) -> None:
         code = Path(self.mktemp()).absolute()

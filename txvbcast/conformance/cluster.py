@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import secrets
+import shutil
 import tempfile
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -67,6 +68,7 @@ class Cluster:
             self.require_full_profile("a follower has the highest ID")
         with contextlib.ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="vbcast-")))
+            self._data_dir = directory / "data"
             self.ports = stack.enter_context(contextlib.closing(Ports()))
             self.loop = stack.enter_context(contextlib.closing(Loop(target.timeout_s)))
             authority = Authority(self.id) if tls else None
@@ -97,7 +99,7 @@ class Cluster:
             "listen.client": f"{HOST}:{self.ports.client}",
             "listen.http": f"{HOST}:{self.ports.http}",
             "members": [{"id": line.id, "name": line.name, "peer": line.peer} for line in lines],
-            "data_dir": str(directory / "data"),
+            "data_dir": str(self._data_dir),
             **({"security": authority.write_files(directory, own.id)} if authority else {"insecure": True}),
             "heartbeat.interval": f"{HEARTBEAT_INTERVAL_S * 1000:.0f}ms",
             "heartbeat.timeout": f"{HEARTBEAT_TIMEOUT_MS}ms",
@@ -237,6 +239,12 @@ class Cluster:
         for member in self.members.values():
             if member.auto.links:
                 member.connect()
+
+    def wipe(self) -> None:
+        """Kill the node, delete its data directory, and :meth:`restart` it."""
+        self.node.kill()
+        shutil.rmtree(self._data_dir)
+        self.restart()
 
     def connect(self) -> None:
         """Wait until every simulated member has a link with the node."""

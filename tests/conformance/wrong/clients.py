@@ -1,0 +1,20 @@
+"""Nodes that violate ``clients.md``."""
+
+from tests.conformance.wrong import WrongNode
+
+WRONG = (
+    WrongNode(
+        name="accepts_a_repeated_number",
+        case="test_client_that_breaks_the_protocol_is_refused",
+        module="txvbcast.api.native.session",
+        old="if number <= last:",
+        new="if number < last:",
+    ),
+    WrongNode(
+        name="reports_an_unknown_outcome_as_aborted",
+        case="test_transaction_that_may_still_be_ordered_times_out_with_an_unknown_outcome",
+        module="txvbcast.api.native.session",
+        old="kind_of(error)",
+        new="FailureKind.ABORTED",
+    ),
+)

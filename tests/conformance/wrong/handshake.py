@@ -1,0 +1,27 @@
+"""Nodes that violate ``handshake.md``."""
+
+from tests.conformance.wrong import WrongNode
+
+WRONG = (
+    WrongNode(
+        name="ignores_the_members_digest",
+        case="test_dialling_node_rejects_another_cluster_version_member_or_member_list",
+        module="txvbcast.wire.hello",
+        old="if theirs.members_digest != members_digest(theirs.members):",
+        new="if False:",
+    ),
+    WrongNode(
+        name="accepts_a_lower_feature_level",
+        case="test_peer_below_the_feature_level_of_the_cluster_is_rejected",
+        module="txvbcast.core.disk_identity",
+        old="if identity.level < table.level:",
+        new="if False:",
+    ),
+    WrongNode(
+        name="counts_a_disk_that_lost_data",
+        case="test_disk_that_has_lost_data_is_doubted_and_not_counted",
+        module="txvbcast.core.disk_identity",
+        old="if self.untrusted and disk_id in self.untrusted:",
+        new="if False:",
+    ),
+)

@@ -1,0 +1,27 @@
+"""Nodes that violate ``membership.md``."""
+
+from tests.conformance.wrong import WrongNode
+
+WRONG = (
+    WrongNode(
+        name="orders_during_a_membership_change",
+        case="test_members_entry_is_ordered_once_and_never_overlaps_another_change",
+        module="txvbcast.core.master_term",
+        old="if self.journal.names_disk:",
+        new="if False:",
+    ),
+    WrongNode(
+        name="reuses_a_removed_id",
+        case="test_conflicting_and_unsafe_changes_are_refused",
+        module="txvbcast.core.reconfiguration",
+        old="if change.member in table.removed:",
+        new="if False:",
+    ),
+    WrongNode(
+        name="raises_the_level_too_far",
+        case="test_feature_level_rises_only_as_far_as_every_member_supports",
+        module="txvbcast.core.disk_identity",
+        old="min(identity.level, LEVEL)",
+        new="LEVEL",
+    ),
+)
