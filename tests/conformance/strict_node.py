@@ -15,9 +15,10 @@ from twisted.logger import LogEvent, eventAsText, globalLogPublisher
 
 def exit_on_traceback(path: str, event: LogEvent) -> None:
     """If ``event`` has a traceback, write it to standard error and to the file ``path``, and exit."""
-    if event.get("log_failure") is None:
+    failure = event.get("log_failure") or event.get("failure")  # the reactor still uses twisted.python.log
+    if failure is None:
         return
-    text = eventAsText(event)
+    text = eventAsText({**event, "log_failure": failure})
     with open(path, "a", encoding="utf-8") as file:
         print(text, file=file)
     print(text, file=sys.__stderr__, flush=True)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from twisted.trial import unittest
 
+from tests import ROOT
 from tests.cluster.test_upgrade import WITHOUT_CHAIN, unpack_earlier
 from tests.tiers import extended
 from txvbcast.conformance.catalog import Case, all_cases
@@ -58,6 +61,25 @@ class SampleTests(NodeCase):
         first = {case.section: case for case in reversed(all_cases())}
         self.assert_all_pass(list(first.values()))
         self.assertEqual([section for section in SECTIONS if section not in first], [])
+
+
+class StrictNodeTests(unittest.SynchronousTestCase):
+    def test_traceback_of_either_logging_system_is_recorded_and_ends_the_process(self) -> None:
+        for report in ("log.err()", "Logger().failure('failed')"):
+            path = Path(self.mktemp()).absolute()
+            program = f"""if True:
+                from twisted.logger import Logger, globalLogPublisher
+                from twisted.python import log
+                from tests.conformance.strict_node import exit_on_traceback
+                globalLogPublisher.addObserver(lambda event: exit_on_traceback({str(path)!r}, event))
+                try:
+                    1 / 0
+                except ZeroDivisionError:
+                    {report}
+            """
+            ended = subprocess.run((sys.executable, "-c", program), cwd=ROOT, capture_output=True, check=False)
+            self.assertEqual(ended.returncode, os.EX_SOFTWARE, ended.stderr)
+            self.assertIn("ZeroDivisionError", path.read_text())
 
 
 @extended

@@ -23,7 +23,6 @@ from txvbcast.conformance.steps import (
     expect_fetch,
     expect_log,
     expect_unacknowledged,
-    relink,
     serve_fetches,
     switch_off,
 )
@@ -175,8 +174,7 @@ class ReceiverTests(ConformanceCase):
         for damaged in (corrupt, truncated):
             _serve(cluster, damaged)
             expect_unacknowledged(cluster.master, 1)
-            for member in cluster.members.values():
-                relink(member)  # the node repeats its request at the latest on a new link
+            cluster.restart()  # a node can wait for a while before it asks again
 
         _serve(cluster, whole)
         expect_fetch(cluster, first=whole.seq + 1)
