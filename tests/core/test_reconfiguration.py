@@ -197,6 +197,8 @@ class RejectionTests(MembersCase):
             addition(4, name="node1"): "node 1 is already named 'node1'",
             addition(4, peer="127.0.0.1:8402"): "node 2 already has the address 127.0.0.1:8402",
             ChangeMember(MOVE, 1, peer="127.0.0.1:8402"): "node 2 already has the address 127.0.0.1:8402",
+            addition(4, peer="no port"): "the peer address 'no port' is invalid: specify HOST:PORT",
+            ChangeMember(MOVE, 1, peer="host:0"): "the peer address 'host:0' is invalid: specify HOST:PORT",
             ChangeMember(REMOVE, 9): "node 9 is not a member; the members are: 1, 2",
             ChangeMember(PROMOTE, 9): "node 9 is not a member; the members are: 1, 2",
         }

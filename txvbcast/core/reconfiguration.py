@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import attrs
 
+from txvbcast.config.addresses import parse_address
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.disk_identity import DiskRegistry
@@ -172,7 +173,7 @@ class Reconfiguration:
         if change.what is MemberChange.REMOVE:
             return self._why_not_remove(change.member, table)
         if change.what is MemberChange.SET_ADDRESS:
-            return _taken(change, table)
+            return _why_not_name_and_address(change, table)
         return ""
 
     def _why_not_add(self, change: ChangeMember, table: MembershipTable) -> str:
@@ -188,7 +189,7 @@ class Reconfiguration:
                 f"node {joining[0]} is still joining, and only one member can join at a time: start it if necessary "
                 f"and wait until it is normal, or remove it with 'vbcast members remove {joining[0]}'"
             )
-        return _taken(change, table)
+        return _why_not_name_and_address(change, table)
 
     def _why_not_remove(self, node_id: int, table: MembershipTable) -> str:
         voters = set(table.voters) - {node_id}
@@ -213,8 +214,12 @@ def _is_joining(member: Member) -> bool:
     return not member.has_joined or (member.standing is Standing.CATCHING_UP and not member.voter)
 
 
-def _taken(change: ChangeMember, table: MembershipTable) -> str:
-    """Return an error message if another member has the requested name or address, otherwise an empty string."""
+def _why_not_name_and_address(change: ChangeMember, table: MembershipTable) -> str:
+    """Return the reason why the requested name or address cannot be used, or an empty string if both can."""
+    try:
+        parse_address(change.peer)  # once the address is in the log, every node has to parse it
+    except ValueError:
+        return f"the peer address {change.peer!r} is invalid: specify HOST:PORT"
     for member in table.members:
         if member.node_id == change.member:
             continue
