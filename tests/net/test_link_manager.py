@@ -776,7 +776,7 @@ class UnknownMemberTests(MemoryCase):
 
     def test_hello_with_an_invalid_address_is_rejected(self) -> None:
         self.assert_rejected(self.greet(2, peer="no port"))
-        self.assertIn("invalid peer address for node 4", self.links.objections()[2])
+        self.assertIn("invalid peer address for node 4", self.links.link_problems()[2])
 
 
 class DiallingTests(unittest.TestCase):
