@@ -145,23 +145,27 @@ class LockService:
         key = request.name + b"/%x" % lease
         cleanup: Command | None = None if request.lease else RevokeLease(lease)
         try:
-            position = await self._enter(key, value, lease)
+            position, acquired_at = await self._enter(request.name, key, value, lease)
             cleanup = cleanup or DeleteRangeOp(key, key + b"\0")
-            return position, await self._wait(request.name, position)
+            return position, acquired_at or await self._wait(request.name, position)
         except CancelledError:
             if cleanup is not None:
                 submitted = Deferred.fromCoroutine(self._node.submit(cleanup))
                 submitted.addErrback(lambda failure: failure.trap(CallError))  # the lease will expire anyway
             raise
 
-    async def _enter(self, key: bytes, value: bytes | None, lease: int) -> QueuePosition:
+    async def _enter(self, name: bytes, key: bytes, value: bytes | None, lease: int) -> tuple[QueuePosition, int]:
+        """Write the caller's key. Return its position, and the revision at which it was already first, or 0."""
         await self._submit(_if_created(key, 0, PutOp(key, value or b"", lease)))
-        row = (await self._node.kv.reader()).row(key)
+        reader = await self._node.kv.reader(is_range=True)
+        row = reader.row(key)
         if row is None:
             raise LEASE_LOST
+        position = QueuePosition(key, row.created, lease)
+        acquired_at = 0 if _predecessor(reader, name, position) else reader.revision
         if value is not None and row.value != value:
             await self._submit(_if_created(key, row.created, PutOp(key, value, lease)))
-        return QueuePosition(key, row.created, lease)
+        return position, acquired_at
 
     async def _wait(self, name: bytes, position: QueuePosition) -> int:
         """Wait until no older key is left in the queue, and return the store's revision at that moment.
@@ -173,12 +177,10 @@ class LockService:
             own = reader.row(position.key)
             if own is None or own.created != position.created:
                 raise LEASE_LOST
-            queue = reader.range(name + b"/", name + b"0")
-            earlier = [(row.created, other) for other, row in queue if row.created < position.created]
-            if not earlier:
+            predecessor = _predecessor(reader, name, position)
+            if predecessor is None:
                 return reader.revision
-            keys = (key_of(max(earlier)[1]), position.key)
-            await self._node.kv.watches.next_change([KeyRange(*range_of(key)) for key in keys])
+            await self._node.kv.watches.next_change([KeyRange(*range_of(key)) for key in (predecessor, position.key)])
 
     # --- implicit leases -----------------------------------------------------------------------------
 
@@ -219,6 +221,13 @@ def _if_created(key: bytes, revision: int, step: PutOp | DeleteRangeOp) -> TxnCo
     """Build a transaction that runs ``step`` if the key's creation revision is ``revision`` (0 for a missing key)."""
     compare = Compare(key, key + b"\0", Target.CREATED, Relation.EQUAL, revision)
     return TxnCommand((Txn((compare,), 1), step))
+
+
+def _predecessor(reader: KvReader, name: bytes, position: QueuePosition) -> bytes | None:
+    """Return the key that is directly ahead of ``position`` in a queue, or None if that position is the first."""
+    queue = reader.range(name + b"/", name + b"0")
+    earlier = [(row.created, other) for other, row in queue if row.created < position.created]
+    return key_of(max(earlier)[1]) if earlier else None
 
 
 def leader_of(reader: KvReader, name: bytes) -> Any:
