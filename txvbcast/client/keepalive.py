@@ -47,6 +47,8 @@ class LeaseKeepAlive:
     def __init__(self, ttl_s: float, now_s: float) -> None:
         self._ttl_s = ttl_s
         self.lost = ""
+        self._give_up_s = now_s
+        self._is_extended = False  # whether a pause has postponed giving up since the last renewal
         self.on_renewed(now_s)
         self._wake_s = self._next_s  # when the current delay or timeout should end
 
@@ -76,9 +78,9 @@ class LeaseKeepAlive:
     def on_renewed(self, asked_s: float) -> None:
         """Record a successful renewal that was requested at ``asked_s``."""
         self._next_s = asked_s + self._ttl_s / 3
-        self._give_up_s: float = asked_s + GIVE_UP_AT * self._ttl_s
+        self._give_up_s = asked_s + GIVE_UP_AT * self._ttl_s
         self._renewed_s: float | None = asked_s
-        self._is_extended: bool = False
+        self._is_extended = False
         self._error = "no renewal was sent in time"
 
     def on_gone(self, reason: str) -> None:
