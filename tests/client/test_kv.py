@@ -125,9 +125,9 @@ class MethodTests(ClientCase):
 
 class LeaseAndLockTests(ClientCase):
     def outlived(self, lease: int) -> bool:
-        """Return whether a one-second lease was renewed after its first TTL would have expired."""
+        """Return whether a three-second lease was renewed after its first TTL would have expired."""
         times_s = self.renewed_s.get(lease)
-        return bool(times_s and times_s[-1] > times_s[0] + 1.3)
+        return bool(times_s and times_s[-1] > times_s[0] + 3.3)
 
     async def test_lease_is_renewed_inside_its_block_and_revoked_afterwards(self) -> None:
         await self.start()
@@ -141,14 +141,15 @@ class LeaseAndLockTests(ClientCase):
         self.patch(Lessor, "keep", recording)
         held = self.services[0]._components.kv_managers[0].lease_times
         client, blocking_client = await self.client(1), await self.blocking_client(2)
-        async with await client.lease(1) as lease:
+        async with await client.lease(3) as lease:
             await self.until(lambda: self.outlived(lease.id))
             self.assertEqual((lease.lost, list(held())), ("", [lease.id]))
         await self.until(lambda: not held())
         over = threading.Event()
+        self.addCleanup(over.set)
 
         def hold() -> str:
-            with blocking_client.lease(1) as lease:
+            with blocking_client.lease(3) as lease:
                 over.wait()
             return lease.lost
 
