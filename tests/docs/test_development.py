@@ -19,7 +19,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.config.file import load
-from txvbcast.kv import history
+from txvbcast.config.settings import KvConfig
 from txvbcast.kv.reader import KEYS_MAX, VALUES_BYTES_MAX
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
@@ -34,10 +34,14 @@ class KeyValueTests(unittest.SynchronousTestCase):
             ("key length", f"1 to {KEY_CHARS_MAX} characters"),
             ("conditions, `then` operations and `else` operations", f"{OPERATIONS_MAX} each"),
             ("keys read by one operation", f"{KEYS_MAX}, or {VALUES_BYTES_MAX >> 20} MiB; "),
-            ("key history", f"at least {history.CHANGES:,} changes, unless they exceed {history.BYTES_MAX >> 20} MiB"),
             ("watches", f"{HttpLimits().watches_max} per node over HTTP, {WATCHES_MAX} per Python client connection"),
         ):
             self.assertIn(expected, table[name])
+
+    def test_history_defaults_match_the_code(self) -> None:
+        text, defaults = " ".join((DOCS / "development/key-value-store.md").read_text().split()), KvConfig()
+        self.assertIn(f"`kv.history_changes` changes (default {defaults.history_changes:,})", text)
+        self.assertIn(f"`kv.history_bytes` (default {defaults.history_bytes >> 20} MiB)", text)
 
 
 class OpeningExampleTests(unittest.TestCase):
