@@ -19,9 +19,11 @@ from txvbcast.bench.report import progress
 from txvbcast.bench.runner import OURS, Measurement, Point, measure
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import DEFAULT_PORT, Api
+from txvbcast.cli.init_files import QUOTA_BYTES
 from txvbcast.cli.local_cluster import LocalCluster, signals_as_interrupt
 from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
+from txvbcast.config.units import format_size
 from txvbcast.core import epochs
 
 #: The nodes that a load can connect to: the master, the first follower, or all.
@@ -256,7 +258,11 @@ class Baseline:
 
 @contextlib.contextmanager
 def local_nodes(
-    count: int = NODES, program: Path | None = None, tls: bool = False, settings: str = ""
+    count: int = NODES,
+    program: Path | None = None,
+    tls: bool = False,
+    settings: str = "",
+    quota_bytes: int = QUOTA_BYTES,
 ) -> Iterator[LocalNodes]:
     """Run a local cluster for the duration of the ``with`` block. Its files are kept only after an error.
 
@@ -265,6 +271,7 @@ def local_nodes(
     :param program: a directory with another version of the txvbcast package for the nodes to run.
     :param tls: make the cluster TLS-only.
     :param settings: YAML lines to append to each node's configuration.
+    :param quota_bytes: the key-value store's quota, which replaces the one that ``vbcast init`` writes.
     :raises CommandError: if the cluster does not start, or the block fails.
     """
     try:
@@ -273,7 +280,9 @@ def local_nodes(
             undo.callback(shutil.rmtree, directory)
             cluster = LocalCluster(directory, count, name="bench", program=program, closed=tls)
             for node in cluster.nodes.values():
-                node.config.write_text(node.config.read_text("utf-8") + settings, "utf-8")
+                text = node.config.read_text("utf-8")
+                text = text.replace(f"quota: {format_size(QUOTA_BYTES)}", f"quota: {format_size(quota_bytes)}")
+                node.config.write_text(text + settings, "utf-8")
             undo.pop_all()
     except OSError as error:
         raise CommandError("unreachable", f"cannot create a local cluster: {error}") from error

@@ -15,6 +15,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "growth": ("txvbcast.bench.growth", "growth"),
     "snapshots": ("txvbcast.bench.snapshots", "snapshots"),
     "joining": ("txvbcast.bench.joining", "joining"),
+    "size": ("txvbcast.bench.size", "size"),
     "etcd-api": ("txvbcast.bench.etcd_api", "etcd_api"),
     "targets": ("txvbcast.bench.targets", "targets"),
 }

@@ -57,6 +57,15 @@ def memory_bytes(pid: int) -> int | None:
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
+def peak_memory_bytes(pid: int) -> int | None:
+    """Return the highest resident memory that a process has had, in bytes, or None if it is unavailable."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
+        return None
+    return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), None)
+
+
 def fsyncs_per_s(directory: Path) -> float:
     """Measure how many 512-byte appends with fsync per second a file in ``directory`` sustains."""
     block = b"\xa5" * FSYNC_BYTES
