@@ -32,6 +32,7 @@ class QuotaTests(ClusterCase):
         cluster[1].api.send("PUT", "/v1/kv/large", body=b"v" * 2000)
         cluster[2].stop()
         self.restart(2)
+        self.wait_home()
         refusal = self.assertRaises(CommandError, cluster[2].api.send, "PUT", "/v1/kv/small", body=b"v")
         self.assertEqual(refusal.kind, "no-space")
         with blocking.connect(endpoint(cluster[2])) as client:
