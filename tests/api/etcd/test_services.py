@@ -303,3 +303,20 @@ class StreamLimitTests(ServicesCase):
         wanted = [WatchRequest(create_request={"key": b"a", "start_revision": start}) for start in (-1, 0, -1)]
         self.assertIsNone(self.send(in_memory_port.WATCH, wanted[:2]))
         self.assertEqual(self.send(in_memory_port.WATCH, wanted), (8, "etcdserver: too many watches on one stream"))
+
+
+class RevokeTests(ServicesCase):
+    """The response to LeaseRevoke."""
+
+    def test_header_has_the_revision_of_the_deletion_even_if_later_writes_were_applied(self) -> None:
+        self.ask(in_memory_port.GRANT, ID=1, TTL=60)
+        written = self.ask(in_memory_port.PUT, key=b"a", lease=1).header.revision
+        commit = self.driver.kv.commit
+
+        def commit_with_another_put(tx: Tx) -> bytes:
+            result = commit(tx)
+            commit(Tx("kv", encode_command(PutOp(b"b", b"")), tx.mode, tx.flight, 1, tx.seq))
+            return result
+
+        self.patch(self.driver.kv, "commit", commit_with_another_put)
+        self.assertEqual(self.ask("/etcdserverpb.Lease/LeaseRevoke", ID=1).header.revision, written + 1)

@@ -82,8 +82,8 @@ class LeaseService:
 
     async def revoke(self, request: Any, caller: CallInfo) -> Any:
         """Revoke a lease, and delete its keys."""
-        await self._node.submit(RevokeLease(request.ID))
-        return LeaseRevokeResponse(header=self._node.header())
+        result = await self._node.submit(RevokeLease(request.ID))
+        return LeaseRevokeResponse(header=self._node.header(result.revision))
 
     async def look_up(self, request: Any, caller: CallInfo) -> Any:
         """Handle LeaseTimeToLive: return a lease's remaining TTL and, on request, its keys."""
