@@ -1,0 +1,139 @@
+"""The key-value service behaves as its reference model on every port, under seeded random operations and faults."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any
+from unittest import mock
+
+import attrs
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kv.model.reference import Mismatch
+from tests.kv.model.run import SMALL_LIMITS, Run
+from tests.tiers import cpu_bound, extended
+from txvbcast.api.etcd.watch import EtcdWatch
+from txvbcast.api.grpc.dispatch import ServedStream
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.watch_cursor import Batch
+from txvbcast.kv.watches import Watch, Watches
+
+ROUNDS = 3
+LONG_RUN = f"{__name__}.ModelTests.test_many_seeds_match_the_model"
+#: The situations that a set of seeds must reach, so that the test cannot silently stop exercising them.
+SITUATIONS = {"snapshots installed", "master changes", "lease expiries"} | {
+    f"{port} {what}"
+    for port in ("etcd", "http", "native")
+    for what in ("commands", "events", "parts", "progress", "gaps", "pauses", "resumptions")
+}
+
+
+class ModelCase(SynchronousTestCase):
+    def setUp(self) -> None:
+        for module, name, value in SMALL_LIMITS:
+            self.patch(module, name, value)
+        self.addCleanup(gc.collect)  # an unhandled error in a Deferred must fail this test, and not a later one
+
+    def play(self, seeds: Iterable[int]) -> Counter[str]:
+        """Play a run for each seed, and return how often each situation has occurred."""
+        counts: Counter[str] = Counter()
+        for seed in seeds:
+            try:
+                run = Run(seed)
+                run.play(ROUNDS)
+            except Exception as error:
+                error.args = (f"{error}\nto repeat: TXVBCAST_MODEL_SEEDS={seed} scripts/test {LONG_RUN}",)
+                raise
+            counts += run.counts
+        return counts
+
+
+class ModelTests(ModelCase):
+    def test_fixed_seeds_match_the_model_and_reach_every_situation(self) -> None:
+        self.assertEqual(SITUATIONS - set(self.play(range(2))), set())
+
+    @extended
+    @cpu_bound
+    def test_many_seeds_match_the_model(self) -> None:
+        first, _, last = os.environ.get("TXVBCAST_MODEL_SEEDS", "2-19").partition("-")
+        self.play(range(int(first), int(last or first) + 1))
+
+    @extended
+    def test_seed_determines_the_run(self) -> None:
+        one, other = Run(0), Run(0)
+        one.play(1)
+        other.play(1)
+        self.assertEqual((one.world.network.digest(), one.counts), (other.world.network.digest(), other.counts))
+
+
+@extended
+@cpu_bound
+class UndoneFixTests(ModelCase):
+    """Each test restores a bug of an earlier release, which the model must detect."""
+
+    def assert_detected(self, problem: str) -> None:
+        """Play seeds until one fails with ``problem``. About one seed in eight does, so the limit is generous."""
+        for seed in range(100):
+            try:
+                Run(seed).play(ROUNDS)
+            except Mismatch as mismatch:
+                if str(mismatch).startswith(problem):
+                    return
+        self.fail(f"no seed failed with {problem!r}")
+
+    def test_stream_that_forgets_that_it_was_full_stalls_a_watch(self) -> None:
+        def is_full(stream: ServedStream) -> bool:
+            stream._was_full = stream._sink.is_full
+            return stream._was_full
+
+        self.patch(ServedStream, "is_full", property(is_full))
+        self.assert_detected("stalled watch")
+
+    def test_slow_watch_that_ignores_a_compaction_loses_deletions(self) -> None:
+        catch_up, on_batch = Watches._catch_up, EtcdWatch.on_batch
+
+        def ignore_compaction(watches: Watches, watch: Watch) -> Batch | None:
+            if not isinstance(watch.sink, EtcdWatch):
+                return catch_up(watches, watch)
+            with mock.patch.object(watches, "oldest", lambda unit: watches._kv.store.history.dropped + 1):
+                return catch_up(watches, watch)
+
+        def omit_compacted_deletions(watch: EtcdWatch, batch: Batch) -> None:
+            compacted_at = watch.stream.node.kv.compacted_at
+            events = [event for event in batch.events if event.after.count or event.after.modified >= compacted_at]
+            on_batch(watch, attrs.evolve(batch, events=events))
+
+        self.patch(Watches, "_catch_up", ignore_compaction)
+        self.patch(EtcdWatch, "on_batch", omit_compacted_deletions)
+        self.assert_detected("lost deletion")
+
+    def install_snapshots_silently(self) -> None:
+        """Let a store install a snapshot without notifying its watches."""
+
+        def silenced(method: Callable[..., None]) -> Callable[..., None]:
+            def call(kv: KeyValueManager, *arguments: Any) -> None:
+                with mock.patch.object(kv, "_listeners", []):
+                    method(kv, *arguments)
+
+            return call
+
+        for name in ("restore_rows", "on_level"):
+            self.patch(KeyValueManager, name, silenced(getattr(KeyValueManager, name)))
+
+    def test_silent_snapshot_installation_stalls_a_watch(self) -> None:
+        self.install_snapshots_silently()
+        self.assert_detected("stalled watch")
+
+    def test_progress_after_a_silent_snapshot_installation_runs_ahead_of_events(self) -> None:
+        is_current = Watches.is_current
+
+        def trust_snapshots(watches: Watches) -> bool:
+            is_restored = watches._kv.store.last_applied == watches._kv.applied_seq
+            return is_restored and not watches._is_dispatching or is_current.fget(watches)
+
+        self.install_snapshots_silently()
+        self.patch(Watches, "is_current", property(trust_snapshots))
+        self.assert_detected("early progress")
