@@ -98,9 +98,13 @@ class ServingCase(ClusterCase):
         return manager
 
     def logged(self) -> Applied:
-        """Return the journal's transactions in the longest log."""
+        """Return the journal's transactions in the longest log. Only the first copy of a request takes effect."""
         log = max(self.cluster.logs().values(), key=len)
-        return [(*each.place, each.payload.decode()) for each in live_transactions(log) if each.rm == "journal"]
+        firsts = {}
+        for each in live_transactions(log):
+            if each.rm == "journal":
+                firsts.setdefault(each.request_id or each.place, (*each.place, each.payload.decode()))
+        return list(firsts.values())
 
     def wait_for_all(self, *managers: ManagerProcess) -> None:
         """Wait until each manager has applied exactly the transactions in the log."""
