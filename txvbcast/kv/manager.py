@@ -204,7 +204,8 @@ class KeyValueManager:
 
     def commit_in_slices(self, run: Run) -> Steps[list[bytes]]:
         """Like :meth:`commit_many`, but pause during commands that compare or delete many keys."""
-        if type(self).commit_many is not KeyValueManager.commit_many:  # a subclass relies on that call
+        # A subclass that overrides commit_many relies on that call, but expects only the clients' transactions.
+        if type(self).commit_many is not KeyValueManager.commit_many and not run.rm.startswith(INTERNAL_PREFIX):
             return self.commit_many(run)
         return (yield from self._commit(run))
 

@@ -81,9 +81,9 @@ class Applier:
             return [b""] * len(run)
         if run.seq <= self._held_at_start[name]:
             return [b""] * len(run)
-        if run.rm in self._sliced:  # never under an internal name
+        if name in self._sliced:
             try:
-                results = yield from self._sliced[run.rm].commit_in_slices(run)
+                results = yield from self._sliced[name].commit_in_slices(run)
             except Exception as error:
                 _add_run_position(error, run)
                 raise
