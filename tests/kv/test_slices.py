@@ -12,11 +12,13 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.tiers import exclusive, extended
+from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.kv import delete_payload, put_payload
+from txvbcast.wire.kv_limits import APPLIED, SetLimits, StoreLimits, encode_internal
 from txvbcast.wire.kv_operations import (
     Compare,
     DeleteRangeOp,
@@ -30,6 +32,7 @@ from txvbcast.wire.kv_operations import (
     TxnCommand,
     encode_command,
 )
+from txvbcast.wire.labels import INTERNAL_PREFIX
 from txvbcast.wire.messages import LEVEL, Entry, Flight, FlightId, Label, Mode
 
 EPOCH = 65537
@@ -183,12 +186,19 @@ class SliceTests(unittest.SynchronousTestCase):
         finish(node.apply([put_payload("k01", b"new"), encode_command(DeleteRangeOp(b"", b"k"))]))
         self.assertEqual(list(finish(steps)), keys)
 
-    def test_subclass_that_overrides_commit_many_is_still_called(self) -> None:
+    def test_subclass_that_overrides_commit_many_is_called_only_for_client_transactions(self) -> None:
         class Subclass(KeyValueManager):
             def commit_many(self, run: Any) -> list[bytes]:
                 return [b"overridden"]
 
-        self.assertEqual(finish(Subclass().commit_in_slices(None)), [b"overridden"])
+        def commit(name: str, payload: bytes) -> list[bytes]:
+            return finish(manager.commit_in_slices(Run(name, Mode.BROADCAST, "1.1.1", 2, (0,), (payload,), (), 1)))
+
+        manager = Subclass()
+        manager.on_level(LEVEL, 1)
+        self.assertEqual(commit("kv", b""), [b"overridden"])
+        limits = encode_internal(SetLimits(1, StoreLimits(quota_bytes=1024)))
+        self.assertEqual(commit(INTERNAL_PREFIX + "kv", limits), [APPLIED])
 
 
 @extended
