@@ -90,8 +90,8 @@ class IntactBackupTests(BackupCase):
             self.assertEqual(frames, [*run(0, 3), *run(3, 5)])
             self.assertEqual(tuple(each for each in found if isinstance(each, Entry)), entries(6, 10))
 
-    def test_version_is_3_from_feature_level_8_on(self) -> None:
-        for level, line in ((7, b"txvbcast backup 2\n"), (8, b"txvbcast backup 3\n")):
+    def test_version_follows_the_feature_level(self) -> None:
+        for level, line in ((7, b"txvbcast backup 2\n"), (8, b"txvbcast backup 3\n"), (10, b"txvbcast backup 4\n")):
             at_level = msgspec.structs.replace(title(2), level=level)
             data = b"".join(pack(at_level, (), pieces(1, 2)))
             self.assertTrue(data.startswith(line))
@@ -127,8 +127,8 @@ class CorruptBackupTests(BackupCase):
 
     def test_foreign_file_and_newer_version_have_their_own_errors(self) -> None:
         self.assert_rejected(b"\x1f\x8b" + self.data, "not a txvbcast backup")
-        newer = self.data.replace(b"backup 2\n", b"backup 4\n")
-        self.assert_rejected(newer, "has format version 4", "reads up to version 3", "use a newer release")
+        newer = self.data.replace(b"backup 2\n", b"backup 5\n")
+        self.assert_rejected(newer, "has format version 5", "reads up to version 4", "use a newer release")
 
     def test_version_1_is_read_but_an_altered_version_line_is_detected(self) -> None:
         log = [pack_frame(LogChunk(chunk))[0] for chunk in pieces(6, 10)]

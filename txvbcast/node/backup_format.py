@@ -19,11 +19,11 @@ from txvbcast.errors import StoreError
 from txvbcast.node.snapshot_format import FRAMES, HEADER, DeltaHeader, Frame, Unpacker, check_order, pack_frame
 from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
-from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry
+from txvbcast.wire.messages import INTEGRITY_LEVEL, OPERATIONS_LEVEL, Entry
 
 #: The backup format version. All versions have the same layout, but the number keeps older releases from misreading the
-#: content: version 2 may hold data of feature level 7, and version 3 data of feature levels 8 and 9.
-VERSION: Final = 3
+#: content: version 2 may hold data of feature level 7, version 3 of levels 8 and 9, and version 4 of level 10.
+VERSION: Final = 4
 _FIRST_LINES: Final = tuple(b"txvbcast backup %d\n" % version for version in range(1, VERSION + 1))
 #: The first line of a backup below feature level 8, which the previous release can restore.
 FIRST_LINE: Final = _FIRST_LINES[1]
@@ -79,7 +79,8 @@ def pack(header: BackupHeader, snapshot: Iterable[bytes], log: Iterable[tuple[by
 
 
 def _parts(header: BackupHeader, snapshot: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
-    first_line = _FIRST_LINES[-1] if header.level >= INTEGRITY_LEVEL else FIRST_LINE
+    version = 4 if header.level >= OPERATIONS_LEVEL else 3 if header.level >= INTEGRITY_LEVEL else 2
+    first_line = _FIRST_LINES[version - 1]
     yield first_line + pack_frame(header)[0]
     yield from snapshot
     for entries in log:

@@ -34,6 +34,7 @@ from txvbcast.wire.messages import (
     INTEGRITY_LEVEL,
     KV_LIMITS_LEVEL,
     MEMBERS_LEVEL,
+    OPERATIONS_LEVEL,
     SEGMENTS_LEVEL,
     USERS_LEVEL,
 )
@@ -47,7 +48,7 @@ UNFINISHED_NAME = "restoring"
 
 #: The highest format that this version reads. All formats have the same tables. Up to format 2, the log is never
 #: compacted.
-FORMAT = 9
+FORMAT = 10
 #: The format of a new database. Format 1 has no ``members`` entries, and is the only format that versions at feature
 #: level 1 can read.
 FORMAT_WITH_MEMBERS = 2
@@ -65,6 +66,8 @@ FORMAT_WITH_BRIEF_HISTORY = 7
 FORMAT_WITH_INTEGRITY_CHECKS = 8
 #: The log and the snapshots hold lease checkpoints and the limits of the key-value store.
 FORMAT_WITH_KV_LIMITS = 9
+#: The log and the snapshots hold the runs of actions, invitations and advertised addresses.
+FORMAT_WITH_OPERATIONS = 10
 
 #: The page size of a new database.  The outstanding transactions of 64 clients fill one or two pages.  Smaller pages
 #: cost more system calls; with larger ones, a single transaction writes too much.
@@ -389,6 +392,8 @@ def write_log(connection: apsw.Connection, write: Persist) -> int:
 
 def needed_format(write: Persist) -> int:
     """Return the lowest database format that can hold ``write``."""
+    if write.level >= OPERATIONS_LEVEL:
+        return FORMAT_WITH_OPERATIONS
     if write.level >= KV_LIMITS_LEVEL:
         return FORMAT_WITH_KV_LIMITS
     if write.level >= INTEGRITY_LEVEL:

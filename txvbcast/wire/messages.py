@@ -22,7 +22,7 @@ SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
-LEVEL = 9
+LEVEL = 10
 #: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
 #: From this feature level on, the log defines the members, and membership can change.
@@ -38,6 +38,8 @@ INTEGRITY_LEVEL = 8
 #: From this feature level on, the log holds lease checkpoints and the limits of the key-value store, and a master
 #: passes its lease deadlines to its successor.
 KV_LIMITS_LEVEL = 9
+#: From this feature level on, the log holds the runs of actions, invitations and the members' advertised addresses.
+OPERATIONS_LEVEL = 10
 
 
 class Mode(enum.Enum):
