@@ -188,9 +188,10 @@ class ScriptTests(unittest.TestCase):
     def test_ci_runs_both_tiers_and_fails_if_either_does(self) -> None:
         for name in ("apt-get", "apt-cache", "mkdir"):  # the test must not change the machine
             self.with_program(name, "exit 0")
+        (self.root / "scripts/get-tools").write_text("#!/bin/sh\necho tools\n")
         stdout, status = self.run_script(script=".ci/run")
         self.assertEqual(
-            (stdout.splitlines()[-2:], status), (["<-m><tests.runner>", "<-m><tests.runner><--extended>"], 0)
+            (stdout.splitlines()[-3:], status), (["tools", "<-m><tests.runner>", "<-m><tests.runner><--extended>"], 0)
         )
         for failing in ("tests.runner", "--extended"):
             self.assertEqual(self.run_script(script=".ci/run", failing=failing)[1], 1)
@@ -241,5 +242,5 @@ class ScriptTests(unittest.TestCase):
         self.assertEqual(self.run_script(), ("<-m><tests.runner>\n", 0))
 
     def test_scripts_are_executable(self) -> None:
-        for name in ("scripts/test", "scripts/demo", ".ci/run"):
+        for name in ("scripts/test", "scripts/demo", "scripts/get-tools", ".ci/run"):
             self.assertTrue(os.access(ROOT / name, os.X_OK), name)

@@ -834,7 +834,7 @@ class CommandTests(CliCase):
     async def test_missing_baseline_is_a_usage_error_with_either_flag(self) -> None:
         self.patch(baselines, "_PROGRAMS", {"etcd": "no-such-program", "nats": "neither"})
         says = "--baselines: cannot compare with a system that is not installed; "
-        says += "install etcd (available in Debian's package etcd-server)"
+        says += "install etcd (available in Debian 13's package etcd-server, or from scripts/get-tools)"
         for flag in ("--baselines", "--peers"):
             await self.fails(ExitCode.USAGE, "bench", flag, "etcd", says=says)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 import time
@@ -15,6 +14,7 @@ from tests.cluster.load import Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, blocks, rows
 from tests.tiers import extended
+from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
 from txvbcast.cli.local_cluster import LocalCluster
@@ -72,13 +72,12 @@ class OpeningExampleTests(unittest.TestCase):
 
     @extended
     def test_etcdctl_example_succeeds_and_members_have_https_urls(self) -> None:
-        if shutil.which("etcdctl") is None:
-            raise unittest.SkipTest("etcdctl is not installed: it is in Debian's package etcd-client")
+        path = path_with("etcdctl")
         lines, *_ = blocks((DOCS / "development/etcd-compatibility.md").read_text())
         cluster = self.start()
         addresses = [load(node.config).listen.etcd for node in cluster.nodes.values()]
         script = lines.replace("127.0.0.1:8413", str(addresses[0])) + "etcdctl member list --write-out=json\n"
-        output = self.run_command(cluster, "bash", "-ec", f"export ETCDCTL_API=3\n{script}")
+        output = self.run_command(cluster, "env", f"PATH={path}", "bash", "-ec", script)
         self.assertTrue(output.startswith("OK\ngreeting\nhello\n"), output)
         members = json.loads(output.splitlines()[-1])["members"]
         self.assertEqual([member["clientURLs"] for member in members], [[f"https://{each}"] for each in addresses])

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Any
 
+import bcrypt
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, succeed
 from twisted.trial import unittest
@@ -202,6 +203,26 @@ class AuthenticationTests(UsersCase):
         self.assertEqual(len(hashed), 3)
         self.put_user("eve")
         self.assertEqual(self.users.passwords._cache, {})
+
+    async def test_bcrypt_hash_matches_the_first_72_unnormalized_bytes_of_a_password(self) -> None:
+        for password, wrong in (("cafe\u0301", "caf\u00e9"), ("x" * 80, "x" * 71), ("a", "\ud800")):
+            hashed = bcrypt.hashpw(password.encode()[:72], bcrypt.gensalt(4, b"2a"))
+            eve = self.put_user("eve", password=passwords.from_bcrypt(hashed))
+            self.assertEqual(await self.users.by_password("eve", password), eve)
+            self.assertEqual(self.users.by_token(self.users.begin_session("eve")), eve)
+            await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("eve", wrong)), Unauthenticated)
+
+    def test_malformed_or_expensive_bcrypt_hash_is_rejected_and_never_matches(self) -> None:
+        hashed = bcrypt.hashpw(b"secret", bcrypt.gensalt(4))
+        for bad, reason in (
+            (hashed[:-1], "not a bcrypt hash"),
+            (hashed + b"\n", "not a bcrypt hash"),
+            (hashed[:28] + b"9" + hashed[29:], "not a bcrypt hash"),
+            (hashed.replace(b"$04$", b"$03$"), "cost 3; it must be 4 to 14"),
+            (hashed.replace(b"$04$", b"$15$"), "cost 15; it must be 4 to 14"),
+        ):
+            self.assertIn(reason, str(self.assertRaises(ValueError, passwords.from_bcrypt, bad)))
+            self.assertFalse(passwords.verify("secret", bad))
 
     def test_password_hashing_is_limited_queued_and_then_rejected(self) -> None:
         waiting: list[Deferred[Any]] = []

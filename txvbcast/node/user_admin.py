@@ -9,11 +9,14 @@ from typing import Protocol
 from twisted.internet.defer import Deferred
 
 from txvbcast.errors import Committed
+from txvbcast.security.passwords import is_bcrypt
 from txvbcast.security.users import Token, Users
-from txvbcast.wire.messages import USERS_LEVEL, Mode
+from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL, Mode
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddToken,
+    AddUser,
+    ChangeUser,
     Command,
     UserFailure,
     UserOutcome,
@@ -70,6 +73,9 @@ class UserAdmin:
         behind = self._node.behind(USERS_LEVEL)
         if behind:
             raise NotChanged(f"users and roles cannot change yet: {behind}")
+        has_bcrypt = isinstance(command, AddUser | ChangeUser) and is_bcrypt(command.password or b"")
+        if has_bcrypt and (behind := self._node.behind(OPERATIONS_LEVEL)):
+            raise NotChanged(f"bcrypt password hashes cannot be stored yet: {behind}")
         committed = await self._node.submit(USERS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         outcome: UserOutcome = decode_outcome(committed.result)
         if outcome.failure:

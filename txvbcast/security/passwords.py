@@ -1,15 +1,20 @@
-"""Password hashing. Only salted scrypt hashes are stored, and verifying a password is deliberately slow."""
+"""Password hashing. Only salted hashes are stored, and verifying a password is deliberately slow.
+
+New passwords are hashed with scrypt. bcrypt hashes come from etcd, and are only verified.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 import time
 import unicodedata
 from collections.abc import Callable
 from typing import Annotated, Any, Final
 
+import bcrypt
 import msgspec
 from twisted.internet.defer import Deferred, DeferredSemaphore
 from twisted.internet.threads import deferToThread
@@ -28,6 +33,14 @@ _LOG_N: Final = 14
 _R: Final = 8
 _P: Final = 5
 _BYTES: Final = 32
+
+#: The highest bcrypt cost that is accepted. It takes about a second of CPU time, and each step doubles that.
+BCRYPT_COST_MAX: Final = 14
+_BCRYPT_COST_MIN: Final = 4
+#: The version, the cost, 128 bits of salt in 22 characters, and the digest.
+_BCRYPT: Final = re.compile(rb"\$2[aby]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+#: bcrypt ignores the rest of a longer password.
+_BCRYPT_PASSWORD_BYTES: Final = 72
 
 
 class Hash(msgspec.Struct, frozen=True, array_like=True):
@@ -53,10 +66,43 @@ def hash_of(password: str) -> bytes:
     return _encode(msgspec.structs.replace(known, digest=_digest(password, known)))
 
 
+def from_bcrypt(hashed: bytes) -> bytes:
+    """Validate a bcrypt hash such as ``$2a$10$...``, and return it in the form in which it is stored.
+
+    Nodes below :data:`~txvbcast.wire.messages.OPERATIONS_LEVEL` cannot verify the result.
+
+    :raises ValueError: if the hash is malformed or too expensive to verify.
+    """
+    match = _BCRYPT.fullmatch(hashed)
+    if match is None:
+        raise ValueError("the password hash is not a bcrypt hash of version 2a, 2b or 2y")
+    cost = int(match[1])
+    if not _BCRYPT_COST_MIN <= cost <= BCRYPT_COST_MAX:
+        raise ValueError(
+            f"the password hash has bcrypt cost {cost}; it must be {_BCRYPT_COST_MIN} to {BCRYPT_COST_MAX}"
+        )
+    return hashed
+
+
+def is_bcrypt(stored: bytes) -> bool:
+    """Return whether a stored hash is a bcrypt hash. An encoded :class:`Hash` never starts like one."""
+    return stored.startswith(b"$2")
+
+
 def verify(password: str, stored: bytes) -> bool:
-    """Return whether ``password`` matches the encoded hash ``stored``."""
+    """Return whether ``password`` matches the hash ``stored``."""
+    if is_bcrypt(stored):
+        return _verify_bcrypt(password, stored)
     known = _hashes.decode(stored)
     return hmac.compare_digest(_digest(password, known), known.digest)
+
+
+def _verify_bcrypt(password: str, stored: bytes) -> bool:
+    # Unlike for scrypt, the password is not normalized: etcd hashed the bytes that the client sent.
+    try:
+        return bcrypt.checkpw(password.encode(errors="surrogatepass")[:_BCRYPT_PASSWORD_BYTES], from_bcrypt(stored))
+    except ValueError:
+        return False
 
 
 def _digest(password: str, known: Hash) -> bytes:

@@ -10,11 +10,10 @@ from pathlib import Path
 from unittest import mock
 
 import yaml
-from twisted.trial import unittest
 
 from tests.api.etcd.over_json import JsonConnection
 from tests.api.etcd.requests import Document
-from tests.blackbox.machine import is_reference
+from tests.tools import tool
 from txvbcast.bench import baselines
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import LimitsConfig
@@ -30,12 +29,8 @@ def etcd(lost: int = 0) -> Iterator[str]:
     :param lost: the number of additional members to start and then kill.
     :raises SkipTest: if etcd is not installed. On the reference machine, that is an error instead.
     """
-    programs = baselines.found(["etcd"])
-    if not programs:
-        failure = RuntimeError if is_reference() else unittest.SkipTest
-        raise failure(f"etcd is not installed: it is in {baselines.WHERE['etcd']}")
     limits = {"ETCD_MAX_REQUEST_BYTES": str(LimitsConfig().payload)}
-    with mock.patch.dict(os.environ, limits), baselines.running("etcd", programs["etcd"], nodes=1 + lost) as cluster:
+    with mock.patch.dict(os.environ, limits), baselines.running("etcd", tool("etcd"), nodes=1 + lost) as cluster:
         for server in cluster.servers[1:]:
             server.process.kill()
         address = cluster.servers[0].address

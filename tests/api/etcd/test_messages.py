@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 import zlib
@@ -16,6 +15,7 @@ from google.protobuf.message import DecodeError
 from twisted.trial.unittest import TestCase
 
 from tests.tiers import extended
+from tests.tools import tool
 from txvbcast.api.etcd.proto import messages
 from txvbcast.api.etcd.proto.messages import (
     Compare,
@@ -32,12 +32,9 @@ _GZIP_START = b"\x1f\x8b\x08\x00"
 _GZIP = 31
 _DESCRIPTOR_BYTES_MAX = 1 << 18
 
-#: Fields that were added after etcd 3.4, by message.
+#: Fields that etcd 3.5.16 does not have, by message.
 _LATER_FIELDS = {
-    "AuthUserAddRequest": {"hashedPassword"},
-    "AuthUserChangePasswordRequest": {"hashedPassword"},
     "HashKVResponse": {"hash_revision"},
-    "MemberListRequest": {"linearizable"},
     "SnapshotResponse": {"version"},
     "StatusResponse": {"storageVersion", "dbSizeQuota", "downgradeInfo"},
 }
@@ -89,10 +86,7 @@ class SchemaTests(TestCase):
     """A comparison of the schema tables with etcd's descriptors."""
 
     def setUp(self) -> None:
-        program = shutil.which("etcd")
-        if program is None:
-            self.skipTest("etcd is not installed")
-        self.files = list(etcds_files(Path(program)))
+        self.files = list(etcds_files(Path(tool("etcd"))))
         self.ours = definitions_in(messages.files())
 
     def test_messages_match_etcd_except_for_newer_fields(self) -> None:
@@ -112,8 +106,7 @@ class SchemaTests(TestCase):
                     method = (STREAMING if call.client_streaming or call.server_streaming else UNARY)[path]
                     names = f".{method.request.DESCRIPTOR.full_name}", f".{method.response.DESCRIPTOR.full_name}"
                     self.assertEqual(names, (call.input_type, call.output_type))
-                    if call.name != "HashKV":  # etcd 3.4 gives it the path of Hash; 3.5 fixes that
-                        self.assertIn(method.json_path.encode(), call.options.SerializeToString())
+                    self.assertIn(method.json_path.encode(), call.options.SerializeToString())
                     count += 1
         self.assertGreater(count, 45)
 

@@ -21,6 +21,7 @@ from tests.blackbox.machine import is_reference
 from tests.security.certified import TOKEN, Users, directory, shown
 from tests.security.samples import CLUSTER
 from tests.tiers import extended
+from tests.tools import tool
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.etcd.proto.services import UNARY
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
@@ -85,7 +86,7 @@ class EtcdctlTests(TlsCase):
     """Tests with etcdctl as the client."""
 
     def setUp(self) -> None:
-        self.etcdctl = program("etcdctl", "Debian's package etcd-client")
+        self.etcdctl = tool("etcdctl")
         super().setUp()
 
     async def put(self, endpoint: str, *args: str) -> tuple[int, str]:
