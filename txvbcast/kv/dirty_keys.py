@@ -108,7 +108,7 @@ class _PeriodReader:
             hidden.pop()
         if looked_up is not None:
             looked_up.free_some()
-        return bool(names or hidden or looked_up is not None and looked_up.sets)
+        return bool(names or hidden or looked_up is not None and looked_up.shards)
 
 
 class DirtyKeys:

@@ -64,7 +64,7 @@ class DeltaMerger:
             if (merged := await self._merge(deltas, seen)) is not None:
                 await self._storage.keep(deltas, merged)
             for known in seen.values():
-                while known.sets:
+                while known.shards:
                     known.free_some()
                     await self._pacer.pause()
         self._merging = None

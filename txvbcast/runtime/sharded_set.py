@@ -12,22 +12,25 @@ KEYS_FREED_PER_STEP: Final = 2000
 
 
 class ShardedSet:
-    """A set of keys split into shards, because resizing or freeing one large set takes too long."""
+    """A set of keys split into shards, because resizing or freeing one large set takes too long.
+
+    The shards are dictionaries, which need less memory than sets of the same strings.
+    """
 
     def __init__(self) -> None:
-        self.sets: list[set[str]] = [set() for _ in range(SHARDS)]
+        self.shards: list[dict[str, None]] = [{} for _ in range(SHARDS)]
 
     def add(self, keys: Iterable[str]) -> None:
         """Add ``keys`` to the set."""
         for key in keys:
-            self.sets[hash(key) % SHARDS].add(key)
+            self.shards[hash(key) % SHARDS][key] = None
 
     def free_some(self) -> None:
-        """Free some shards of a set that is no longer needed. Call this repeatedly until ``sets`` is empty."""
+        """Free some shards of a set that is no longer needed. Call this repeatedly until ``shards`` is empty."""
         count = KEYS_FREED_PER_STEP
-        while self.sets and count > 0:
-            count -= len(self.sets.pop())
+        while self.shards and count > 0:
+            count -= len(self.shards.pop())
 
     def without(self, keys: Iterable[str]) -> tuple[str, ...]:
         """Return the keys from ``keys`` that are not in this set."""
-        return tuple([key for key in keys if key not in self.sets[hash(key) % SHARDS]])
+        return tuple([key for key in keys if key not in self.shards[hash(key) % SHARDS]])
