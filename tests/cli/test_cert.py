@@ -14,7 +14,7 @@ from txvbcast.cli.cert import cert
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.config.file import load as load_config
-from txvbcast.security.ca import hosts_of
+from txvbcast.security.ca import AUTHORITY_LIFETIME, hosts_of
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import load
 from txvbcast.security.identity import NodeIdentity, UserIdentity
@@ -63,6 +63,25 @@ class CertTests(unittest.TestCase):
         problem = self.documents(code=ExitCode.REFUSED)[2]["problem"]
         self.assertIn("run chmod 600 ", problem)
         self.assertIn(problem, self.run_command("show", code=ExitCode.REFUSED).stdout)
+
+    def shorten_ca(self, remaining: datetime.timedelta) -> None:
+        """Replace the CA with one that expires after ``remaining``."""
+        self.certs.create_ca("rack", CLUSTER, self.now + remaining - AUTHORITY_LIFETIME)
+
+    def test_expired_ca_issues_nothing(self) -> None:
+        self.shorten_ca(-DAY)
+        before = {path: path.read_bytes() for path in self.certs.path.iterdir()}
+        for words in (("renew",), ("renew", "node1", "--new-key"), ("add-client", "eve")):
+            self.assertIn("vbcast cert rotate", self.run_command(*words, code=ExitCode.REFUSED).stderr)
+        self.assertEqual({path: path.read_bytes() for path in self.certs.path.iterdir()}, before)
+        self.run_command("rotate")
+        self.run_command("renew")
+
+    def test_certificate_that_ends_early_with_its_ca_is_reported(self) -> None:
+        self.assertEqual(self.run_command("renew").stderr, "")
+        self.shorten_ca(40 * DAY)
+        for words in (("renew",), ("add-client", "eve")):
+            self.assertIn("is valid only until its CA expires", self.run_command(*words).stderr)
 
     def test_show_fails_without_a_ca(self) -> None:
         self.certs = CertDirectory(Path(self.mktemp()))

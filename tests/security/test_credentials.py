@@ -6,6 +6,7 @@ import base64
 import datetime
 from pathlib import Path
 
+import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -16,7 +17,7 @@ from tests.core.samples import examples
 from tests.properties import given
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, OTHER_KEY, node, user
 from txvbcast.errors import ConfigError
-from txvbcast.security.ca import CertificateAuthority, new_key
+from txvbcast.security.ca import REPLACE_CA, CertificateAuthority, new_key
 from txvbcast.security.credentials import CredentialFiles, Credentials, load
 from txvbcast.security.files import PrivateKey, write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity, UserIdentity
@@ -121,6 +122,25 @@ class LoadTests(CredentialsCase):
             for authority in both:
                 self.load(node(authority=authority))
 
+    def test_expired_ca_is_reported_instead_of_the_certificates_that_ended_with_it(self) -> None:
+        own = AUTHORITY.certify_node(NODE, KEY.public_key(), NOW, lifetime=30 * 365 * DAY)
+        self.assertIn("its CA, CN=rack, expired on 2050", self.load_error(own, now=NOW + 21 * 365 * DAY))
+
+    def test_hosts_missing_from_the_certificate_are_listed(self) -> None:
+        hosts = ["ALPHA.example.org.", "192.0.2.1", "0:0::1", "192.0.2.9", "beta.example.org", "192.0.2.9"]
+        self.assertEqual(self.load().missing_hosts(hosts), ["192.0.2.9", "beta.example.org"])
+        wildcard = AUTHORITY.certify_node(NODE, KEY.public_key(), NOW, ["*.example.org"])
+        self.assertEqual(self.load(wildcard).missing_hosts(["a.example.org", "a.b.example.org"]), ["a.b.example.org"])
+
+    def test_ca_key_is_loaded_only_if_given_and_must_match_a_trusted_ca(self) -> None:
+        self.assertIsNone(self.load().issuer)
+        ca_key = self.files.ca.with_name("ca-key.pem")
+        self.files = attrs.evolve(self.files, ca_key=ca_key)
+        write_key(ca_key, AUTHORITY.key)
+        self.assertEqual(self.load().issuer, AUTHORITY)
+        write_key(ca_key, OTHER_KEY)
+        self.assertIn("ca-key.pem: does not match any CA in ca.pem", self.load_error())
+
     def test_key_readable_by_others_is_rejected(self) -> None:
         self.files.key.chmod(0o644)
         self.assertIn("node3-key.pem: the private key is accessible to other users", self.load_error())
@@ -164,7 +184,24 @@ class IntermediateCaTests(CredentialsCase):
         renewed = self.authority("below", self.intermediate.key, 100)
         own = node(authority=CertificateAuthority(renewed, self.intermediate.key))
         message = self.load_error(own, self.intermediate.certificate, now=NOW + 11 * DAY)
-        self.assertIn("cannot be verified by any CA in ca.pem (CN=below: certificate has expired)", message)
+        self.assertEqual(message, f"node3.pem: its CA, CN=below, expired on 2030-02-13 04:05 UTC; {REPLACE_CA}")
+
+    def test_expiry_is_the_earliest_in_the_chain(self) -> None:
+        renewed = self.authority("below", self.intermediate.key, 100)
+        own = node(authority=CertificateAuthority(renewed, self.intermediate.key))
+        for trusted, chain, first in (
+            ([self.root.certificate], [own, self.intermediate.certificate], self.intermediate.certificate),
+            ([self.intermediate.certificate], [own], self.intermediate.certificate),
+            ([self.intermediate.certificate, renewed], [own], renewed),
+        ):
+            write_certificates(self.files.ca, trusted)
+            self.assertEqual(self.load(*chain).first_to_expire, first)
+
+    def test_expiry_includes_the_root_but_no_unrelated_ca(self) -> None:
+        root = self.authority("root", self.root_key, 5)
+        write_certificates(self.files.ca, [root, self.authority("other", new_key(), 1)])
+        credentials = self.load(node(authority=self.intermediate), self.intermediate.certificate)
+        self.assertEqual(credentials.first_to_expire, root)
 
 
 class ExpiryWarningTests(CredentialsCase):

@@ -44,12 +44,22 @@ class ExpiryMonitorTests(unittest.TestCase):
         self.monitor.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
+    def test_address_missing_from_the_certificate_is_reported_with_the_remedy(self) -> None:
+        self.monitor = ExpiryMonitor(ONE, self.clock, ["192.0.2.77"])
+        self.addCleanup(self.monitor.stop)
+        with self.at(NOW):
+            self.monitor.start()
+            (warning,) = self.warnings()
+        self.assertIn("vbcast cert renew --host 192.0.2.77", warning)
+        self.assertEqual(self.monitor.to_json()["missing_hosts"], ["192.0.2.77"])
+
     def test_stop_before_start_does_nothing(self) -> None:
         self.monitor.stop()
 
     def test_json_reports_the_expiry_time_and_remaining_validity(self) -> None:
         with self.at(self.end - DAY):
-            self.assertEqual(self.monitor.to_json(), {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000})
+            validity = {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000}
+            self.assertEqual(self.monitor.to_json(), {**validity, "expiring_ca": None, "missing_hosts": []})
         with self.at(self.end + DAY):
             self.assertEqual(self.monitor.to_json()["valid_ms"], -86_400_000)
         self.assertGreater(self.end, NOW)

@@ -104,13 +104,27 @@ class ReadTests(FilesCase):
 
     def test_key_accessible_to_others_is_rejected(self) -> None:
         write_key(self.path, KEY)
-        for mode in (0o640, 0o604, 0o660, 0o601):
+        for mode in (0o650, 0o604, 0o660, 0o601):
             self.path.chmod(mode)
             self.assertIn(
                 f"the private key is accessible to other users; run chmod 600 {self.path}", self.read_error(read_key)
             )
         self.path.chmod(0o400)
         read_key(self.path)
+
+    def test_key_that_its_group_can_read_is_accepted_only_if_root_owns_it(self) -> None:
+        """Kubernetes secret volumes and Debian's ssl-cert group provide keys in this way."""
+        write_key(self.path, KEY)
+        self.path.chmod(0o440)
+        if os.geteuid() == 0:
+            read_key(self.path)
+            write_key(self.path, OTHER_KEY)
+            self.assertEqual(stat.S_IMODE(self.path.stat().st_mode), 0o640)
+            try:
+                os.chown(self.path, 1, 1)
+            except OSError:
+                raise unittest.SkipTest("this user namespace has only one user") from None
+        self.assertIn("accessible to other users", self.read_error(read_key))
 
     def test_content_that_is_not_pem_is_rejected(self) -> None:
         for content in (b"", b"hello", node().public_bytes(Encoding.DER)):

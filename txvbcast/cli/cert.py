@@ -17,8 +17,10 @@ from txvbcast.cli.session import json_command, printable, text_argument
 from txvbcast.cli.tables import console, table
 from txvbcast.config.file import load as load_config
 from txvbcast.errors import ConfigError
+from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import EXPIRY_WARNING, format_time, load, read_authorities, subject_of
+from txvbcast.security.files import read_certificates
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 _DAYS: Final = click.option(
@@ -101,6 +103,7 @@ def renew(
         certs.renew(name, _now(), _lifetime(days), hosts, with_new_key)
         files = certs.files(name)
         written += [files.certificate, files.key] if with_new_key else [files.certificate]
+    _warn_if_shortened(certs, written)
     _print_files(written, "Renewed. Copy these files to the machines of their nodes and users:", as_json)
 
 
@@ -115,7 +118,9 @@ def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> N
 
     Writes NAME.pem and NAME-key.pem to DIR, which must contain the CA's key.
     """
-    files = CertDirectory(directory).add_user(text_argument(name, "name"), _now(), _lifetime(days))
+    certs = CertDirectory(directory)
+    files = certs.add_user(text_argument(name, "name"), _now(), _lifetime(days))
+    _warn_if_shortened(certs, [files.certificate])
     _print_files(
         [files.certificate, files.key, files.ca], "Give these files to the user, and keep the key secret:", as_json
     )
@@ -135,7 +140,9 @@ def add_nodes(directory: Path, config: Path, as_json: bool) -> None:
     """
     known = load_config(config)
     hosts = {member.id: member.peer.host for member in known.members}
-    written = CertDirectory(directory).provide(known.cluster_name, known.cluster_id, hosts, _now())
+    certs = CertDirectory(directory)
+    written = certs.provide(known.cluster_name, known.cluster_id, hosts, _now())
+    _warn_if_shortened(certs, written)
     _print_files(written, "Written. Give each node its own files and ca.pem, and keep ca-key.pem secret:", as_json)
 
 
@@ -163,6 +170,15 @@ def rotate(directory: Path, finish: bool, as_json: bool) -> None:
     _print_files([certs.ca], "Written. Copy this file to all machines, and reload all nodes:", as_json)
 
 
+def _warn_if_shortened(certs: CertDirectory, written: Sequence[Path]) -> None:
+    """Warn about each of the written certificates whose lifetime was cut short by the expiry of the CA."""
+    end = certs.authority().certificate.not_valid_after_utc
+    for path in (certs.files(name).certificate for name in certs.names()):
+        if path in written and read_certificates(path)[0].not_valid_after_utc == end:
+            warning = f"warning: {path} is valid only until its CA expires on {format_time(end)}; {REPLACE_CA}"
+            click.echo(printable(warning), err=True)
+
+
 def _print_files(written: Sequence[Path], heading: str, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps({"files": [str(path) for path in written]}))
@@ -188,7 +204,7 @@ def _certificate(certs: CertDirectory, name: str, now: datetime.datetime) -> dic
             "state": "unusable",
             "problem": str(error),
         }
-    return _described(files.certificate.name, str(credentials.principal), credentials.chain[0], now)
+    return _described(files.certificate.name, str(credentials.principal), credentials.first_to_expire, now)
 
 
 def _described(file: str, owner: str, certificate: x509.Certificate, now: datetime.datetime) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import shutil
 import socket
 import time
@@ -93,6 +94,7 @@ def join(request: JoinRequest) -> Path:
     has_ca = mode != "plain" and certs.ca_key.exists()
     if has_ca:
         certs.check_cluster(cluster.cluster_id)
+        certs.authority().check_valid(datetime.datetime.now(datetime.UTC))
     (path,) = write_nodes(request.directory, [node], cluster, request.systemd, request.data)
     body = {"node_id": line.node_id, "name": line.name, "peer": line.peer, "role": request.role}
     try:

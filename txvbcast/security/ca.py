@@ -12,11 +12,13 @@ from typing import Final
 
 import attrs
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from txvbcast.errors import ConfigError
 from txvbcast.security.files import PrivateKey
 from txvbcast.security.identity import NodeIdentity, UserIdentity, cluster_uri, uri_of
 
@@ -29,6 +31,9 @@ BACKDATED: Final = datetime.timedelta(days=2)
 
 #: Included in every node certificate, so that clients on the same machine can verify the host name.
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+
+#: The remedy for a CA that has expired or soon will.
+REPLACE_CA: Final = "replace the CA with 'vbcast cert rotate', or with your own CA's tools, and renew all certificates"
 
 #: The maximum length of an X.509 common name, in bytes of UTF-8.
 _COMMON_NAME_BYTES_MAX: Final = 64
@@ -44,7 +49,16 @@ class CertificateAuthority:
     """A CA that issues node and user certificates. Anyone with its key can impersonate any node or user."""
 
     certificate: x509.Certificate
-    key: PrivateKey = attrs.field(repr=False)
+    key: PrivateKey = attrs.field(repr=False, eq=False)  # the certificate has the public key
+
+    def check_valid(self, now: datetime.datetime) -> None:
+        """Check that the CA can still issue certificates.
+
+        :raises ConfigError: if it has expired.
+        """
+        end = self.certificate.not_valid_after_utc
+        if end <= now:
+            raise ConfigError(f"cannot issue a certificate: the CA expired on {format_time(end)}; {REPLACE_CA}")
 
     def certify_node(
         self,
@@ -59,6 +73,7 @@ class CertificateAuthority:
         :param now: the current time, timezone-aware.
         :param hosts: the node's host names and IP addresses, in addition to :data:`LOCAL_HOSTS`.
         :param lifetime: the validity period. The certificate never outlives the CA's own.
+        :raises ConfigError: if the CA has expired.
         """
         names = [x509.UniformResourceIdentifier(uri_of(node)), *_host_names((*hosts, *LOCAL_HOSTS))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -80,6 +95,7 @@ class CertificateAuthority:
         return self._certify(builder, names, [ExtendedKeyUsageOID.CLIENT_AUTH])
 
     def _end(self, now: datetime.datetime, lifetime: datetime.timedelta) -> datetime.datetime:
+        self.check_valid(now)
         return min(now + lifetime, self.certificate.not_valid_after_utc)
 
     def _certify(
@@ -93,7 +109,7 @@ class CertificateAuthority:
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(issuer, critical=False)
-            .sign(self.key, _digest(self.key))
+            .sign(self.key, digest_for(self.key))
         )
 
 
@@ -121,6 +137,29 @@ def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
     """Return the host names and IP addresses in a certificate that has already been validated."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress)))
+
+
+def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Return whether ``authority`` signed ``certificate``, regardless of their validity periods."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def has_host(certificate: x509.Certificate, host: str) -> bool:
+    """Return whether a client that checks host names accepts a validated certificate for ``host``."""
+    wanted = _general_name(host.lower())
+    accepted = {str(wanted.value)}
+    if isinstance(wanted, x509.DNSName):
+        accepted.add(f"*.{wanted.value.partition('.')[2]}")
+    return any(each.lower() in accepted for each in hosts_of(certificate))
+
+
+def format_time(time: datetime.datetime) -> str:
+    """Format a time in UTC for display."""
+    return f"{time.astimezone(datetime.UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def _builder(
@@ -168,6 +207,6 @@ def _key_usage(signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _digest(key: PrivateKey) -> SHA256 | None:
+def digest_for(key: PrivateKey) -> SHA256 | None:
     """Return the hash algorithm for signing with ``key``, or None if the key type implies the algorithm."""
     return None if isinstance(key, (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)) else SHA256()

@@ -17,11 +17,18 @@ from typing import Final
 
 import attrs
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
 from txvbcast.errors import ConfigError
-from txvbcast.security.ca import NODE_LIFETIME, USER_LIFETIME, CertificateAuthority, hosts_of, new_authority, new_key
-from txvbcast.security.credentials import CredentialFiles, read_authorities
+from txvbcast.security.ca import (
+    NODE_LIFETIME,
+    USER_LIFETIME,
+    CertificateAuthority,
+    hosts_of,
+    is_issued_by,
+    new_authority,
+    new_key,
+)
+from txvbcast.security.credentials import CredentialFiles, load_authority, read_authorities
 from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity, check_user, cluster_of, principal_of
 
@@ -74,20 +81,18 @@ class CertDirectory:
 
     def authority(self) -> CertificateAuthority:
         """Load the issuing CA, which is the trusted CA whose private key is in this directory."""
-        key = read_key(self.ca_key)
-        for certificate in read_authorities(self.ca):
-            if certificate.public_key() == key.public_key():
-                return CertificateAuthority(certificate, key)
-        raise ConfigError(
-            f"{self.ca_key}: does not match any CA in {self.ca}; specify the directory where both were created"
-        )
+        return load_authority(self.ca, self.ca_key)
+
+    def cluster_id(self) -> str:
+        """Return the ID of the cluster for which this directory's CA was created."""
+        return self._cluster_id(self.authority().certificate)
 
     def check_cluster(self, cluster_id: str) -> None:
         """Check that this directory's CA was created for the given cluster.
 
         :raises ConfigError: if the CA belongs to another cluster.
         """
-        own = self._cluster_id(self.authority().certificate)
+        own = self.cluster_id()
         if own != cluster_id:
             raise ConfigError(
                 f"{self.ca}: belongs to cluster {own}, not {cluster_id}; specify the directory for {cluster_id}"
@@ -108,7 +113,7 @@ class CertDirectory:
         authority = self.authority()
         for name in self.names():
             path = self.files(name).certificate
-            if not _is_issued_by(read_certificates(path)[0], authority.certificate):
+            if not is_issued_by(read_certificates(path)[0], authority.certificate):
                 raise ConfigError(f"{path}: was issued by a previous CA; renew it and deploy it to its owner first")
         write_certificates(self.ca, [authority.certificate])
 
@@ -200,11 +205,10 @@ class CertDirectory:
         except ValueError as error:
             raise ConfigError(f"{files.certificate}: {error}") from error
         authority = self.authority()
+        key = new_key() if with_new_key else read_key(files.key)
+        certificate = _certify(authority, principal, key, now, tuple(hosts) or hosts_of(before), lifetime)
         if with_new_key:
-            write_key(files.key, new_key())
-        certificate = _certify(
-            authority, principal, read_key(files.key), now, tuple(hosts) or hosts_of(before), lifetime
-        )
+            write_key(files.key, key)
         write_certificates(files.certificate, [certificate])
         return certificate
 
@@ -220,8 +224,9 @@ class CertDirectory:
         for path in (files.certificate, files.key):
             if path.exists():
                 raise ConfigError(f"{path}: already exists; renew it or choose another name")
+        certificate = _certify(authority, principal, key, now, hosts, lifetime)
         write_key(files.key, key)
-        write_certificates(files.certificate, [_certify(authority, principal, key, now, hosts, lifetime)])
+        write_certificates(files.certificate, [certificate])
         return files
 
 
@@ -250,11 +255,3 @@ def _by_number(name: str) -> tuple[str, int]:
 
 def _name_of(certificate: x509.Certificate) -> str:
     return "".join(str(each.value) for each in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
-
-
-def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True

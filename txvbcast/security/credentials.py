@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime
+import functools
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +15,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import crypto
 
 from txvbcast.errors import ConfigError
+from txvbcast.security.ca import REPLACE_CA, CertificateAuthority, has_host, is_issued_by
+from txvbcast.security.ca import format_time as format_time
 from txvbcast.security.files import PrivateKey, read_certificates, read_key
 from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 
@@ -29,11 +33,13 @@ class CredentialFiles:
     :ivar ca: the trusted CA certificates. The file holds two during a CA rotation.
     :ivar certificate: the leaf certificate, followed by any intermediate certificates.
     :ivar key: the leaf certificate's private key.
+    :ivar ca_key: the private key of one of the trusted CAs, if these are the credentials of a signer.
     """
 
     ca: Path
     certificate: Path
     key: Path
+    ca_key: Path | None = None
 
 
 @attrs.frozen
@@ -43,6 +49,7 @@ class Credentials:
     :ivar principal: the node or user that the leaf certificate identifies.
     :ivar chain: the leaf certificate, followed by any intermediate certificates.
     :ivar authorities: the trusted CA certificates.
+    :ivar issuer: the CA with which a signer issues certificates, or None on any other node.
     """
 
     files: CredentialFiles
@@ -50,6 +57,16 @@ class Credentials:
     chain: tuple[x509.Certificate, ...]
     key: PrivateKey = attrs.field(repr=False, eq=False)  # comparing the chain already compares the public key
     authorities: tuple[x509.Certificate, ...]
+    issuer: CertificateAuthority | None = None
+
+    @functools.cached_property
+    def first_to_expire(self) -> x509.Certificate:
+        """The certificate whose expiry ends these credentials: the leaf, or a CA on its path to the root."""
+        return _first_to_expire(self.chain, self.authorities)
+
+    def missing_hosts(self, hosts: Iterable[str]) -> list[str]:
+        """Return those of ``hosts`` that the certificate is not valid for, without duplicates."""
+        return [host for host in dict.fromkeys(hosts) if not has_host(self.chain[0], host)]
 
     def warnings(self, now: datetime.datetime) -> list[str]:
         """Return a warning for each certificate that expires within 30 days or has already expired."""
@@ -76,13 +93,26 @@ def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity 
         if chain[0].public_key() != key.public_key():
             raise ValueError(f"does not match the key in {files.key}; specify a matching certificate and key")
         principal = principal_of(chain[0])
-        _check_time(chain[0], now)
+        _check_time(chain[0], _first_to_expire(chain, authorities), now)
         _check_principal(principal, expected)
         _check_uses(chain[0], principal)
         _check_chain(chain, authorities, files.ca, now)
     except ValueError as error:
         raise ConfigError(f"{files.certificate}: {error}") from error
-    return Credentials(files, principal, chain, key, authorities)
+    issuer = None if files.ca_key is None else load_authority(files.ca, files.ca_key)
+    return Credentials(files, principal, chain, key, authorities, issuer)
+
+
+def load_authority(ca: Path, ca_key: Path) -> CertificateAuthority:
+    """Load the CA whose certificate is among those in ``ca`` and whose private key is in ``ca_key``.
+
+    :raises ConfigError: if a file is unusable, or the key belongs to none of the CAs.
+    """
+    key = read_key(ca_key)
+    for certificate in read_authorities(ca):
+        if certificate.public_key() == key.public_key():
+            return CertificateAuthority(certificate, key)
+    raise ConfigError(f"{ca_key}: does not match any CA in {ca}; specify the directory where both were created")
 
 
 def read_authorities(path: Path) -> tuple[x509.Certificate, ...]:
@@ -105,9 +135,18 @@ def subject_of(certificate: x509.Certificate) -> str:
     return subject if subject.isprintable() else repr(subject)
 
 
-def format_time(time: datetime.datetime) -> str:
-    """Format a time in UTC for display."""
-    return f"{time.astimezone(datetime.UTC):%Y-%m-%d %H:%M} UTC"
+def _first_to_expire(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> x509.Certificate:
+    """Return the certificate on the path from the leaf to the root that expires first.
+
+    Of several that expire together, the one nearest to the root is returned, because it must be replaced first.
+    """
+    end = attrgetter("not_valid_after_utc")
+    path = [chain[0]]
+    while issuers := [each for each in (*chain, *authorities) if each not in path and is_issued_by(path[-1], each)]:
+        path.append(max(issuers, key=end))
+        if is_issued_by(path[-1], path[-1]):
+            break
+    return min(reversed(path), key=end)
 
 
 def _expiry(certificate: x509.Certificate, now: datetime.datetime) -> str:
@@ -122,7 +161,9 @@ def _is_authority(certificate: x509.Certificate) -> bool:
         return False
 
 
-def _check_time(certificate: x509.Certificate, now: datetime.datetime) -> None:
+def _check_time(certificate: x509.Certificate, first_to_expire: x509.Certificate, now: datetime.datetime) -> None:
+    if now > first_to_expire.not_valid_after_utc and first_to_expire != certificate:
+        raise ValueError(f"its CA, {subject_of(first_to_expire)}, {_expiry(first_to_expire, now)}; {REPLACE_CA}")
     if now > certificate.not_valid_after_utc:
         raise ValueError(f"the certificate {_expiry(certificate, now)}; renew it")
     if now < certificate.not_valid_before_utc:

@@ -1,14 +1,17 @@
-"""Report how long a node's certificates remain valid, and log warnings before they expire."""
+"""Report how long a node's certificate chain remains valid and whether it has the node's addresses."""
 
 from __future__ import annotations
 
 import datetime
+from collections.abc import Sequence
 from typing import Any, Final
 
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from txvbcast.security.credentials import Credentials, format_time
+from txvbcast.config import Config
+from txvbcast.config.addresses import is_wildcard
+from txvbcast.security.credentials import Credentials, format_time, subject_of
 
 #: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
@@ -19,23 +22,50 @@ def now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
 
 
+def client_hosts(config: Config) -> list[str]:
+    """Return the host names and addresses by which clients reach a node, and which its certificate should contain."""
+    own = [member.peer for member in config.members if member.id == config.node_id]
+    addresses = [config.listen.client, config.listen.http, config.listen.etcd]
+    hosts = [address.host for address in addresses if address is not None]
+    return list(dict.fromkeys(own[0].host if is_wildcard(host) else host for host in hosts))
+
+
+def renewal_advice(hosts: Sequence[str]) -> str:
+    """Return the advice for a node whose certificate lacks some of its addresses."""
+    options = " ".join(f"--host {host}" for host in hosts)
+    return (
+        f"run 'vbcast cert renew {options}' on this host, or 'vbcast cert renew DIR NODE {options}' where the CA key is"
+    )
+
+
+def host_warnings(credentials: Credentials, hosts: Sequence[str]) -> list[str]:
+    """Return a warning if a node's certificate lacks one of the node's ``hosts``."""
+    missing = credentials.missing_hosts(hosts)
+    if not missing:
+        return []
+    problem = f"the certificate lacks the address {', '.join(missing)}, so clients that check host names reject it"
+    return [f"{credentials.files.certificate}: {problem}; {renewal_advice(hosts)}"]
+
+
 class ExpiryMonitor:
-    """A daily check that logs a warning for each certificate that expires soon.
+    """A daily check that logs a warning for each certificate that expires soon or lacks one of the node's addresses.
 
     :param reactor: an IReactorTime provider.
+    :param hosts: the host names and addresses by which clients reach the node.
     """
 
     log = Logger()
 
-    def __init__(self, credentials: Credentials, reactor: Any) -> None:
+    def __init__(self, credentials: Credentials, reactor: Any, hosts: Sequence[str] = ()) -> None:
         self._credentials = credentials
+        self._hosts = hosts
         self._loop = LoopingCall(self._check)
         self._loop.clock = reactor
 
     def use(self, credentials: Credentials) -> None:
         """Monitor newly loaded credentials instead of the previous ones, and log the change."""
         self._credentials = credentials
-        end = format_time(credentials.chain[0].not_valid_after_utc)
+        end = format_time(credentials.first_to_expire.not_valid_after_utc)
         self.log.info(
             "using the certificate in {file} for new links; valid until {end}",
             file=str(credentials.files.certificate),
@@ -52,14 +82,19 @@ class ExpiryMonitor:
             self._loop.stop()
 
     def to_json(self) -> dict[str, object]:
-        """Return a JSON object with the expiry time of the node's certificate and its remaining validity.
+        """Return a JSON object with the validity of the node's certificate chain, and the addresses that it lacks.
 
-        The remaining validity is negative once the certificate has expired.
+        The remaining validity is negative once the chain has expired.
         """
-        end = self._credentials.chain[0].not_valid_after_utc
-        remaining = end - now()
-        return {"valid_until": end.isoformat(), "valid_ms": remaining // datetime.timedelta(milliseconds=1)}
+        first = self._credentials.first_to_expire
+        end = first.not_valid_after_utc
+        return {
+            "valid_until": end.isoformat(),
+            "valid_ms": (end - now()) // datetime.timedelta(milliseconds=1),
+            "expiring_ca": None if first == self._credentials.chain[0] else subject_of(first),
+            "missing_hosts": self._credentials.missing_hosts(self._hosts),
+        }
 
     def _check(self) -> None:
-        for warning in self._credentials.warnings(now()):
+        for warning in [*self._credentials.warnings(now()), *host_warnings(self._credentials, self._hosts)]:
             self.log.warn("{notice}", notice=warning)

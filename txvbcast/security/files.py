@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import uuid
 from collections.abc import Iterable
 from pathlib import Path
@@ -45,6 +46,8 @@ _OTHERS: Final = 0o077
 def write_key(path: Path, key: PrivateKey) -> None:
     """Atomically write a private key file that only its owner can access.
 
+    If it replaces a file of root's that the group could read, the group can also read the new file.
+
     :raises ConfigError: if the file cannot be written. An existing file is then unchanged.
     """
     _write(path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
@@ -55,15 +58,36 @@ def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> 
 
     :raises ConfigError: if the file cannot be written. An existing file is then unchanged.
     """
-    _write(path, b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates), 0o644)
+    _write(path, encode_certificates(certificates).encode(), 0o644)
+
+
+def encode_certificates(certificates: Iterable[x509.Certificate]) -> str:
+    """Return certificates as PEM text, in the given order."""
+    return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
+
+
+def decode_certificates(content: bytes) -> tuple[x509.Certificate, ...]:
+    """Parse PEM certificates.
+
+    :raises ValueError: if there is no certificate, or a corrupt one.
+    """
+    try:
+        certificates = tuple(x509.load_pem_x509_certificates(content))
+        for certificate in certificates:
+            _parse_fully(certificate)
+    except _PARSE_ERRORS as error:
+        raise ValueError("contains no PEM certificate, or a corrupt one") from error
+    return certificates
 
 
 def read_key(path: Path) -> PrivateKey:
     """Read a private key from a file that only its owner can access.
 
+    If root owns the file, its group may also read it. That is how a service account gets a key that it cannot modify.
+
     :raises ConfigError: if the file is unusable. The message says why, and how to fix it.
     """
-    content = _read(path, "private key", _OTHERS)
+    content = _read(path, "private key", is_secret=True)
     try:
         key = load_pem_private_key(content, password=None)
     except TypeError as error:
@@ -84,14 +108,9 @@ def read_certificates(path: Path) -> tuple[x509.Certificate, ...]:
     """
     content = _read(path, "certificate")
     try:
-        certificates = tuple(x509.load_pem_x509_certificates(content))
-        for certificate in certificates:
-            _parse_fully(certificate)
-    except _PARSE_ERRORS as error:
-        raise ConfigError(
-            f"{path}: contains no PEM certificate, or a corrupt one; specify the certificate file"
-        ) from error
-    return certificates
+        return decode_certificates(content)
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}; specify the certificate file") from error
 
 
 def _parse_fully(certificate: x509.Certificate) -> None:
@@ -104,16 +123,16 @@ def _parse_fully(certificate: x509.Certificate) -> None:
     crypto.X509.from_cryptography(certificate)
 
 
-def _read(path: Path, what: str, forbidden: int = 0) -> bytes:
+def _read(path: Path, what: str, is_secret: bool = False) -> bytes:
     """Read a key or certificate file.
 
     :param what: the kind of content, for error messages.
-    :param forbidden: mode bits that must not be set on the file.
+    :param is_secret: whether to reject a file that other users can access.
     """
     try:
         with path.open("rb") as file:
-            mode = os.fstat(file.fileno()).st_mode
-            if mode & forbidden:
+            found = os.fstat(file.fileno())
+            if is_secret and found.st_mode & _OTHERS & ~_group_access(found):
                 raise ConfigError(f"{path}: the {what} is accessible to other users; run chmod 600 {path}")
             content = file.read(FILE_BYTES_MAX + 1)
     except FileNotFoundError:
@@ -125,14 +144,20 @@ def _read(path: Path, what: str, forbidden: int = 0) -> bytes:
     return content
 
 
+def _group_access(found: os.stat_result) -> int:
+    """Return the mode bit by which the group of a file that root owns can read it, or 0."""
+    return found.st_mode & stat.S_IRGRP if found.st_uid == 0 else 0
+
+
 def _write(path: Path, content: bytes, mode: int) -> None:
-    """Replace a file atomically, and preserve its owner and group."""
+    """Replace a file atomically, and preserve its owner and group. The umask does not apply."""
     temporary = path.with_name(f"vbcast-{uuid.uuid4().hex}.part")
     try:
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         with open(descriptor, "wb") as file:
             file.write(content)
             file.flush()
+            os.fchmod(descriptor, mode)
             _keep_owner(descriptor, path)
             os.fsync(descriptor)
         temporary.replace(path)
@@ -151,3 +176,4 @@ def _keep_owner(descriptor: int, path: Path) -> None:
     now = os.fstat(descriptor)
     if (before.st_uid, before.st_gid) != (now.st_uid, now.st_gid):
         os.fchown(descriptor, before.st_uid, before.st_gid)
+    os.fchmod(descriptor, stat.S_IMODE(now.st_mode) | _group_access(before))
