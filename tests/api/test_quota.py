@@ -119,9 +119,9 @@ class AlarmPermissionTests(SynchronousTestCase):
         ours = Ours(self)
         ours.driver.kv.on_level(KV_LIMITS_LEVEL, 1)
         allow(ours.driver, "write")
-        self.assertEqual(ours.call_json("maintenance/alarm", {}, EVE), {})
+        self.assertEqual(list(ours.call_json("maintenance/alarm", {}, EVE)), ["header"])
         for action in ("ACTIVATE", "DEACTIVATE"):
             self.assertEqual(ours.call_json("maintenance/alarm", {"action": action, "alarm": "NOSPACE"}, EVE), DENIED)
         allow(ours.driver, "operate")
         raised = ours.call_json("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"}, EVE)
-        self.assertEqual(raised, {"alarms": [{"alarm": "NOSPACE"}]})
+        self.assertEqual(raised["alarms"], [{"alarm": "NOSPACE"}])

@@ -23,7 +23,7 @@ from txvbcast.security.access import Action, AuthContext, Trust
 from txvbcast.security.users import Users
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.messages import MEMBERS_LEVEL, USERS_LEVEL, Entry, Label, Mode
+from txvbcast.wire.messages import MEMBERS_LEVEL, OPERATIONS_LEVEL, USERS_LEVEL, Entry, Label, Mode
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddRole,
@@ -239,6 +239,19 @@ class CommandTests(unittest.SynchronousTestCase):
         for payload in (b"", b"\x00", encode_command(RemoveUser("x" * 65)), msgspec.msgpack.encode(["user-", 5])):
             tx = Tx(USERS_MANAGER, payload, Mode.BROADCAST, "1.1.1", 0, 9)
             self.assertEqual(decode_outcome(self.member.manager.commit(tx)).failure, UserFailure.MALFORMED)
+
+    def test_revision_is_counted_and_stored_only_from_its_feature_level_on(self) -> None:
+        member = self.member
+        self.do(AddUser("eve"))
+        member.restart()
+        self.assertEqual((member.users.revision, set(member.disk)), (0, {"user admin", "user eve"}))
+        member.manager.on_level(OPERATIONS_LEVEL, member.seq)
+        for revision, name in enumerate(("app", "web"), 2):
+            member.restart()
+            self.do(AddRole(name))
+            self.assertEqual(member.users.revision, revision)
+        member.save()
+        self.assertEqual({key: msgspec.msgpack.encode(row) for key, row in member.manager.all_rows()}, member.disk)
 
     def test_below_the_feature_level_only_the_initial_user_exists(self) -> None:
         users = Users()

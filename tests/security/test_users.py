@@ -233,7 +233,7 @@ class AuthenticationTests(UsersCase):
         waiting[0].callback(b"hash")
         self.assertEqual((self.successResultOf(begun[0]), len(waiting)), (b"hash", passwords.AT_ONCE + 1))
 
-    def test_session_ends_after_an_hour_or_a_password_change(self) -> None:
+    def test_session_ends_after_an_idle_hour_or_a_password_change(self) -> None:
         stored = passwords.hash_of("secret")
         eve = self.put_user("eve", password=stored)
         token = self.users.begin_session("eve")
@@ -251,3 +251,15 @@ class AuthenticationTests(UsersCase):
         self.users.by_token(token)
         self.put_user("eve", password=passwords.hash_of("secret"))
         self.assertRaises(Unauthenticated, self.users.by_token, token)
+
+    def test_use_extends_a_limited_number_of_sessions(self) -> None:
+        self.patch(sessions, "EXTENDED_MAX", 2)
+        eve = self.put_user("eve", password=b"a hash")
+        forgotten, *kept = tokens = [self.users.begin_session("eve") for _ in range(3)]
+        for used in (tokens, kept, kept):
+            self.now_s += sessions.SESSION_S - 1
+            self.assertEqual({self.users.by_token(token) for token in used}, {eve})
+            if used is kept:
+                self.assertRaises(Unauthenticated, self.users.by_token, forgotten)
+        self.now_s += sessions.SESSION_S
+        self.assertRaises(Unauthenticated, self.users.by_token, kept[0])

@@ -13,7 +13,7 @@ from zope.interface import implementer
 from txvbcast.interfaces import IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows, Tx
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
-from txvbcast.wire.messages import USERS_LEVEL
+from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddRole,
@@ -42,6 +42,7 @@ PERMISSIONS_MAX: Final = 1000
 
 _USER: Final = "user "
 _ROLE: Final = "role "
+_REVISION: Final = "revision"
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
@@ -100,6 +101,8 @@ class UsersManager:
             self._has_begun = True
             for name, user in FIRST_USERS.items():
                 self._put_user(name, user)
+        if level >= OPERATIONS_LEVEL and not self._users.revision:
+            self._advance_revision()
 
     def prepare(self, tx: Tx) -> bool:
         """Vote yes; the command is validated when it is applied."""
@@ -117,8 +120,14 @@ class UsersManager:
             self._handlers[type(command)](command)
         except _Rejected as rejection:
             return encode_outcome(rejection.outcome)
+        if self._users.revision:
+            self._advance_revision()
         self._users.recheck_held()
         return encode_outcome(UserOutcome())
+
+    def _advance_revision(self) -> None:
+        self._users.revision += 1
+        self._changed[_REVISION] = _revision_row(self._users.revision)
 
     def snapshot(self) -> bytes:
         """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""
@@ -145,7 +154,8 @@ class UsersManager:
             return iter(())
         users = ((_USER + name, _row(user)) for name, user in self._users.users.copy().items())
         roles = ((_ROLE + name, _role_row(permissions)) for name, permissions in self._users.roles.copy().items())
-        return chain(users, roles)
+        revision = [(_REVISION, _revision_row(self._users.revision))] if self._users.revision else []
+        return chain(users, roles, revision)
 
     def restore_rows(self, rows: dict[str, AccountRow], seq: int) -> None:
         """Replace all users and roles with ``rows``, or with the initial users if there are no rows."""
@@ -159,6 +169,7 @@ class UsersManager:
         users.roles.update(
             (key.removeprefix(_ROLE), _permissions(row)) for key, row in rows.items() if key.startswith(_ROLE)
         )
+        users.revision = int(rows[_REVISION].roles[0]) if _REVISION in rows else 0
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
@@ -295,6 +306,11 @@ def _row(user: User) -> AccountRow:
 
 def _role_row(permissions: Iterable[Permission]) -> AccountRow:
     return AccountRow(permissions=tuple((each.allowed.value, each.key, each.end) for each in permissions))
+
+
+def _revision_row(revision: int) -> AccountRow:
+    # A new field would change the encoding of every row, and with it the checksums that older nodes compare.
+    return AccountRow(roles=(str(revision),))
 
 
 def _user(row: AccountRow) -> User:

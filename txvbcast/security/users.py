@@ -12,11 +12,11 @@ import attrs
 from twisted.logger import Logger
 
 from txvbcast.errors import Forbidden
-from txvbcast.security import sessions
 from txvbcast.security.access import OPEN, Action, AuthContext, Trust, Unauthenticated
 from txvbcast.security.log_once import LogOnce
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_PERMISSIONS, PermissionSet
+from txvbcast.security.sessions import Sessions
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import Permission
 
@@ -77,13 +77,15 @@ class Users:
 
     :ivar users: the users, by name.
     :ivar roles: the permissions of each role that is not built in, by role name.
+    :ivar revision: a number that increases with each change, or 0 below the feature level that replicates it.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
         self.users: dict[str, User] = dict(FIRST_USERS)
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.passwords = passwords or Passwords()
-        self._wall_s = wall_s
+        self.revision = 0
+        self._sessions = Sessions(self._password_of, wall_s)
         self._permissions: dict[str, PermissionSet] = {}
         self._owners: dict[bytes, str] = {}  # user names, by token digest
         self._held: dict[_HeldPermission, None] = {}
@@ -221,7 +223,7 @@ class Users:
         :raises Unauthenticated: if the token is invalid.
         """
         digest = sha256(token.encode(errors="surrogatepass")).digest()
-        name = self._owners.get(digest) or sessions.owner(token, self._password_of, self._wall_s())
+        name = self._owners.get(digest) or self._sessions.use(token)
         if name is None:
             raise Unauthenticated("invalid token: it has expired, was removed, or never existed")
         return AuthContext(Trust.NAMED, name)
@@ -238,8 +240,8 @@ class Users:
         return AuthContext(Trust.NAMED, name)
 
     def begin_session(self, name: str) -> str:
-        """Issue a session token to a user whose password was just verified. Every node accepts it for an hour."""
-        return sessions.begin(name, self._password_of(name), self._wall_s())
+        """Issue a session token to a user whose password was just verified."""
+        return self._sessions.begin(name)
 
     def _password_of(self, name: str) -> bytes:
         return self.users.get(name, User()).password

@@ -237,6 +237,7 @@ def _etcd_port(context: ApiContext, connections_max: int) -> EtcdPort | None:
         cluster_id=int.from_bytes(sha256(config.cluster_id.encode()).digest()[:8], "big"),
         node_id=config.node_id,
         addresses=lambda: {**node.network.etcd_addresses(), config.node_id: str(config.listen.etcd)},
+        has_tls=config.security is not None,
         access=components.users,
         users=context.user_admin,
         by_password=context.authenticator.by_password,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from tests.api.etcd.operations import UNKNOWN_LEASE, Body, Operations
-from tests.api.etcd.requests import Call, LeaderOf, LeaseOf, OpenWatch, Request, SendWatch, Verbatim
+from tests.api.etcd.requests import Ago, Call, LeaderOf, LeaseOf, OpenWatch, Request, SendWatch, Verbatim
 
 #: Client-chosen watch IDs.
 _WATCH_IDS: Final = (0, 1, 3, 1 << 40)
@@ -33,9 +33,11 @@ _CALLS: Final[Sequence[tuple[str, Body]]] = (
 )
 
 #: Unusual but valid range request bodies, and invalid ones whose error text depends on the JSON library.
+#: Requests that Debian's build of etcd treats differently from the official one, with its newer gateway, are left out.
 _READS: Final = (
     "",
-    "null",
+    '{"key": "YQ"}',
+    '{"key": "_w==", "limit": 1}',
     '{"key": "YQ==", "unknown": [{}]}',
     '{"key": "Y\\nQ=="} and more',
     '{"key": "AA==", "rangeEnd": "AA==", "sortOrder": 2, "sortTarget": "MOD", "limit": 3}',
@@ -45,9 +47,7 @@ _INVALID_READS: Final = (
     "{",
     "[]",
     '{"key": 5}',
-    '{"key": "YQ"}',
     '{"key": "YQ==", "limit": "many"}',
-    '{"key": "YQ==", "sort_order": "SIDEWAYS"}',
 )
 #: The HTTP method, path and body, and whether the response text is etcd's own and must match.
 _RAW_REQUESTS: Final = (
@@ -55,10 +55,7 @@ _RAW_REQUESTS: Final = (
     *(("POST", "kv/range", text, False) for text in _INVALID_READS),
     ("POST", "kv/put", '{"key": "YQ==", "value": null, "prevKv": true}', True),
     ("POST", "watch", '{"create_request": 5}', False),
-    ("POST", "lease/keepalive", "null and more", True),
-    ("POST", "lease/keepalive", "{", False),
     ("POST", "kv/nothing", "{}", True),
-    ("GET", "kv/range", "", True),
 )
 
 
@@ -191,7 +188,9 @@ class Generator:
     # --- watches ---
 
     def _create_watch(self) -> Body:
-        body = self._draw.keys() | self._draw.some(0.4, {"start_revision": self._draw.revision(), "prev_kv": True})
+        start = self._draw.revision()
+        start = Ago(1000) if start == -1 else start  # etcd rejects -1 as txvbcast does only since 3.5.24
+        body = self._draw.keys() | self._draw.some(0.4, {"start_revision": start, "prev_kv": True})
         filters = self._draw.one_of((["NOPUT"], ["NODELETE"]))
         body |= self._draw.some(0.2, {"filters": filters, "watch_id": self._draw.one_of(_WATCH_IDS)})
         return {"create_request": body | self._draw.some(0.2, {"progress_notify": True, "fragment": True})}

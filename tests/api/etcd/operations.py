@@ -30,7 +30,7 @@ class Operations:
     """A generator of random put, range, delete and transaction requests.
 
     A transaction never combines an open-ended range deletion with ``ignore_value`` or ``ignore_lease``, because etcd
-    3.4 panics if such a put finds its key deleted.
+    panics if such a put finds its key deleted.
 
     :ivar leases: the leases granted so far.
     """

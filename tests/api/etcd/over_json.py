@@ -73,6 +73,10 @@ class JsonConnection:
             document = json.loads(text)
         except ValueError:
             document = text
+        if response.status != 200 and isinstance(document, dict) and document.get("error") == document.get("message"):
+            document.pop(
+                "error", None
+            )  # etcd's own builds repeat the message there, as txvbcast does, but not Debian's
         return Response(response.status, response.headers.get("Content-Type", ""), document)
 
     def watch(self, bodies: Sequence[Document]) -> JsonStream:

@@ -11,7 +11,7 @@ import attrs
 from tests.api.etcd.over_json import Response
 from tests.api.etcd.requests import AwaitExpiry, Call, Document, OpenWatch, Request, SendWatch, Verbatim
 from tests.api.etcd.translation import Translator
-from tests.api.etcd.watching import Stream, WatchStream
+from tests.api.etcd.watching import Stream, Watch, WatchStream
 
 _EVERYTHING = {"key": "AA==", "range_end": "AA=="}
 #: The polling interval and the timeout when waiting for a lease to expire.
@@ -101,18 +101,18 @@ class Side:
                 self.streams[request.number] = WatchStream(stream, self._translator)
             case SendWatch():
                 opened = self.streams[request.stream]
-                watches = [watch.body for watch in opened.watches if watch.is_open]
-                self._bodies = self._comparable(self._translator.to_server([request.body]), watches)
+                self._bodies = self._comparable(self._translator.to_server([request.body]), opened.watches)
                 for body in self._bodies:
                     opened.send(body)
 
-    def _comparable(self, bodies: list[Document], watches: list[Document]) -> list[Document]:
-        """Leave out progress requests while a watch of the stream starts at a future revision.
+    def _comparable(self, bodies: list[Document], watches: Sequence[Watch]) -> list[Document]:
+        """Leave out the progress requests that etcd may not answer.
 
-        etcd 3.4.23 answers them. Since 3.4.38 etcd ignores them, and so does txvbcast.
+        etcd drops them if the stream has no watch, or one that has not caught up. txvbcast answers as soon as it can.
         """
-        watches = watches + [body["create_request"] for body in bodies if "create_request" in body]
-        if all(int(watch.get("start_revision", 0)) <= self._translator.newest for watch in watches):
+        new = [body["create_request"] for body in bodies if "create_request" in body]
+        has_watch = any(watch.is_open for watch in watches) or any("range_end" not in body for body in new)
+        if has_watch and not any("start_revision" in body for body in (*new, *(watch.body for watch in watches))):
             return bodies
         return [body for body in bodies if "progress_request" not in body]
 

@@ -17,18 +17,22 @@ class StoredSide(Side):
     """The server side of the port, backed by a fake node.
 
     :ivar driver: a fake node that applies every transaction immediately. Its ``replica.master`` sets the master.
+    :ivar addresses: the etcd API addresses, by node ID.
     """
 
     def __init__(self) -> None:
         self.driver: Any = FakeNode()
         self.driver.replica = SimpleNamespace(master=1, journal=SimpleNamespace(log_epoch=1))
+        self.addresses: dict[int, str] = {}
         self.store = self.driver.kv.store
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)
         super().__init__()
 
     def methods(self) -> Any:
         driver = self.driver
-        node = Backend(driver=driver, kv=driver.service(self.clock), cluster_id=5, node_id=1, addresses=dict)
+        node = Backend(
+            driver=driver, kv=driver.service(self.clock), cluster_id=5, node_id=1, addresses=self.addresses.copy
+        )
         return methods(node, self.clock)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 
+import bcrypt
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -23,12 +24,13 @@ from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.etcd.server import methods
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Method
+from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, OPEN, AuthContext, Trust
 from txvbcast.security.requirements import NOTHING
 from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
-from txvbcast.wire.messages import MEMBERS_LEVEL
+from txvbcast.wire.messages import MEMBERS_LEVEL, OPERATIONS_LEVEL
 
 EVE = AuthContext(Trust.NAMED, "eve")
 ROOT = AuthContext(Trust.NAMED, "root")
@@ -62,6 +64,7 @@ class Ours:
             addresses=dict,
             access=users,
             users=admin,
+            by_password=Authenticator(users, self.clock).by_password,
         )
         self.methods = {method.path: method for method in methods(node, self.clock)}
         self.by_json = {method.json_path: method for method in self.methods.values()}
@@ -150,6 +153,15 @@ BEFORE: list[tuple[str, dict[str, Any]]] = [
     ("auth/role/grant", {"name": "nope", "perm": {"permType": "READ", "key": b64("ro")}}),
     ("auth/role/revoke", {"role": "app", "key": b64("xx")}),
     ("auth/role/revoke", {"role": "nope", "key": b64("xx")}),
+    ("auth/role/grant", {"name": "app", "perm": {"key": b64("a")}}),
+    ("auth/role/grant", {"name": "app", "perm": {}}),
+    ("auth/role/grant", {"name": "app", "perm": {"key": b64("b"), "range_end": b64("a")}}),
+    *((f"auth/{path}", {}) for path in ("user/delete", "user/changepw", "user/grant", "role/delete", "role/revoke")),
+    ("auth/user/grant", {"user": "eve"}),
+    ("auth/user/revoke", {"name": "eve"}),
+    ("auth/user/delete", {"name": "x" * 65}),
+    ("auth/user/add", {"name": "bob", "password": "old"}),
+    ("auth/user/changepw", {"name": "bob", "hashedPassword": b64(bcrypt.hashpw(b"new", bcrypt.gensalt(4)).decode())}),
     ("auth/role/get", {"role": "app"}),
     ("auth/role/get", {"role": "root"}),
     ("auth/user/grant", {"user": "eve", "role": "app"}),
@@ -165,6 +177,8 @@ AFTER: list[tuple[str, dict[str, Any]]] = [
     ("auth/authenticate", {"name": "nope", "password": "x"}),
     ("auth/authenticate", {"name": "", "password": ""}),
     ("auth/authenticate", {"name": "eve", "password": "eve"}),
+    ("auth/authenticate", {"name": "bob", "password": "old"}),
+    ("auth/authenticate", {"name": "bob", "password": "new"}),
     ("auth/enable", {}),
     ("kv/range", {"key": b64("app/x")}),
     ("kv/range", {"key": b64("app/x"), "serializable": True}),
@@ -236,6 +250,7 @@ class AgainstEtcdTests(SynchronousTestCase):
     ) -> None:
         differences = []
         for path, body in requests:
+            ours.clock.advance(1)  # so that wrong passwords do not block the address
             one, other = (common(side.call_json(path, body, auth)) for side in (ours, theirs))
             if one != other:
                 differences.append(f"{auth}: {path} {body}\n  ours: {one}\n  etcd: {other}")
@@ -265,7 +280,6 @@ class PermissionTests(SynchronousTestCase):
                 self.assertEqual(self.ours.call(method, request, auth), (code, result[1]), path)
 
     def test_nested_transaction_is_checked(self) -> None:
-        """etcd 3.4 does not check nested transactions."""
         self.ours.call_json("auth/role/add", {"name": "j"}, OPEN)
         self.ours.call_json("auth/role/grant", {"name": "j", "perm": {"key": b64("j"), "permType": "READWRITE"}}, OPEN)
         self.ours.call_json("auth/user/grant", {"user": "eve", "role": "j"}, OPEN)
@@ -293,7 +307,7 @@ class PermissionTests(SynchronousTestCase):
             "/etcdserverpb.Maintenance/Snapshot": None,
             "/v3electionpb.Election/Observe": LeaderRequest(name=b"k"),
         }
-        self.assertEqual(set(messages), self.ours.methods.keys() & STREAMING.keys())
+        self.assertEqual(set(messages), {path for path, each in STREAMING.items() if each.requirement is not NOTHING})
         for path, message in messages.items():
             [result] = self.stream(path, message, EVE)
             if path.endswith("/Watch"):
@@ -318,6 +332,20 @@ class PermissionTests(SynchronousTestCase):
         self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"")))
         self.assertEqual([(each.canceled, len(each.events)) for each in result], [(False, 0), (False, 1), (True, 0)])
         self.assertEqual([each.message for each in observed], [DENIED[1]])
+
+    def test_role_name_and_permission_beyond_the_limits_are_rejected_with_the_limit(self) -> None:
+        for path, body, limit in (
+            ("auth/role/add", {"name": "r" * 65}, "64 characters"),
+            ("auth/role/grant", {"name": "r", "perm": {"key": b64("k" * 4096)}}, "4096 bytes"),
+        ):
+            code, message = self.ours.call_json(path, body, OPEN)
+            self.assertEqual((code, limit in message), (3, True), message)
+
+    def test_auth_revision_increases_with_each_change(self) -> None:
+        self.ours.driver.accounts.on_level(OPERATIONS_LEVEL, 5)
+        for revision in ("1", "2", "2"):  # the role can be added only once
+            self.assertEqual(self.ours.call_json("auth/status", {}, NOBODY)["authRevision"], revision)
+            self.ours.call_json("auth/role/add", {"name": "j"}, OPEN)
 
     def test_only_the_configuration_enables_or_disables_authentication(self) -> None:
         self.assertIn("'security:' in the configuration", self.ours.call_json("auth/enable", {}, OPEN)[1])

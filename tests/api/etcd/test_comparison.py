@@ -164,7 +164,7 @@ class DetectionTests(unittest.SynchronousTestCase):
         self.assertEqual(missed, [])
 
     def test_altered_http_status_is_detected(self) -> None:
-        self.assertIsNotNone(self.find(status=lambda status: 500 if status == 412 else status))
+        self.assertIsNotNone(self.find(status=lambda status: 500 if status == 404 else status))
 
     def test_every_ignored_request_option_is_detected(self) -> None:
         """This shows that the generator uses every option in a situation where it matters."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -68,8 +67,7 @@ class TlsCase(unittest.TestCase):
         """Run a command, and return its exit code and combined output."""
 
         def run() -> tuple[int, str]:
-            environment = {**os.environ, "ETCDCTL_API": "3"}
-            ran = subprocess.run(args, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment)
+            ran = subprocess.run(args, capture_output=True, text=True, timeout=TIMEOUT_S)
             return ran.returncode, ran.stdout + ran.stderr
 
         return await deferToThread(run)
@@ -128,15 +126,13 @@ class GrpcTests(TlsCase):
 
         return await deferToThread(call)
 
-    async def test_tokens_are_checked_per_call_and_repeated_failures_are_throttled(self) -> None:
+    async def test_tokens_are_checked_per_call_and_every_invalid_one_asks_for_a_new_login(self) -> None:
         for metadata in (("token", TOKEN), ("authorization", TOKEN), ("authorization", f"Bearer {TOKEN}")):
             self.assertEqual(await self.call(metadata), grpc.StatusCode.OK)
         self.assertEqual({each.auth for each in self.services.callers}, {AuthContext(Trust.NAMED, "bob")})
-        for _ in range(FAILURES_MAX + 1):
+        for _ in range(FAILURES_MAX + 3):
             self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.UNAUTHENTICATED)
             self.assertEqual(self.output, "etcdserver: invalid auth token")
-        self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.RESOURCE_EXHAUSTED)
-        self.assertIn("try again in", self.output)
 
 
 @extended

@@ -53,7 +53,7 @@ class Watch:
         return self.body.get("key") or "AA=="
 
     def is_comparable(self, event: Document) -> bool:
-        """Return False for a deletion at the compaction revision, which etcd drops before 3.4.34 and txvbcast sends."""
+        """Return False for a deletion at the compaction revision, which etcd drops before 3.5.18 and txvbcast sends."""
         return event.get("type") != "DELETE" or int(event["kv"]["mod_revision"]) != self.compacted
 
     def is_due(self, put_at: int, deleted_at: int) -> bool:
@@ -100,14 +100,12 @@ class WatchStream:
     def await_responses(self, bodies: Sequence[Document]) -> None:
         """Wait for the immediate responses to the requests that were just sent."""
         self._created += [body["create_request"] for body in bodies if "create_request" in body]
+        watches = len(self.watches) + sum("create_request" in body for body in bodies)
+        others = len(self.others) + sum("progress_request" in body for body in bodies)
+        self._read_until(lambda: len(self.watches) >= watches and len(self.others) >= others)
         for body in bodies:
-            if "create_request" in body:
-                self._read_until(_grows(self.watches))
-            elif "progress_request" in body:
-                self._read_until(_grows(self.others))
-            else:
-                watch_id = body["cancel_request"].get("watch_id", "0")
-                self._read_until(partial(self._is_forgotten, watch_id))
+            if "cancel_request" in body:
+                self._read_until(partial(self._is_forgotten, body["cancel_request"].get("watch_id", "0")))
 
     def wait_for_events(self, put_at: int, deleted_at: int) -> None:
         """Wait for all events, up to the final put and delete of the watched keys at these revisions."""
@@ -158,9 +156,3 @@ class WatchStream:
     def _on_events(self, watch: Watch, events: Sequence[Document]) -> None:
         watch.log += map(self._translator.from_server, filter(watch.is_comparable, events))
         watch.newest = int(events[-1]["kv"]["mod_revision"])
-
-
-def _grows(responses: Sequence[Any]) -> Callable[[], bool]:
-    """Return a predicate that becomes true once ``responses`` is longer than it is now."""
-    count = len(responses)
-    return lambda: len(responses) > count

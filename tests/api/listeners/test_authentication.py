@@ -57,11 +57,16 @@ class RateLimitTests(unittest.SynchronousTestCase):
             self.assertIs(self.guess(far, 1), Unauthenticated)
             self.assertEqual(self.authenticator.by_token(TOKEN, near).user, "bob")
 
+    def test_invalid_tokens_do_not_block_a_login(self) -> None:
+        self.guess("192.0.2.1", 2 * FAILURES_MAX)
+        login = Deferred.fromCoroutine(self.authenticator.by_password("bob", PASSWORD, "192.0.2.1"))
+        self.assertEqual(self.successResultOf(login).user, "bob")
+
     def test_number_of_tracked_addresses_is_limited(self) -> None:
         self.patch(authentication, "ADDRESSES_MAX", 3)
         for number in range(9):
             self.guess(f"192.0.2.{number}", 1)
-        self.assertEqual(len(self.authenticator._attempts._failures), 3)
+        self.assertEqual(len(self.authenticator._token_attempts._failures), 3)
 
     def test_concurrent_password_checks_are_queued_and_stop_after_too_many_failures(self) -> None:
         slow = Slow()

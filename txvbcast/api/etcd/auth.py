@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -30,15 +31,17 @@ from txvbcast.api.etcd.proto.messages import (
 )
 from txvbcast.api.etcd.proto.services import unary
 from txvbcast.api.grpc.calls import CallError, Code, Method, invalid
+from txvbcast.api.listeners.authentication import Paused
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.kv.service import REQUEST_S
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Trust, Unauthenticated
 from txvbcast.security.identity import check_user
+from txvbcast.security.passwords import from_bcrypt
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.wire import users as commands
-from txvbcast.wire.users import Allowed, Command, UserFailure
+from txvbcast.wire.users import KEY_BYTES_MAX, NAME_CHARS_MAX, Allowed, Command, UserFailure
 
 
 def _precondition(message: str) -> CallError:
@@ -54,6 +57,7 @@ NO_SUCH_USER: Final = _precondition("user name not found")
 NO_SUCH_ROLE: Final = _precondition("role name not found")
 NO_USER_NAME: Final = invalid("user name is empty")
 NO_ROLE_NAME: Final = invalid("role name is empty")
+NOT_GRANTED: Final = _precondition("role is not granted to the user")
 AUTH_FAILED: Final = invalid("authentication failed, invalid user ID or password")
 INVALID: Final = invalid("invalid auth management")
 
@@ -62,7 +66,7 @@ _FAILURES: Final[Mapping[UserFailure, CallError]] = {
     UserFailure.NO_SUCH_USER: NO_SUCH_USER,
     UserFailure.ROLE_EXISTS: _precondition("role name already exists"),
     UserFailure.NO_SUCH_ROLE: NO_SUCH_ROLE,
-    UserFailure.NOT_GRANTED: _precondition("role is not granted to the user"),
+    UserFailure.NOT_GRANTED: NOT_GRANTED,
     UserFailure.NOT_ALLOWED: _precondition("permission is not granted to the role"),
     UserFailure.LAST_ADMIN: INVALID,
     UserFailure.BUILT_IN: INVALID,
@@ -87,6 +91,21 @@ def role_of(name: str) -> str:
 def _name_of(role: str) -> str:
     """Translate a txvbcast role name to the etcd role name."""
     return ROOT if role == ADMIN else role
+
+
+def _existing(name: str, missing: CallError) -> str:
+    """Return the name of a user or role for a command, or raise ``missing`` if nothing can have that name."""
+    if not 0 < len(name) <= NAME_CHARS_MAX:
+        raise missing
+    return name
+
+
+def _existing_user(name: str) -> str:
+    return _existing(name, NO_SUCH_USER)
+
+
+def _existing_role(name: str) -> str:
+    return _existing(role_of(name), NO_SUCH_ROLE)
 
 
 class AuthService:
@@ -142,11 +161,22 @@ class AuthService:
             raise TIMED_OUT from error
         return self._node.header()
 
-    async def _hash(self, password: str) -> bytes:
+    async def _hash(self, request: Any) -> bytes:
+        """Return the hash to store for a request's ``password`` or, if that is empty, its ``hashedPassword``."""
+        if request.hashedPassword and not request.password:
+            return _supplied_hash(request.hashedPassword)
         try:
-            return await self._admin.hash(password)
+            return await self._admin.hash(request.password)
         except Overloaded as error:
             raise TOO_MANY from error
+
+    async def _catch_up(self) -> None:
+        """Wait for the changes that were made through other nodes.
+
+        Without a master, the node's own users must do, so that clients can still log in for serializable reads.
+        """
+        if self._node.driver.replica.master:
+            await self._node.read_barrier()
 
     # --- authentication ---------------------------------------------------------------------------
 
@@ -162,20 +192,26 @@ class AuthService:
             raise SET_BY_CONFIG
         return AuthDisableResponse(header=self._node.header())
 
-    def status(self, request: Any, caller: CallInfo) -> Any:
-        """Report whether this connection requires authentication."""
-        return AuthStatusResponse(header=self._node.header(), enabled=caller.auth.trust is not Trust.OPEN)
+    async def status(self, request: Any, caller: CallInfo) -> Any:
+        """Report whether this connection requires authentication, and the revision of the users and roles."""
+        await self._catch_up()
+        revision = 0 if self._node.users is None else self._node.users.users.revision
+        is_enabled = caller.auth.trust is not Trust.OPEN
+        return AuthStatusResponse(header=self._node.header(), enabled=is_enabled, authRevision=max(1, revision))
 
     async def log_in(self, request: Any, caller: CallInfo) -> Any:
         """Handle Authenticate: exchange a user name and password for a session token."""
         if caller.auth.trust is Trust.OPEN:
             raise NOT_ENABLED
+        await self._catch_up()
         users, by_password = self._admin.users, self._node.by_password
         try:
             if by_password is None:
                 auth = await users.by_password(request.name, request.password)
             else:
                 auth = await by_password(request.name, request.password, caller.peer.rpartition(":")[0])
+        except Paused as error:  # clients give up on a wrong password, but retry after UNAVAILABLE
+            raise CallError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
         except Unauthenticated as error:
             raise AUTH_FAILED from error
         except Overloaded as error:
@@ -192,7 +228,7 @@ class AuthService:
             check_user(request.name)
         except ValueError as error:
             raise invalid(str(error)) from error
-        password = await self._hash("" if request.options.no_password else request.password)
+        password = b"" if request.options.no_password else await self._hash(request)
         return AuthUserAddResponse(header=await self._submit(commands.AddUser(request.name, password)))
 
     async def look_up_user(self, request: Any, caller: CallInfo) -> Any:
@@ -210,21 +246,23 @@ class AuthService:
 
     async def remove_user(self, request: Any, caller: CallInfo) -> Any:
         """Remove a user."""
-        return AuthUserDeleteResponse(header=await self._submit(commands.RemoveUser(request.name)))
+        return AuthUserDeleteResponse(header=await self._submit(commands.RemoveUser(_existing_user(request.name))))
 
     async def set_password(self, request: Any, caller: CallInfo) -> Any:
         """Change a user's password."""
-        command = commands.ChangeUser(request.name, password=await self._hash(request.password))
+        command = commands.ChangeUser(_existing_user(request.name), password=await self._hash(request))
         return AuthUserChangePasswordResponse(header=await self._submit(command))
 
     async def grant(self, request: Any, caller: CallInfo) -> Any:
         """Grant a role to a user."""
-        command = commands.ChangeUser(request.user, grant=(role_of(request.role),))
+        command = commands.ChangeUser(_existing_user(request.user), grant=(_existing_role(request.role),))
         return AuthUserGrantRoleResponse(header=await self._submit(command))
 
     async def revoke(self, request: Any, caller: CallInfo) -> Any:
         """Revoke a role from a user."""
-        command = commands.ChangeUser(request.name, revoke=(role_of(request.role),))
+        command = commands.ChangeUser(
+            _existing_user(request.name), revoke=(_existing(role_of(request.role), NOT_GRANTED),)
+        )
         return AuthUserRevokeRoleResponse(header=await self._submit(command))
 
     # --- roles ------------------------------------------------------------------------------------
@@ -233,6 +271,8 @@ class AuthService:
         """Add a role that has no permissions yet."""
         if not request.name:
             raise NO_ROLE_NAME
+        if len(request.name) > NAME_CHARS_MAX:
+            raise invalid(f"role name must be at most {NAME_CHARS_MAX} characters, got {len(request.name)}")
         return AuthRoleAddResponse(header=await self._submit(commands.AddRole(request.name)))
 
     async def look_up_role(self, request: Any, caller: CallInfo) -> Any:
@@ -242,7 +282,7 @@ class AuthService:
         if name in BUILT_IN:
             found = [Permission(permType=_BUILT_IN[name], **_EVERYTHING)] if name in _BUILT_IN else []
         elif name in roles:
-            found = list(map(_permission, roles[name]))
+            found = sorted(map(_permission, roles[name]), key=lambda each: each.key)
         else:
             raise NO_SUCH_ROLE
         return AuthRoleGetResponse(header=self._node.header(), perm=found)
@@ -255,21 +295,37 @@ class AuthService:
 
     async def remove_role(self, request: Any, caller: CallInfo) -> Any:
         """Remove a role, and revoke it from its users."""
-        return AuthRoleDeleteResponse(header=await self._submit(commands.RemoveRole(role_of(request.role))))
+        return AuthRoleDeleteResponse(header=await self._submit(commands.RemoveRole(_existing_role(request.role))))
 
     async def grant_permission(self, request: Any, caller: CallInfo) -> Any:
         """Grant a role a permission on a key range."""
         if not request.HasField("perm") or request.perm.permType not in _ALLOWED:
             raise invalid("permission not given")
-        perm = request.perm
-        permission = commands.Permission(_ALLOWED[perm.permType], perm.key, end_of(perm))
-        command = commands.ChangeRole(role_of(request.name), allow=(permission,))
+        key, end = request.perm.key, end_of(request.perm)
+        if end is not None and end <= (key or b"\0"):  # the range contains no key
+            raise INVALID
+        if max(len(key), len(end or b"")) > KEY_BYTES_MAX:
+            raise invalid(f"the keys of a permission must be shorter than {KEY_BYTES_MAX} bytes")
+        permission = commands.Permission(_ALLOWED[request.perm.permType], key, end)
+        command = commands.ChangeRole(_existing_role(request.name), allow=(permission,))
         return AuthRoleGrantPermissionResponse(header=await self._submit(command))
 
     async def revoke_permission(self, request: Any, caller: CallInfo) -> Any:
         """Revoke a role's permission on a key range."""
-        command = commands.ChangeRole(role_of(request.role), forbid=((request.key, end_of(request)),))
+        command = commands.ChangeRole(_existing_role(request.role), forbid=((request.key, end_of(request)),))
         return AuthRoleRevokePermissionResponse(header=await self._submit(command))
+
+
+def _supplied_hash(text: str) -> bytes:
+    """Decode a ``hashedPassword`` field, which holds a bcrypt hash in base64."""
+    try:
+        hashed = base64.b64decode(text, validate=True)
+    except ValueError:
+        raise invalid("hashedPassword is not base64; it must be a base64-encoded bcrypt hash") from None
+    try:
+        return from_bcrypt(hashed)
+    except ValueError as error:
+        raise invalid(f"invalid hashedPassword: {error}") from None
 
 
 def _permission(stored: commands.Permission) -> Any:

@@ -13,7 +13,7 @@ from txvbcast.api.etcd.proto.messages import ResponseHeader
 from txvbcast.api.failures import report_of
 from txvbcast.api.grpc.calls import CallError, Code, invalid
 from txvbcast.core import epochs
-from txvbcast.errors import NoQuorum, Overloaded, SubmissionError
+from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.kv.reader import CommandFailed, KvReader
 from txvbcast.kv.service import REQUEST_S, KeyValueService
 from txvbcast.node.user_admin import UserAdmin
@@ -22,8 +22,6 @@ from txvbcast.wire.kv_operations import Command, CommandResult
 
 TIMED_OUT: Final = CallError(Code.UNAVAILABLE, "etcdserver: request timed out")
 NO_LEADER: Final = CallError(Code.UNAVAILABLE, "etcdserver: no leader")
-#: etcd's error for a write that could not be ordered in time.
-NOT_ORDERED: Final = CallError(Code.UNKNOWN, "context deadline exceeded")
 TOO_LARGE: Final = invalid("request is too large")
 TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
@@ -71,6 +69,7 @@ class Backend:
     :ivar cluster_id: the cluster ID in response headers.
     :ivar node_id: the member ID in response headers.
     :ivar addresses: returns each node's etcd API address, as ``HOST:PORT`` by node ID.
+    :ivar has_tls: whether this node uses TLS for its links to other nodes.
     :ivar access: checks permissions.
     :ivar users: changes users and roles. None if this node has no user management.
     :ivar by_password: authenticates a login, given the user name, password and client address. If None, ``users``
@@ -82,6 +81,7 @@ class Backend:
     cluster_id: int
     node_id: int
     addresses: Callable[[], Mapping[int, str]]
+    has_tls: bool = False
     access: Access = attrs.field(factory=Open)
     users: UserAdmin | None = None
     by_password: Callable[[str, str, str], Awaitable[AuthContext]] | None = None
@@ -107,8 +107,6 @@ class Backend:
             if not self.driver.replica.master:  # wait for an election instead of failing immediately
                 await self.driver.read_barrier(REQUEST_S)
             return await self.kv.execute(command)
-        except NoQuorum as error:
-            raise NOT_ORDERED from error
         except SubmissionError as error:
             raise call_error(error) from error
         except ValueError as error:

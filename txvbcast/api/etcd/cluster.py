@@ -1,4 +1,4 @@
-"""etcd's Cluster and Maintenance services, and the gRPC health check."""
+"""etcd's Cluster and Maintenance services."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.api.etcd.backend import TIMED_OUT, Backend, etcd_errors
 from txvbcast.api.etcd.convert import key_value
-from txvbcast.api.etcd.proto.enums import AlarmAction, AlarmType, ServingStatus
+from txvbcast.api.etcd.proto.enums import AlarmAction, AlarmType
 from txvbcast.api.etcd.proto.messages import (
     AlarmMember,
     AlarmResponse,
     DefragmentResponse,
+    DowngradeInfo,
     HashKVResponse,
     HashResponse,
-    HealthCheckResponse,
     Member,
     MemberListResponse,
     MoveLeaderResponse,
@@ -37,9 +37,14 @@ from txvbcast.wire.kv_operations import not_yet
 from txvbcast.wire.messages import Role
 
 #: The etcd version reported to clients, which use it to decide which features are available.
-VERSION: Final = "3.4.31"
+VERSION: Final = "3.5.30"
+#: The version of the cluster as a whole and of its storage, which etcd gives without the patch level.
+CLUSTER_VERSION: Final = VERSION.rpartition(".")[0] + ".0"
 
-BY_VBCAST: Final = "etcdserver: members are changed with 'vbcast members'"
+BY_VBCAST: Final = CallError(Code.UNIMPLEMENTED, "etcdserver: members are changed with 'vbcast members'")
+NO_DOWNGRADE: Final = CallError(
+    Code.UNIMPLEMENTED, "etcdserver: txvbcast does not implement Downgrade; see docs/operations/upgrading.md"
+)
 NOT_LEADER: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
 BAD_TARGET: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 TOO_MANY_ALARMS: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms are raised")
@@ -48,25 +53,19 @@ NO_ALARMS_YET: Final = CallError(Code.FAILED_PRECONDITION, f"etcdserver: {not_ye
 _ALARM_KINDS: Final = {int(AlarmType[kind.value]): kind for kind in AlarmKind}
 
 
-def _alarm_response(alarms: Iterable[Alarm]) -> Any:
-    return AlarmResponse(
-        alarms=[AlarmMember(memberID=each.member, alarm=AlarmType[each.kind.value]) for each in alarms]
-    )
-
-
 def _reject(error: CallError, request: Any, caller: CallInfo) -> Any:
     raise error
 
 
 class ClusterService:
-    """The Cluster, Maintenance and health services on one node."""
+    """The Cluster and Maintenance services on one node."""
 
     def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self._node = node
         self._clock = clock
 
     def methods(self) -> Sequence[Method]:
-        """Return the services' gRPC methods. Membership changes are rejected as unimplemented."""
+        """Return the services' gRPC methods. Membership changes and downgrades are rejected as unimplemented."""
         served: dict[str, UnaryHandler] = {
             "/etcdserverpb.Cluster/MemberList": self.members,
             "/etcdserverpb.Maintenance/Status": self.status,
@@ -75,30 +74,34 @@ class ClusterService:
             "/etcdserverpb.Maintenance/Hash": self.hash,
             "/etcdserverpb.Maintenance/HashKV": self.hash_keys,
             "/etcdserverpb.Maintenance/MoveLeader": self.move_leader,
-            "/grpc.health.v1.Health/Check": self.health,
+            "/etcdserverpb.Maintenance/Downgrade": partial(_reject, NO_DOWNGRADE),
         }
         for path in UNARY:
             if path.startswith("/etcdserverpb.Cluster/"):
-                served.setdefault(path, partial(_reject, CallError(Code.UNIMPLEMENTED, BY_VBCAST)))
+                served.setdefault(path, partial(_reject, BY_VBCAST))
         return tuple(unary(path, handler) for path, handler in served.items())
 
     # --- members ----------------------------------------------------------------------------------
 
-    def members(self, request: Any, caller: CallInfo) -> Any:
-        """List all members, with their etcd API addresses as client URLs."""
-        replica = self._node.driver.replica
-        addresses = self._node.addresses()
-        scheme = "http" if caller.auth == OPEN else "https"  # the scheme that the caller itself used
-        found = [
-            Member(
-                ID=member.id,
-                name=member.name,
-                peerURLs=[f"http://{member.peer}"],
-                clientURLs=[f"{scheme}://{address}" for address in (addresses.get(member.id),) if address],
-                isLearner=replica.journal.table[member.id].role is Role.LEARNER,
+    async def members(self, request: Any, caller: CallInfo) -> Any:
+        """List all members, with their advertised etcd API addresses as client URLs. Witnesses serve no clients."""
+        if request.linearizable:
+            await self._node.read_barrier()
+        replica, addresses = self._node.driver.replica, self._node.addresses()
+        peer_scheme = "https" if self._node.has_tls else "http"
+        client_scheme = "http" if caller.auth == OPEN else "https"  # the scheme that the caller itself used
+        found = []
+        for member in replica.context.members:
+            role, address = replica.journal.table[member.id].role, addresses.get(member.id)
+            found.append(
+                Member(
+                    ID=member.id,
+                    name=member.name,
+                    peerURLs=[f"{peer_scheme}://{member.peer}"],
+                    clientURLs=[f"{client_scheme}://{address}"] if address and role is not Role.WITNESS else [],
+                    isLearner=role is Role.LEARNER,
+                )
             )
-            for member in replica.context.members
-        ]
         header = self._node.header()
         header.ClearField("revision")
         return MemberListResponse(header=header, members=found)
@@ -123,7 +126,9 @@ class ClusterService:
             raftAppliedIndex=replica.journal.applied,
             errors=errors,
             isLearner=any(each.node_id == node.node_id and each.role is Role.LEARNER for each in members),
+            storageVersion=CLUSTER_VERSION,
             dbSizeQuota=node.kv.quota_bytes,
+            downgradeInfo=DowngradeInfo(enabled=False),
         )
 
     async def alarms(self, request: Any, caller: CallInfo) -> Any:
@@ -133,9 +138,11 @@ class ClusterService:
         kv, kind = self._node.kv, _ALARM_KINDS.get(request.alarm)
         await self._node.read_barrier()
         if request.action == AlarmAction.GET:
-            return _alarm_response(each for each in kv.alarms if request.alarm == AlarmType.NONE or each.kind is kind)
+            return self._alarm_response(
+                each for each in kv.alarms if request.alarm == AlarmType.NONE or each.kind is kind
+            )
         if kind is None:
-            return AlarmResponse()
+            return self._alarm_response(())
         if not kv.has_alarms:
             raise NO_ALARMS_YET
         alarm, is_raised = Alarm(kind, request.memberID), request.action == AlarmAction.ACTIVATE
@@ -143,7 +150,11 @@ class ClusterService:
             is_applied = await kv.set_alarm(alarm, is_raised)
         if is_raised and not is_applied:
             raise TOO_MANY_ALARMS
-        return _alarm_response([alarm] if is_applied else [])
+        return self._alarm_response([alarm] if is_applied else [])
+
+    def _alarm_response(self, alarms: Iterable[Alarm]) -> Any:
+        found = [AlarmMember(memberID=each.member, alarm=AlarmType[each.kind.value]) for each in alarms]
+        return AlarmResponse(header=self._node.header(), alarms=found)
 
     def defragment(self, request: Any, caller: CallInfo) -> Any:
         """Do nothing: freed space is reused without defragmentation."""
@@ -158,7 +169,7 @@ class ClusterService:
         """Return a checksum of all keys and values at a revision."""
         header, checksum = await self._checksum(request.revision)
         revision = request.revision if request.revision > 0 else header.revision
-        compacted = max(0, self._node.kv.compacted_at)
+        compacted = self._node.kv.compacted_at
         return HashKVResponse(header=header, hash=checksum, compact_revision=compacted, hash_revision=revision)
 
     async def _checksum(self, revision: int) -> tuple[Any, int]:
@@ -188,12 +199,3 @@ class ClusterService:
         except NoQuorum as error:
             raise TIMED_OUT from error
         return MoveLeaderResponse(header=self._node.header())
-
-    # --- health -------------------------------------------------------------------------------------
-
-    def health(self, request: Any, caller: CallInfo) -> Any:
-        """Handle the gRPC health check: report SERVING if this node currently knows of a master, and NOT_SERVING
-        otherwise.
-        """
-        serves = bool(self._node.driver.replica.master)
-        return HealthCheckResponse(status=ServingStatus.SERVING if serves else ServingStatus.NOT_SERVING)

@@ -10,7 +10,8 @@ from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.etcd.auth import AuthService
 from txvbcast.api.etcd.backend import Backend
-from txvbcast.api.etcd.cluster import VERSION, ClusterService
+from txvbcast.api.etcd.cluster import CLUSTER_VERSION, VERSION, ClusterService
+from txvbcast.api.etcd.health_service import HealthService
 from txvbcast.api.etcd.kv import KvService
 from txvbcast.api.etcd.lease import LeaseService
 from txvbcast.api.etcd.locks import LockService
@@ -37,6 +38,7 @@ def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
         ClusterService(node, clock),
         SnapshotService(node, clock),
         AuthService(node),
+        HealthService(node, clock),
     )
     require_leader, require_permission = LeaderGuard(node, clock).guard, PermissionGuard(node).guard
     return tuple(require_leader(require_permission(method)) for service in services for method in service.methods())
@@ -46,7 +48,7 @@ def documents(node: Backend) -> Mapping[str, Document]:
     """Return the handlers for ``/version`` and ``/health``, which clients query before they make calls."""
 
     def version() -> tuple[int, bytes, str]:
-        versions = {"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"}
+        versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}
         return 200, json.dumps(versions).encode(), _JSON
 
     def health() -> tuple[int, bytes, str]:

@@ -8,7 +8,6 @@ from typing import Final
 import attrs
 
 from txvbcast.api.grpc.calls import CallError, Code, Method
-from txvbcast.api.listeners.authentication import Paused
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.access import WITHOUT_TLS, AuthContext, Unauthenticated
 from txvbcast.security.requirements import NOTHING
@@ -31,8 +30,7 @@ ByToken = Callable[[str, str], AuthContext]
 def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInfo:
     """Return ``caller``, authenticated by the token in the call's metadata if there is one.
 
-    :raises CallError: if the token is invalid, the client's address is being throttled, or the connection lacks the
-        required TLS.
+    :raises CallError: if the token is invalid, or the connection lacks the required TLS.
     """
     if caller.auth.has_all_permissions:
         return caller
@@ -45,7 +43,5 @@ def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInf
         return caller
     try:
         return attrs.evolve(caller, auth=by_token(token, caller.peer.rpartition(":")[0]))
-    except Paused as error:
-        raise CallError(Code.RESOURCE_EXHAUSTED, str(error)) from error
-    except Unauthenticated:
+    except Unauthenticated:  # even if the address is throttled: no other error makes clients log in again
         raise BAD_TOKEN from None

@@ -1,7 +1,8 @@
 """Authenticate callers by token or password, and rate-limit failed attempts.
 
-An address with too many failures is blocked for a few seconds, during which its passwords are not checked.  A valid
-token is still accepted, because tokens cannot be guessed.
+After too many wrong passwords, an address is blocked for a few seconds, during which its passwords are not checked.
+Invalid tokens are counted separately, because a client whose token has ended must be able to log in again.  A valid
+token is always accepted, because tokens cannot be guessed.
 """
 
 from __future__ import annotations
@@ -108,6 +109,7 @@ class Authenticator:
     def __init__(self, access: Access, clock: Clock) -> None:
         self._access = access
         self._attempts = Attempts(clock)
+        self._token_attempts = Attempts(clock)
         self._checks = DeferredSemaphore(CHECKS_MAX)
 
     def by_token(self, token: str, address: str) -> AuthContext:
@@ -115,12 +117,13 @@ class Authenticator:
 
         :param address: the client's address.
         :raises Unauthenticated: if the token is invalid.
+        :raises Paused: if the token is invalid, and the address has presented too many invalid tokens.
         """
         try:
             return self._access.by_token(token)
         except Unauthenticated:
-            self._attempts.check(address)
-            self._attempts.fail(address)
+            self._token_attempts.check(address)
+            self._token_attempts.fail(address)
             raise
 
     async def by_password(self, name: str, password: str, address: str) -> AuthContext:
