@@ -10,6 +10,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
+from hpack import Encoder
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame
 
 from tests import fuzz
@@ -29,7 +30,6 @@ from txvbcast.api.http2.frames import (
     H2ConnectionError,
     frame,
 )
-from txvbcast.api.http2.headers import block_of
 
 GREETING: Final = PREFACE + frame(SETTINGS, 0, 0)
 _PING: Final = frame(PING, 0, 0, b"still on")
@@ -40,7 +40,7 @@ _TYPES: Final = 12
 def head(path: str = in_memory_port.PUT, *fields: tuple[str, str], kind: str = "application/grpc") -> bytes:
     """Return the header block of a request."""
     first = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", kind)]
-    return block_of([*first, *fields])
+    return Encoder().encode([(name, value, True) for name, value in (*first, *fields)], huffman=False)
 
 
 def parse_output(data: bytes) -> list[Frame]:

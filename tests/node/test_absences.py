@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
@@ -55,6 +56,19 @@ class AbsenceSlotTests(AbsencesCase):
         self.until(self.world.quiet, "everything is settled")
         self.assertTrue(held.over)
         self.assertEqual([record["outcome"] for record in self.absences(2).documents()], ["done"])
+
+    def test_confirmation_waits_for_the_drain(self) -> None:
+        drained: Deferred[None] = Deferred()
+        asked = []
+        self.absences(2).wait_for_drain = lambda *arguments: asked.append(arguments) or drained
+        self.hold(2)
+        self.until(lambda: self.absences(2).documents()[-1]["confirmed"], "the cluster's response")
+        later_s = self.absences(2).clock.seconds() + 0.2
+        self.until(lambda: self.absences(2).clock.seconds() > later_s, "some time has passed")
+        self.assertEqual((self.clearances, asked), ({}, [(2, 0.5)]))
+        drained.callback(None)
+        self.until(lambda: 2 in self.clearances, "the answer")
+        self.assertEqual(self.clearances[2], Clearance(confirmed=True))
 
     def test_second_of_two_simultaneous_absences_waits_for_the_first(self) -> None:
         changes = {node_id: self.hold(node_id) for node_id in (2, 3)}

@@ -167,6 +167,8 @@ TYPICAL: dict[str, m.Message] = {
         due_ms=(105000, 89000),
         absent_before_ms=(4000, 0),
     ),
+    "Draining": m.Draining(is_done=False),
+    "Clients": m.Clients(fingerprints=(4611686018427387904, 17)),
     "Doubt": m.Doubt(disk_id="d3", reason="node 3 has forgotten a promise"),
     "Inactive": m.Inactive(
         member=3,

@@ -378,6 +378,13 @@ data_dir: {data_dir}
 #leases:
 #  hold_max: 1m
 
+# Which etcd clients are moved to other nodes before an absence (auto, always or never), and how long that may take.
+# An idle watch that asks for progress notifications gets one every progress_interval.
+#etcd:
+#  drain: auto
+#  drain_timeout: 2s
+#  progress_interval: 10m
+
 # The resource managers: the applications that apply transactions.
 #resource_managers:
 #  - name: kv

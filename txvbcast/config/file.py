@@ -20,6 +20,7 @@ from txvbcast.config import (
     CHANGE_KINDS,
     CHECK_INTERVAL_S,
     DEFAULT_RESOURCE_MANAGERS,
+    DRAIN_MODES,
     EVENT_KINDS,
     HEARTBEAT_PRESETS,
     LOG_FORMATS,
@@ -29,6 +30,7 @@ from txvbcast.config import (
     STATE_BYTES,
     TIMEOUT_INTERVALS,
     Config,
+    EtcdConfig,
     HeartbeatConfig,
     HookConfig,
     InactivityConfig,
@@ -218,6 +220,15 @@ _FILE: Final = section(
             section({"quota": Key(_SIZE, "quota_bytes"), "history_changes": Key(WHOLE), "history_bytes": Key(_SIZE)})
         ),
         "leases": Key(section({"hold_max": Key(_DURATION, "hold_max_s")})),
+        "etcd": Key(
+            section(
+                {
+                    "drain": Key(one_of(DRAIN_MODES)),
+                    "drain_timeout": Key(_DURATION, "drain_timeout_s"),
+                    "progress_interval": Key(_DURATION, "progress_interval_s"),
+                }
+            )
+        ),
         "resource_managers": Key(
             list_of(
                 section({"name": Key(TEXT, required=True), "plugin": Key(TEXT, required=True), "options": Key(OPTIONS)})
@@ -311,6 +322,7 @@ def _build(values: Mapping[str, Any], folder: Path) -> Config:
         security=_security(folder, values.get("security")),
         queue=QueueConfig(**values.get("queue", {})),
         kv=KvConfig(**values.get("kv", {})),
+        etcd=EtcdConfig(**values.get("etcd", {})),
         leases=LeasesConfig(**values.get("leases", {})),
         resource_managers=_resource_managers(values.get("resource_managers")),
         adapters=tuple(PluginConfig(name=adapter["plugin"], **adapter) for adapter in values.get("adapters", ())),

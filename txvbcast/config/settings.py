@@ -147,6 +147,25 @@ class LeasesConfig:
     hold_max_s: float = 60.0
 
 
+#: The values of ``etcd.drain``.
+DRAIN_MODES: Final = ("auto", "always", "never")
+
+
+@attrs.frozen
+class EtcdConfig:
+    """Settings of the etcd API.
+
+    :ivar drain: which clients are moved to other nodes before an absence, one of :data:`DRAIN_MODES`. With ``auto``,
+        those that are also connected to another member.
+    :ivar drain_timeout_s: the longest time for which that delays an absence or a shutdown.
+    :ivar progress_interval_s: the time between progress notifications for an idle watch that asks for them.
+    """
+
+    drain: str = "auto"
+    drain_timeout_s: float = 2.0
+    progress_interval_s: float = 600.0
+
+
 @attrs.frozen
 class KvConfig:
     """Size limits of each key-value store. The master writes its own to the log, and all nodes use those.
@@ -358,6 +377,7 @@ class Config:
     file: Path | None = attrs.field(default=None, eq=False)
     bootstrap_permit: Path | None = None
     kv: KvConfig = KvConfig()
+    etcd: EtcdConfig = EtcdConfig()
 
     @property
     def node_id(self) -> int:

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 import attrs
 
-from txvbcast.config import ANY_EVENT, CHANGE_KINDS, EVENT_KINDS, FLIGHTS_MAX, Address, Config
+from txvbcast.config import ANY_EVENT, CHANGE_KINDS, DRAIN_MODES, EVENT_KINDS, FLIGHTS_MAX, Address, Config
 from txvbcast.config.addresses import address_key, check_address, is_wildcard
 from txvbcast.config.units import DURATION_S_MAX, format_duration, format_size
 from txvbcast.errors import ConfigError
@@ -150,6 +150,8 @@ def _timing(config: Config) -> Iterator[ConfigProblem]:
         ("master.handback_delay", protocol.master.handback_delay_s, 0.0),
         ("queue.max_age", config.queue.max_age_s, 1.0),
         ("leases.hold_max", config.leases.hold_max_s, 0.0),
+        ("etcd.drain_timeout", config.etcd.drain_timeout_s, 0.0),
+        ("etcd.progress_interval", config.etcd.progress_interval_s, 0.1),
         ("corruption_check_interval", protocol.check_interval_s, 0.0),
         ("limits.wait", protocol.limits.wait_s, 0.001),
     ):
@@ -170,6 +172,8 @@ def _timing(config: Config) -> Iterator[ConfigProblem]:
         yield ConfigProblem("inactivity.margin", f"expected a factor from 1 to {MARGIN_MAX}, got {margin:g}")
     if protocol.inactivity.at_once < 1:
         yield ConfigProblem("inactivity.at_once", f"expected at least 1, got {protocol.inactivity.at_once}")
+    if config.etcd.drain not in DRAIN_MODES:
+        yield ConfigProblem("etcd.drain", f"expected one of {', '.join(DRAIN_MODES)}, got {config.etcd.drain!r}")
 
 
 def _quorum(config: Config) -> Iterator[ConfigProblem]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 import msgspec
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger
 
 from txvbcast import errors
@@ -34,6 +34,10 @@ from txvbcast.wire.messages import Standing
 
 log = Logger()
 
+#: Draining clients delays a confirmation by at most this fraction of the absence's expected duration. That duration
+#: runs from the announcement, so a longer drain could use up ``inactivity.margin``.
+DRAIN_FRACTION = 0.25
+
 
 @attrs.frozen
 class _Opening:
@@ -51,6 +55,7 @@ class Absences:
     :param wall_s: returns the wall-clock time in seconds, for display.
     :param remember: persists the record of a change that has begun or ended.
     :ivar held: the changes that are still waiting for permission to proceed.
+    :ivar wait_for_drain: see :meth:`txvbcast.node.drain.Drain.wait`.
     """
 
     def __init__(
@@ -73,6 +78,8 @@ class Absences:
         self._opening: dict[int, _Opening] = {}
         self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
         self._halted = False
+        self.wait_for_drain: Callable[[int, float], Deferred[None]] = lambda member, limit_s: succeed(None)
+        self._drains: dict[int, Deferred[None]] = {}  # of the changes that the cluster has not answered yet
 
     @property
     def retry_s(self) -> float:
@@ -115,7 +122,7 @@ class Absences:
         :param opened: called with the change ID. This happens before the method returns, unless the protocol core is
             busy with another input.
         :returns: a Deferred that fires with the cluster's response, or fails with :class:`~txvbcast.errors.NoQuorum` if
-            the node stops first.
+            the node stops first. A confirmation also waits until the member has drained its etcd clients.
         :raises ValueError: the kind or member is unknown, or a time is not positive.
         """
         self._check(kind, expected_s, source)
@@ -270,6 +277,8 @@ class Absences:
         if opening is not None:
             record.waiting = opening.answer
             record.timeout = self.clock.callLater(opening.wait_s, self._settle, record)
+            limit_s = min(DRAIN_FRACTION * length_s, opening.wait_s / 2)
+            self._drains[effect.change_id] = self.wait_for_drain(effect.member, limit_s)
             opening.opened(effect.change_id)
 
     def on_estimated(self, effect: effects.ChangeEstimated) -> None:
@@ -281,10 +290,14 @@ class Absences:
 
     def on_answered(self, effect: effects.ChangeAnswered) -> None:
         """Record the cluster's response to an announcement, and pass it to the caller."""
+        drained = self._drains.pop(effect.change_id, None)
         for record in self._records:
             if record.change_id == effect.change_id:
                 record.confirmed, record.unsafe = effect.confirmed, effect.unsafe
-                self._settle(record)
+                if effect.confirmed and drained is not None:
+                    drained.addCallback(lambda _, record: self._settle(record), record)
+                else:
+                    self._settle(record)
 
     def _settle(self, record: ChangeRecord) -> None:
         cancel(record.timeout)

@@ -36,6 +36,9 @@ from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.messages import (
+    Clients,
+    Draining,
+    DrainMessage,
     Entry,
     LeaseMessage,
     MemberLine,
@@ -136,6 +139,7 @@ class Driver:
         self.events = events or EventLog()
         self.node_metrics = NodeMetrics()
         self.on_lease_message: Callable[[int, LeaseMessage], None] = lambda peer, message: None
+        self.on_drain_message: Callable[[int, DrainMessage], None] = lambda peer, message: None
         self.on_step = on_step
         self.halted = False
         self._stored = stored
@@ -360,7 +364,10 @@ class Driver:
 
     def received(self, peer: int, message: Message) -> None:
         """Handle a message from a peer."""
-        self._step(inputs.Received(peer, message))
+        if isinstance(message, (Draining, Clients)):  # no concern of the consensus protocol
+            self.on_drain_message(peer, message)
+        else:
+            self._step(inputs.Received(peer, message))
 
     def identity(self) -> Identity:
         """Return the identity that this node presents on a new link."""

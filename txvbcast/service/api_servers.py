@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from hashlib import sha256
 
 import attrs
-from twisted.internet.defer import maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.logger import Logger
@@ -14,10 +14,12 @@ from twisted.logger import Logger
 from txvbcast.adapters import BUILT_IN as ADAPTERS
 from txvbcast.api.etcd import backend
 from txvbcast.api.etcd import server as etcd
+from txvbcast.api.etcd.drain import Connections
 from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.fd_limits import share
 from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.support import Support
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
@@ -31,6 +33,7 @@ from txvbcast.config.reloading import Reloaded
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.net.listening import cannot_listen, listen_when_available
+from txvbcast.node.drain import Drain
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import RunningNode
@@ -107,7 +110,9 @@ class ApiServers:
         self.connections = _native_connections(context, shares.clients)
         self._native = ClientPort(self.connections, components.reactor, turn=components.turn)
         self._http = _http_api(context, shares.requests)
-        self._etcd = _etcd_port(context, shares.requests)
+        etcd_connections = Connections()
+        self._etcd = _etcd_port(context, shares.requests, etcd_connections, lambda: self.connections.leaving)
+        self._drain = _drain(context, etcd_connections)
         self._reactor = components.reactor
         self._addresses = config.listen
         self._ports: list[IListeningPort] = []
@@ -135,14 +140,19 @@ class ApiServers:
             counts["etcd"] = self._etcd.connected
         return counts
 
-    def drain(self, reason: str) -> None:
-        """Ask clients to use another node.  Outstanding requests are still answered."""
+    def drain(self, reason: str) -> Deferred[None]:
+        """Ask clients to use another node.  Outstanding requests are still answered.
+
+        :return: a Deferred that fires when the etcd port's gRPC clients have left, or after ``etcd.drain_timeout``.
+        """
         self._is_draining = True
         self.connections.leave(reason)
         self._http.leave(reason)
+        return self._drain.leave()
 
     async def close(self) -> None:
         """End all streams, stop listening and close the connections."""
+        self._drain.stop()
         self._http.close()
         for port in self._ports:
             await maybeDeferred(port.stopListening)
@@ -226,7 +236,20 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
     )
 
 
-def _etcd_port(context: ApiContext, connections_max: int) -> EtcdPort | None:
+def _drain(context: ApiContext, connections: Connections) -> Drain:
+    """Create the node's part in drains.  A node without an etcd port has one too, to respond to the other members."""
+    components, driver, network = context.components, context.node.driver, context.node.network
+    drain = Drain(
+        driver.replica, driver.events, connections, network.send, components.clock, lambda: components.config.etcd
+    )
+    driver.on_drain_message = drain.received
+    driver.absences.wait_for_drain = drain.wait
+    return drain
+
+
+def _etcd_port(
+    context: ApiContext, connections_max: int, connections: Connections, stopping: Callable[[], str]
+) -> EtcdPort | None:
     """Create the etcd server.  Return None if the configuration has no address for it or no key-value store."""
     components, node, config = context.components, context.node, context.components.config
     if config.listen.etcd is None or not context.key_values:
@@ -243,10 +266,13 @@ def _etcd_port(context: ApiContext, connections_max: int) -> EtcdPort | None:
         by_password=context.authenticator.by_password,
     )
     return EtcdPort(
-        etcd.methods(etcd_node, components.reactor),
-        etcd.documents(etcd_node),
+        etcd.methods(etcd_node, components.reactor, config.etcd),
+        etcd.documents(
+            etcd_node, stopping, Metrics(node.driver, components.reactor).render, context.authenticator.by_header
+        ),
         components.reactor,
         limits=Limits(connections_max=connections_max),
+        connections=connections,
         turn=components.turn,
         by_token=context.authenticator.by_token,
     )

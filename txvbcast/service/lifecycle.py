@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import attrs
+from twisted.internet.defer import succeed
 from twisted.logger import Logger
 
 from txvbcast.service.api_servers import ApiServers
@@ -38,11 +39,11 @@ async def shut_down(components: Components, started: Started | None) -> None:
     node, api = (None, None) if started is None else (started.node, started.api)
     if isinstance(node, Repair):
         await node.stop()
-    if api is not None:
-        api.drain(f"node {node_id} is stopping")
+    drained = succeed(None) if api is None else api.drain(f"node {node_id} is stopping")
     if components.expiry_monitor is not None:
         components.expiry_monitor.stop()
     await components.adapters.stop()
+    await drained
     if isinstance(node, RunningNode):
         for publisher in node.limits_publishers:
             publisher.stop()

@@ -1221,6 +1221,31 @@ class LeaseDeadlines(msgspec.Struct, frozen=True):
 
 LeaseMessage = Union[KeepLeases, LeasesKept, LeaseDeadlines]
 
+
+# --- draining --------------------------------------------------------------------------
+
+
+class Draining(msgspec.Struct, frozen=True):
+    """Asks a member for its etcd clients, because the sender is absent. Sent from feature level 10 on.
+
+    :ivar is_done: whether the sender has finished moving its clients to other members.
+    """
+
+    is_done: bool
+
+
+class Clients(msgspec.Struct, frozen=True):
+    """The response to :class:`Draining`.
+
+    :ivar fingerprints: one for each client that has an HTTP/2 connection to the sender's etcd port. Empty unless the
+        sender is normal and has a master.
+    """
+
+    fingerprints: tuple[Count, ...]
+
+
+DrainMessage = Union[Draining, Clients]
+
 Message = Union[
     Hello, HelloRefused, StillThere, StartTls,
     Propose, Vote, Decide, Order, Stored, Committed, Withdraw, AskFlight, Suspect,
@@ -1228,7 +1253,7 @@ Message = Union[
     Probe, ProbeReply, Claim, Grant, Refuse, Start, WantStart, Fetch, Entries, FetchRefused, Handoff,
     MoveMaster, MoveRefused, Doubt, FetchSnapshot, SnapshotChunk, ChangeMember, ChangeRefused,
     Inactive, Confirmed, Unsafe, Resumed, Normal, AbsenceOver, Heartbeat, HeartbeatReply,
-    QuorumCheck, QuorumCheckReply, Read, ReadAt, KeepLeases, LeasesKept, LeaseDeadlines,
+    QuorumCheck, QuorumCheckReply, Read, ReadAt, KeepLeases, LeasesKept, LeaseDeadlines, Draining, Clients,
 ]  # fmt: skip
 
 #: Type numbers on the wire: never reused, never renumbered.
@@ -1243,6 +1268,7 @@ OPCODES: dict[int, type[Message]] = {
     50: Inactive, 51: Confirmed, 52: Unsafe, 53: Resumed, 54: Normal, 55: AbsenceOver,
     60: Heartbeat, 61: HeartbeatReply, 62: QuorumCheck, 63: QuorumCheckReply, 64: Read, 65: ReadAt,
     70: KeepLeases, 71: LeasesKept, 72: LeaseDeadlines,
+    80: Draining, 81: Clients,
 }  # fmt: skip
 
 #: The messages that may be sent as datagrams. Every message may be sent over a link.

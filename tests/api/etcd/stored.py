@@ -10,6 +10,7 @@ from tests.api.grpc.in_memory_port import Client, Side
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.etcd.server import methods
+from txvbcast.config import EtcdConfig
 from txvbcast.wire.messages import MEMBERS_LEVEL
 
 
@@ -20,7 +21,8 @@ class StoredSide(Side):
     :ivar addresses: the etcd API addresses, by node ID.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, settings: EtcdConfig | None = None) -> None:
+        self.settings = settings
         self.driver: Any = FakeNode()
         self.driver.replica = SimpleNamespace(master=1, journal=SimpleNamespace(log_epoch=1))
         self.addresses: dict[int, str] = {}
@@ -33,7 +35,7 @@ class StoredSide(Side):
         node = Backend(
             driver=driver, kv=driver.service(self.clock), cluster_id=5, node_id=1, addresses=self.addresses.copy
         )
-        return methods(node, self.clock)
+        return methods(node, self.clock, self.settings)
 
 
 class StoredClient(Client):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from h2.events import ConnectionTerminated
+from h2.settings import SettingCodes
 from twisted.trial.unittest import TestCase
 
 from tests.api.grpc import in_memory_port
@@ -174,3 +175,12 @@ class SlowClientTests(TestCase):
         self.assertGreater(client.h2.local_flow_control_window(outside), size - 2000)
         client.side.protocol.connectionLost()
         self.assertEqual(client.side.clock.getDelayedCalls(), [])
+
+
+class HeaderTableTests(TestCase):
+    def test_client_may_lower_the_size_of_its_header_table(self) -> None:
+        """The ``hpack`` decoder rejects a field block that leaves the table larger than the setting."""
+        client = Client(Side())
+        client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
+        client.pump()
+        self.assertEqual(client.status(client.call(in_memory_port.PUT, put())), (0, ""))

@@ -299,7 +299,8 @@ class StreamLimitTests(ServicesCase):
 
     def test_watch_limit_also_counts_watches_that_the_server_ended(self) -> None:
         self.patch(watch, "WATCHES_MAX", 2)
-        wanted = [WatchRequest(create_request={"key": b"a", "start_revision": start}) for start in (-1, 0, -1)]
+        self.ask(in_memory_port.COMPACT, revision=self.ask(in_memory_port.PUT, key=b"a").header.revision)
+        wanted = [WatchRequest(create_request={"key": b"a", "start_revision": start}) for start in (1, 0, 1)]
         self.assertIsNone(self.send(in_memory_port.WATCH, wanted[:2]))
         self.assertEqual(self.send(in_memory_port.WATCH, wanted), (8, "etcdserver: too many watches on one stream"))
 

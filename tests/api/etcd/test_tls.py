@@ -53,7 +53,7 @@ class TlsCase(unittest.TestCase):
         self.address = self.listen(is_open=False)
 
     def listen(self, is_open: bool, has_tls: bool = True) -> str:
-        documents = {"/version": lambda: (200, b"{}", "application/json")}
+        documents = {"/version": lambda request: (200, "application/json", b"{}")}
         by_token = Authenticator(Users(), Clock()).by_token  # the clock never advances
         port = EtcdPort(self.services.methods(), documents, reactor, by_token=by_token)
         credentials = shown(self.certs) if has_tls else None

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.api.etcd.stored import StoredClient
+from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.etcd.test_services import LOCK, ServicesCase
 from tests.api.fake_node import FakeNode
 from tests.api.grpc import in_memory_port
 from tests.kv.snapshots import install_snapshot
-from txvbcast.api.etcd import watch
 from txvbcast.api.etcd.proto.enums import EventType
 from txvbcast.api.etcd.proto.messages import (
     CampaignRequest,
@@ -20,6 +19,7 @@ from txvbcast.api.etcd.proto.messages import (
     WatchRequest,
 )
 from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.config import EtcdConfig
 from txvbcast.kv import history, watch_cursor, watches
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, GrantLease, PutOp, encode_command
 
@@ -177,11 +177,25 @@ class ProgressTests(DeliveryCase):
 
     def test_periodic_notification_waits_for_the_start_revision(self) -> None:
         self.watch(b"a", start_revision=2, progress_notify=True)
-        self.side.clock.advance(watch.PROGRESS_S)
+        self.side.clock.advance(EtcdConfig().progress_interval_s)
         self.assertEqual(self.received(), [])
         self.apply(put(b"b"))
-        self.side.clock.advance(watch.PROGRESS_S)
+        self.side.clock.advance(EtcdConfig().progress_interval_s)
         self.assertEqual(self.received(), [("progress", 2)])
+
+    def test_progress_interval_is_a_setting(self) -> None:
+        side = StoredSide(EtcdConfig(progress_interval_s=5.0))
+        self.client = StoredClient(side)
+        self.stream = self.client.begin(in_memory_port.WATCH)
+        self.watch(b"a", progress_notify=True)
+        side.clock.pump([0.5] * 21)
+        self.assertEqual(self.received(), [("progress", 1)] * 2)
+
+    def test_negative_start_revision_is_rejected(self) -> None:
+        self.watch(b"a", start_revision=-1)
+        [response] = self.client.take_responses(in_memory_port.WATCH, self.stream)
+        self.assertEqual((response.watch_id, response.created, response.canceled), (-1, True, True))
+        self.assertEqual(response.cancel_reason, "etcdserver: mvcc: required revision has been compacted")
 
 
 class SnapshotTests(DeliveryCase):

@@ -173,17 +173,20 @@ class Side:
     def __init__(self, limits: Limits | None = None) -> None:
         self.clock = Clock()
         self.services = Services()
-        documents = {"/version": lambda: (200, b'{"etcdserver":"3.5.13"}', "application/json")}
-        self.port = EtcdPort(self.methods(), documents, self.clock, limits)
+        self.port = EtcdPort(self.methods(), self.documents(), self.clock, limits)
         self.connect()
 
     def methods(self) -> list[Method]:
         """Return the gRPC methods to serve."""
         return self.services.methods()
 
-    def connect(self) -> None:
-        """Open a new connection, which becomes the current one."""
-        self.transport = Transport(IPv4Address("TCP", "192.0.2.9", 40000))
+    def documents(self) -> Any:
+        """Return the GET handlers to serve."""
+        return {"/version": lambda request: (200, "application/json", b'{"etcdserver":"3.5.13"}')}
+
+    def connect(self, host: str = "192.0.2.9") -> None:
+        """Open a new connection from ``host``, which becomes the current one."""
+        self.transport = Transport(IPv4Address("TCP", host, 40000))
         protocol: Any = self.port.buildProtocol(None)
         self.protocol = protocol
         protocol.makeConnection(self.transport)

@@ -350,13 +350,18 @@ class JsonCodecTests(TestCase):
             TxnRequest(compare=[Compare(mod_revision=0, target=2)]),
         )
 
+    def test_base64_may_be_url_safe_and_unpadded(self) -> None:
+        for text in ("+/8=", "+/8", "-_8=", "-_8"):
+            self.assertEqual(self.read(RangeRequest, f'{{"key":"{text}"}}').key, b"\xfb\xff")
+
     def test_invalid_values_are_rejected_with_a_description(self) -> None:
         for text, expected_text in (
             ('{"limit":1.5}', "limit: expected an integer, got 1.5"),
             ('{"limit":true}', "limit: expected an integer, got true"),
             ('{"limit":"1_0"}', 'limit: expected an integer, got "1_0"'),
             ('{"limit":9223372036854775808}', "RangeRequest: Value out of range: 9223372036854775808"),
-            ('{"key":"YQ"}', 'key: expected base64, got "YQ"'),
+            ('{"key":"YQ="}', 'key: expected base64, got "YQ="'),
+            ('{"key":"Y"}', 'key: expected base64, got "Y"'),
             ('{"sort_order":"UP"}', 'RangeRequest: unknown enum label "UP"'),
             ('{"keys_only":1}', "keys_only: expected true or false, got 1"),
             ('{"key":"' + "\\u0000" * 99 + '"}', 'key: expected base64, got "' + "\\u0000" * 13 + "\\..."),

@@ -50,7 +50,7 @@ FIELDS = [
     (":authority", "node"),
     ("content-type", "application/grpc"),
 ]
-BLOCK = block_of(FIELDS)
+BLOCK = Encoder().encode([(name, value, True) for name, value in FIELDS], huffman=False)
 OPENING = frame(HEADERS, END_HEADERS, 1, BLOCK)
 MESSAGE = with_prefix(put().SerializeToString())
 

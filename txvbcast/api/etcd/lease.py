@@ -23,6 +23,7 @@ from txvbcast.api.etcd.proto.messages import (
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.kv.reader import CommandFailed
@@ -125,6 +126,7 @@ class KeepAlive:
         self._stream = stream
         self._waiting: set[Deferred[LeaseTime]] = set()
         self._is_ending = False
+        stream.on_drain = self._drain
 
     def received(self, message: Any) -> None:
         """Renew the lease specified in a keep-alive request."""
@@ -156,6 +158,11 @@ class KeepAlive:
     def _end_if_done(self) -> None:
         if self._is_ending and not self._waiting:
             self._stream.end()
+
+    def _drain(self) -> None:
+        """Make the client renew its leases on another node, unless it only waits for its last responses."""
+        if not self._is_ending:
+            self._stream.end(STOPPED)
 
     def half_closed(self) -> None:
         """End the stream once all outstanding renewals have been answered."""

@@ -24,6 +24,7 @@ from txvbcast.api.etcd.proto.messages import (
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden, SubmissionError
 from txvbcast.kv.reader import KvReader
@@ -246,6 +247,7 @@ class Observer:
         self._name = b""
         self._observing: Deferred[None] = succeed(None)
         self._release_permission: Callable[[], None] = lambda: None
+        stream.on_drain = lambda: stream.end(STOPPED)
 
     def received(self, message: Any) -> None:
         """Start observing the election specified in the request."""

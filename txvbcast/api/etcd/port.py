@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IAddress, IDelayedCall
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from txvbcast.api.etcd.drain import Connections, fingerprint
 from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.grpc.callers import ByToken
 from txvbcast.api.grpc.calls import Method
@@ -70,6 +71,8 @@ class EtcdConnection(Protocol):
         """Notify the HTTP protocol and the port that the connection has closed."""
         if self._protocol is not None:
             self._protocol.connectionLost(reason)
+        if isinstance(self._protocol, Http2Connection):
+            self._port.connections.remove(self._protocol)
         self._port.closed(self)
 
     def timeoutConnection(self) -> None:
@@ -92,10 +95,11 @@ class EtcdPort(Factory):
     """The protocol factory for the etcd API port.
 
     :param methods: the gRPC methods to serve.
-    :param documents: the GET handlers, by path. Each returns the status, body and content type.
+    :param documents: the GET handlers, by path.
     :param reactor: an IReactorTime provider.
     :param turn: the queue that delays responses to the end of the reactor turn, so that they are written together.
     :param by_token: authenticates a caller by token.
+    :param connections: the registry through which the node drains the port's clients.
     """
 
     noisy = False
@@ -108,7 +112,9 @@ class EtcdPort(Factory):
         limits: Limits | None = None,
         turn: EndOfTurnQueue | None = None,
         by_token: ByToken = lambda token, address: OPEN,
+        connections: Connections | None = None,
     ) -> None:
+        self.connections = connections or Connections()
         limits = limits or Limits()
         self._reactor = reactor
         self._limiter = ConnectionLimiter(limits.connections_max)
@@ -117,7 +123,9 @@ class EtcdPort(Factory):
         self._grpc = GrpcServer(methods, limits.message_bytes_max, self._deadlines, by_token)
         self._gateway = Gateway(methods, documents, limits.message_bytes_max, self._deadlines, by_token)
         budget = ReceiveBudget(reactor, small_bytes=CREDIT_BYTES)
-        self._site = JsonSite(self._gateway, self._body_bytes_max, self._limiter, budget, reactor)
+        self._site = JsonSite(
+            self._gateway, self._body_bytes_max, self._limiter, budget, reactor, lambda: self.connections.is_leaving
+        )
         self._http2_context = Http2Context(
             reactor, turn or EndOfTurnQueue(reactor), self._limiter, budget, limits.streams_max, self._open_handler
         )
@@ -161,8 +169,12 @@ class EtcdPort(Factory):
     def build_http_protocol(self, connection: EtcdConnection, is_http_2: bool) -> Any:
         """Create the HTTP/1.1 or HTTP/2 protocol that takes over a connection."""
         self._limiter.gone(connection)
-        site: Any = self._site
-        return Http2Connection(self._http2_context) if is_http_2 else site.buildProtocol(None)
+        if not is_http_2:
+            site: Any = self._site
+            return site.buildProtocol(None)
+        protocol = Http2Connection(self._http2_context)
+        self.connections.add(protocol, fingerprint(connection.transport))
+        return protocol
 
     def closed(self, connection: EtcdConnection) -> None:
         """Unregister a closed connection."""

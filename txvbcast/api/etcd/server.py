@@ -1,16 +1,16 @@
-"""Assemble a node's etcd API: all gRPC services, plus the ``/version`` and ``/health`` endpoints."""
+"""Assemble a node's etcd API: all gRPC services, plus the endpoints for the version, health and metrics."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.etcd.auth import AuthService
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.cluster import CLUSTER_VERSION, VERSION, ClusterService
+from txvbcast.api.etcd.health import HealthEndpoints
 from txvbcast.api.etcd.health_service import HealthService
 from txvbcast.api.etcd.kv import KvService
 from txvbcast.api.etcd.lease import LeaseService
@@ -20,19 +20,18 @@ from txvbcast.api.etcd.require_leader import LeaderGuard
 from txvbcast.api.etcd.snapshot import SnapshotService
 from txvbcast.api.etcd.watch import WatchService
 from txvbcast.api.grpc.calls import Method
+from txvbcast.api.grpc.gateway import JSON, TEXT, Document, Page, WebRequest
+from txvbcast.config import EtcdConfig
+from txvbcast.errors import Forbidden
+from txvbcast.security.access import AuthContext, Unauthenticated
 
-_JSON: Final = "application/json"
 
-#: A GET handler, which returns the HTTP status, body and content type.
-Document = Callable[[], tuple[int, bytes, str]]
-
-
-def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
+def methods(node: Backend, clock: IReactorTime, settings: EtcdConfig | None = None) -> Sequence[Method]:
     """Return the methods of all services, wrapped with the "require leader" and permission checks."""
     leases = LeaseService(node)
     services = (
         KvService(node, clock),
-        WatchService(node, clock),
+        WatchService(node, clock, (settings or EtcdConfig()).progress_interval_s),
         leases,
         LockService(node, clock, leases.new_id),
         ClusterService(node, clock),
@@ -44,15 +43,32 @@ def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
     return tuple(require_leader(require_permission(method)) for service in services for method in service.methods())
 
 
-def documents(node: Backend) -> Mapping[str, Document]:
-    """Return the handlers for ``/version`` and ``/health``, which clients query before they make calls."""
+def documents(
+    node: Backend,
+    stopping: Callable[[], str],
+    render_metrics: Callable[[str], Awaitable[tuple[bytes, str]]],
+    by_header: Callable[[str, str], Awaitable[AuthContext]],
+) -> Mapping[str, Document]:
+    """Return the handlers of the GET endpoints. Only ``/metrics`` needs a permission, as on the HTTP port.
 
-    def version() -> tuple[int, bytes, str]:
+    :param stopping: returns the reason for the node's shutdown, or an empty string while it runs.
+    :param render_metrics: returns the metrics and their content type, given an ``Accept`` header.
+    :param by_header: authenticates a caller, given an ``Authorization`` header and the client's address.
+    """
+
+    def version(request: WebRequest) -> Page:
         versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}
-        return 200, json.dumps(versions).encode(), _JSON
+        return 200, JSON, json.dumps(versions).encode()
 
-    def health() -> tuple[int, bytes, str]:
-        serves = bool(node.driver.replica.master)
-        return 200 if serves else 503, json.dumps({"health": str(serves).lower()}).encode(), _JSON
+    async def metrics(request: WebRequest) -> Page:
+        auth, header = request.auth, request.fields.get("authorization")
+        try:
+            if header and not auth.has_all_permissions:
+                auth = await by_header(header, request.peer.rpartition(":")[0])
+            node.access.check_known(auth)
+        except (Unauthenticated, Forbidden) as error:
+            return 403 if isinstance(error, Forbidden) and auth.user else 401, TEXT, f"{error}\n".encode()
+        body, content_type = await render_metrics(request.fields.get("accept", ""))
+        return 200, content_type, body
 
-    return {"/version": version, "/health": health}
+    return {"/version": version, "/metrics": metrics, **HealthEndpoints(node, stopping).documents()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from txvbcast.api.etcd.proto.enums import EventType, FilterType
 from txvbcast.api.etcd.proto.messages import Event, KeyValue, WatchResponse
 from txvbcast.api.etcd.proto.services import streaming
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.errors import Forbidden
 from txvbcast.kv.watch_cursor import REVISION, Batch, Cursor
 from txvbcast.kv.watches import Watch
@@ -25,10 +27,9 @@ from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
-#: The interval between progress notifications for an idle watch with ``progress_notify``.
-PROGRESS_S: Final = 600.0
-#: The interval between checks for idle watches.
-POLL_INTERVAL_S: Final = 60.0
+#: The number of checks for idle watches per progress interval, and the shortest time between two checks.
+POLLS_PER_INTERVAL: Final = 10
+POLL_INTERVAL_MIN_S: Final = 0.05
 #: The size of a response fragment, for watches that accept fragments.
 FRAGMENT_BYTES: Final = 1 << 20
 #: The maximum number of watches on one stream, including ended ones that the client has not cancelled.
@@ -41,6 +42,7 @@ _FILTERS: Final[Mapping[int, EventType]] = {
 
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+NEGATIVE_START: Final = "etcdserver: mvcc: required revision has been compacted"
 TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many watches on one stream")
 
 
@@ -116,15 +118,17 @@ def _event(change: KeyEvent, value_before: StoredValue | None) -> Any:
 
 
 class WatchService:
-    """etcd's Watch service on one node."""
+    """etcd's Watch service on one node.
 
-    def __init__(self, node: Backend, clock: IReactorTime) -> None:
-        self._node = node
-        self._clock = clock
+    :param progress_s: the interval between progress notifications for an idle watch with ``progress_notify``.
+    """
+
+    def __init__(self, node: Backend, clock: IReactorTime, progress_s: float) -> None:
+        self._open = partial(WatchStream, node, clock, progress_s)
 
     def methods(self) -> Sequence[Method]:
         """Return the service's only gRPC method."""
-        return (streaming("/etcdserverpb.Watch/Watch", lambda stream: WatchStream(self._node, self._clock, stream)),)
+        return (streaming("/etcdserverpb.Watch/Watch", self._open),)
 
 
 @attrs.define(eq=False)
@@ -171,7 +175,7 @@ class EtcdWatch:
 class WatchStream:
     """The server side of one Watch stream, which multiplexes a client's watches."""
 
-    def __init__(self, node: Backend, clock: IReactorTime, stream: CallStream) -> None:
+    def __init__(self, node: Backend, clock: IReactorTime, progress_s: float, stream: CallStream) -> None:
         self.node = node
         self._engine = node.kv.watches
         self._clock = clock
@@ -180,7 +184,10 @@ class WatchStream:
         self._taken: set[int] = set()  # IDs in use, including those of watches that the server has ended
         self._next_id = 0
         self._progress_requested = False
-        self._timer = clock.callLater(POLL_INTERVAL_S, self._notify_idle_watches)
+        self._progress_s = progress_s
+        self._poll_s = max(progress_s / POLLS_PER_INTERVAL, POLL_INTERVAL_MIN_S)
+        self._timer = clock.callLater(self._poll_s, self._notify_idle_watches)
+        stream.on_drain = self._drain
 
     @property
     def is_full(self) -> bool:
@@ -206,9 +213,8 @@ class WatchStream:
     def _create(self, request: Any) -> None:
         request.key = request.key or b"\0"
         key_range = KeyRange(request.key, end_of(request))
-        is_empty = key_range.end is not None and key_range.end <= key_range.key
-        if is_empty or request.watch_id and request.watch_id in self._taken:
-            self._send(-1, created=True, canceled=True, cancel_reason=EMPTY_RANGE if is_empty else DUPLICATE_ID)
+        if reason := self._rejection(request, key_range):
+            self._send(-1, created=True, canceled=True, cancel_reason=reason)
             return
         watch_id = request.watch_id or self._free_id()
         if len(self._taken) >= WATCHES_MAX:
@@ -241,6 +247,14 @@ class WatchStream:
         watch.source = self._engine.add(key_range, Cursor(REVISION, start or self._engine.upcoming(REVISION)), watch)
         self._watches[watch_id] = watch
         self._engine.start(watch.source)
+
+    def _rejection(self, request: Any, key_range: KeyRange) -> str:
+        """Return why a create request is invalid, or an empty string."""
+        if request.start_revision < 0:
+            return NEGATIVE_START
+        if key_range.end is not None and key_range.end <= key_range.key:
+            return EMPTY_RANGE
+        return DUPLICATE_ID if request.watch_id and request.watch_id in self._taken else ""
 
     def _deny(self, watch_id: int) -> None:
         """Cancel a watch whose client has lost the permission to read its keys."""
@@ -296,13 +310,29 @@ class WatchStream:
     # --- progress notifications, lifecycle --------------------------------------------------------
 
     def _notify_idle_watches(self) -> None:
-        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._notify_idle_watches)
+        self._timer = self._clock.callLater(self._poll_s, self._notify_idle_watches)
         now_s = self._clock.seconds()
         for watch in self._watches.values():
-            is_due = watch.wants_progress and now_s - watch.last_sent_s >= PROGRESS_S
+            is_due = watch.wants_progress and now_s - watch.last_sent_s >= self._progress_s
             if is_due and not watch.source.is_behind and self._engine.is_current and self._has_started(watch):
                 watch.last_sent_s = now_s
                 self._send(watch.id)
+
+    def _drain(self) -> None:
+        """End the stream, so that the client resumes its watches on another node.
+
+        A client resumes after the last revision that it has heard of. A quiet watch is therefore sent a progress
+        notification first, if it accepts them or if that revision has left the key history.
+        """
+        if self._watches and not self._engine.is_current:
+            self._engine.when_current(self._drain)
+            return
+        oldest = self._engine.oldest(REVISION)
+        for watch in self._watches.values():
+            is_due = watch.wants_progress or watch.source.cursor.next <= oldest
+            if is_due and not watch.source.is_behind and self._has_started(watch):
+                self._send(watch.id)
+        self._stream.end(STOPPED)
 
     def _send(self, watch_id: int, **fields: Any) -> None:
         self._stream.send(WatchResponse(header=self.node.header(), watch_id=watch_id, **fields))

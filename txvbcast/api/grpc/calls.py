@@ -72,7 +72,13 @@ UnaryHandler = Callable[[Any, CallInfo], Any]
 
 
 class CallStream(Protocol):
-    """The transport's side of a streaming call, which is passed to a :data:`StreamHandler`."""
+    """The transport's side of a streaming call, which is passed to a :data:`StreamHandler`.
+
+    :ivar on_drain: called once if the client has to move to another node. A service whose stream never ends by itself
+        sets it, and ends the stream with an error that makes clients resume elsewhere. Other streams may finish.
+    """
+
+    on_drain: Callable[[], None] | None
 
     @property
     def caller(self) -> CallInfo:

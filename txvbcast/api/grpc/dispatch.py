@@ -21,7 +21,7 @@ log = Logger()
 #: A response above this size is passed to the transport in pieces of this size, as fast as the client reads.
 PIECE_BYTES: Final = 1 << 17
 
-#: The error for calls that are in progress when the node stops.
+#: The error for calls that are in progress when the node stops, and for streams that are drained.
 STOPPED: Final = CallError(Code.UNAVAILABLE, "etcdserver: server stopped")
 
 #: The error for calls whose deadline has passed.
@@ -173,10 +173,11 @@ def invoke(method: Method, request: Any, caller: CallInfo, to: Responder) -> Def
 class ServedStream:
     """A streaming call that connects a service to ``sink``. Implements :class:`txvbcast.api.grpc.calls.CallStream`."""
 
-    __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_was_full", "caller")
+    __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_was_full", "caller", "on_drain")
 
     def __init__(self, method: Method, caller: CallInfo, sink: StreamSink) -> None:
         self.caller = caller
+        self.on_drain: Callable[[], None] | None = None
         self._method = method
         self._sink = sink
         self._receiver: Any = None  # a StreamReceiver, once the service has opened the stream
@@ -231,6 +232,11 @@ class ServedStream:
         if self._was_full and not self._is_over:
             self._was_full = False
             self._notify(self._receiver.ready)
+
+    def drain(self) -> None:
+        """Notify the service that the client has to move to another node."""
+        if self.on_drain is not None and not self._is_over:
+            self._notify(self.on_drain)
 
     def lost(self) -> None:
         """Mark the stream as ended, and notify the service once."""

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Protocol
+from urllib.parse import parse_qs
 
 import attrs
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.callers import TLS_REQUIRED, ByToken, authenticate
@@ -21,6 +25,8 @@ from txvbcast.api.listeners.http_request import other_site
 from txvbcast.runtime.steps import Steps
 from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext
 
+log = Logger()
+
 #: The body size limit, as a multiple of the message size limit. JSON is larger, because it encodes bytes as base64.
 BODY_BYTES_PER_BYTE: Final = 2
 
@@ -28,8 +34,8 @@ BODY_BYTES_PER_BYTE: Final = 2
 _ALIASES: Final = (("/v3beta/", "/v3/"), ("/v3/kv/lease/", "/v3/lease/"))
 
 _METADATA: Final = "grpc-metadata-"
-_JSON: Final = "application/json"
-_TEXT: Final = "text/plain; charset=utf-8"
+JSON: Final = "application/json"
+TEXT: Final = "text/plain; charset=utf-8"
 
 _STATUSES: Final = {
     Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
@@ -39,16 +45,13 @@ _STATUSES: Final = {
     Code.ALREADY_EXISTS: HTTPStatus.CONFLICT,
     Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
     Code.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
-    Code.FAILED_PRECONDITION: HTTPStatus.PRECONDITION_FAILED,
+    Code.FAILED_PRECONDITION: HTTPStatus.BAD_REQUEST,
     Code.ABORTED: HTTPStatus.CONFLICT,
     Code.OUT_OF_RANGE: HTTPStatus.BAD_REQUEST,
     Code.UNIMPLEMENTED: HTTPStatus.NOT_IMPLEMENTED,
     Code.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
     Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
 }
-
-#: A GET handler, which returns the HTTP status, body and content type.
-Document = Callable[[], tuple[int, bytes, str]]
 
 
 @attrs.frozen
@@ -59,6 +62,7 @@ class WebRequest:
     :ivar fields: the header fields, by lower-case name.
     :ivar timeout: the ``grpc-timeout`` value, or empty if there is no deadline.
     :ivar auth: the identity established by the connection.
+    :ivar query: the query string.
     """
 
     verb: str
@@ -69,6 +73,19 @@ class WebRequest:
     timeout: str
     body: bytes
     auth: AuthContext = OPEN
+    query: str = ""
+
+    @property
+    def arguments(self) -> Mapping[str, Sequence[str]]:
+        """The values of each parameter in the query string."""
+        return parse_qs(self.query, keep_blank_values=True)
+
+
+#: A complete HTTP response: the status, content type and body.
+Page = tuple[int, str, bytes]
+
+#: The handler of a GET endpoint.
+Document = Callable[[WebRequest], Page | Coroutine[Any, Any, Page]]
 
 
 class WebResponse(Protocol):
@@ -106,6 +123,9 @@ class PendingResponse(Protocol):
     def stop(self) -> None:
         """End the call with an error, because the node is stopping."""
 
+    def drain(self) -> None:
+        """End the call if it would never end by itself, because its client has to move to another node."""
+
 
 class Gateway:
     """Handles all non-gRPC requests on the etcd API port.
@@ -133,26 +153,48 @@ class Gateway:
 
         :return: the pending response, which must be notified of connection events, or None if the response is complete.
         """
-        path = request.path
-        for alias, prefix in _ALIASES:
-            path = prefix + path.removeprefix(alias) if path.startswith(alias) else path
+        path = _canonical(request.path)
         method = self._methods.get(path)
         document = self._documents.get(path)
         if request.auth == WITHOUT_TLS:
             to.respond(*_failure(TLS_REQUIRED))
         # A CORS preflight; without CORS headers in the response, the browser blocks the request.
         elif request.verb == "OPTIONS":
-            to.respond(200, _TEXT, b"")
+            to.respond(200, TEXT, b"")
         elif method is None and document is None:
-            to.respond(404, _TEXT, b"Not Found\n")
+            to.respond(404, TEXT, b"Not Found\n")
         elif request.verb != ("GET" if method is None else "POST"):
-            to.respond(405, _TEXT, b"Method Not Allowed\n")
+            to.respond(405, TEXT, b"Method Not Allowed\n")
         elif document is not None:
-            status, body, content_type = document()
-            to.respond(status, content_type, body)
+            page = document(request)
+            if not isinstance(page, tuple):
+                return _PendingPage(page, to)
+            to.respond(*page)
         elif method is not None:
             return self._call(method, request, to)
         return None
+
+    def is_streaming(self, path: str) -> bool:
+        """Return whether ``path`` belongs to a streaming method."""
+        method = self._methods.get(_canonical(path))
+        return method is not None and method.call is None
+
+    def admit_stream(self, request: WebRequest, to: WebResponse) -> Callable[[WebResponse], StreamResponse] | None:
+        """Check a request for a streaming call whose messages will follow later.
+
+        :return: a function that opens the call, or None if an error response was written to ``to``.
+        """
+        method = self._methods[_canonical(request.path)]
+        try:
+            _check_origin(request)
+            caller = self._authenticate(method, request)
+        except CallError as error:
+            to.respond(*_failure(error))
+            return None
+        return partial(StreamResponse, method, caller, self._deadlines)
+
+    def _authenticate(self, method: Method, request: WebRequest) -> CallInfo:
+        return authenticate(method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token)
 
     def _call(self, method: Method, request: WebRequest, to: WebResponse) -> PendingResponse | None:
         try:
@@ -160,14 +202,16 @@ class Gateway:
             timeout_s = _timeout_s(request)
             messages = _messages(method, request.body)
             self._check_size(messages)
-            caller = authenticate(
-                method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token
-            )
+            caller = self._authenticate(method, request)
         except CallError as error:
             to.respond(*_failure(error))
             return None
-        kind = StreamResponse if method.call is None else UnaryResponse
-        response = kind(method, messages, caller, to, self._deadlines)
+        response: StreamResponse | UnaryResponse
+        if method.call is None:
+            response = StreamResponse(method, caller, self._deadlines, to)
+            response.received_all(messages)
+        else:
+            response = UnaryResponse(method, messages[0], caller, to, self._deadlines)
         if timeout_s is not None and not response.is_over:
             self._deadlines.add(response, timeout_s)
         return response
@@ -176,6 +220,12 @@ class Gateway:
         for message in messages:
             if message.ByteSize() > self._message_bytes_max:
                 raise too_large(message.ByteSize(), self._message_bytes_max)
+
+
+def _canonical(path: str) -> str:
+    for alias, prefix in _ALIASES:
+        path = prefix + path.removeprefix(alias) if path.startswith(alias) else path
+    return path
 
 
 def _check_origin(request: WebRequest) -> None:
@@ -213,18 +263,42 @@ def _messages(method: Method, body: bytes) -> list[Any]:
     return found
 
 
+class _PendingPage:
+    """The response of a GET endpoint that takes several reactor turns. Implements :class:`PendingResponse`."""
+
+    def __init__(self, page: Coroutine[Any, Any, Page], to: WebResponse) -> None:
+        self._to = to
+        self._pending = Deferred.fromCoroutine(page)
+        self._pending.addCallbacks(lambda page: to.respond(*page), self._failed)
+
+    def _failed(self, failure: Failure) -> None:
+        if not isinstance(failure.value, CancelledError):
+            log.failure("unexpected error while handling a GET request", failure)
+            self._to.respond(500, TEXT, b"internal error; see the node's log\n")
+
+    def ready(self) -> None:
+        pass
+
+    def drain(self) -> None:
+        pass
+
+    def lost(self) -> None:
+        self._pending.cancel()
+
+    def stop(self) -> None:
+        self._pending.cancel()
+
+
 class UnaryResponse:
     """The JSON response to a unary call. Implements :class:`PendingResponse` and :class:`~.dispatch.Responder`."""
 
-    def __init__(
-        self, method: Method, messages: list[Any], caller: CallInfo, to: WebResponse, deadlines: Deadlines
-    ) -> None:
+    def __init__(self, method: Method, message: Any, caller: CallInfo, to: WebResponse, deadlines: Deadlines) -> None:
         self.is_over = False
         self._to = to
         self._deadlines = deadlines
         self.on_ready: Callable[[], None] | None = None
         self._pending: Deferred[Any] | None = None
-        self._pending = invoke(method, messages[0], caller, self)
+        self._pending = invoke(method, message, caller, self)
 
     def encode(self, message: Any) -> bytes:
         """Encode a response message, or one chunk of it, as JSON."""
@@ -236,13 +310,13 @@ class UnaryResponse:
 
     def respond(self, chunks: Sequence[bytes]) -> None:
         """Merge the encoded chunks, and send them with status 200."""
-        self._end(200, _JSON, json_codec.merged(chunks))
+        self._end(200, JSON, json_codec.merged(chunks))
 
     def begin(self, chunks: Sequence[bytes]) -> bytes:
         """Start a streamed response with status 200, and return the merged chunks."""
         self._deadlines.remove(self)
         self.is_over = True
-        self._to.begin(200, _JSON)
+        self._to.begin(200, JSON)
         return json_codec.merged(chunks)
 
     @property
@@ -282,6 +356,9 @@ class UnaryResponse:
         self.fail(STOPPED)
         self.lost()
 
+    def drain(self) -> None:
+        """Let the call finish, because clients do not retry a write."""
+
 
 class StreamResponse:
     """The response to a streaming call, with one line of JSON per message.
@@ -289,15 +366,25 @@ class StreamResponse:
     Implements :class:`PendingResponse` and :class:`~.dispatch.StreamSink`.
     """
 
-    def __init__(
-        self, method: Method, messages: list[Any], caller: CallInfo, to: WebResponse, deadlines: Deadlines
-    ) -> None:
+    def __init__(self, method: Method, caller: CallInfo, deadlines: Deadlines, to: WebResponse) -> None:
         self.is_over = False
+        self._method = method
         self._to = to
         self._deadlines = deadlines
         self._has_begun = False
         self._served = ServedStream(method, caller, self)
         self._served.open()
+
+    def received(self, body: bytes) -> None:
+        """Pass the JSON messages in ``body`` to the service. An invalid message ends the call."""
+        try:
+            for message in json_codec.decode_all(self._method.request, body):
+                self._served.received(message)
+        except CallError as error:
+            self._served.end(error)
+
+    def received_all(self, messages: Iterable[Any]) -> None:
+        """Pass all of the client's messages to the service."""
         for message in messages:
             self._served.received(message)
         self._served.half_closed()
@@ -318,7 +405,7 @@ class StreamResponse:
         self._deadlines.remove(self)
         self.is_over = True
         if error is not None and not self._has_begun:
-            self._to.respond(_status(error), _JSON, _last_line(error))
+            self._to.respond(_status(error), JSON, _last_line(error))
             return
         self._begin()
         if error is not None:
@@ -328,7 +415,7 @@ class StreamResponse:
     def _begin(self) -> None:
         if not self._has_begun:
             self._has_begun = True
-            self._to.begin(200, _JSON)
+            self._to.begin(200, JSON)
 
     def ready(self) -> None:
         """Notify the service that the send buffer has drained."""
@@ -347,6 +434,10 @@ class StreamResponse:
         """Fail the call, because the node is stopping."""
         self._served.end(STOPPED)
 
+    def drain(self) -> None:
+        """Let the service end the call, because the client has to move to another node."""
+        self._served.drain()
+
 
 def _metadata(fields: Mapping[str, str]) -> dict[str, str]:
     """Extract the gRPC metadata from the ``Grpc-Metadata-*`` and ``Authorization`` headers."""
@@ -358,13 +449,13 @@ def _status(error: CallError) -> HTTPStatus:
     return _STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
-def _failure(error: CallError) -> tuple[int, str, bytes]:
+def _failure(error: CallError) -> Page:
     """Return the status, content type and body of an error response."""
     document = {"error": error.message, "message": error.message, "code": int(error.code)}
-    return _status(error), _JSON, msgspec.json.encode(document)
+    return _status(error), JSON, msgspec.json.encode(document)
 
 
-def too_long(body_bytes: int, body_bytes_max: int) -> tuple[int, str, bytes]:
+def too_long(body_bytes: int, body_bytes_max: int) -> Page:
     """Return the status, content type and body of the error response to an oversized request body."""
     return _failure(too_large(body_bytes, body_bytes_max))
 

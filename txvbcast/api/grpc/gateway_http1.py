@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
 
@@ -12,6 +13,7 @@ from twisted.web.server import Site
 from zope.interface import implementer
 
 from txvbcast.api.grpc.gateway import Gateway, PendingResponse, WebRequest, too_long
+from txvbcast.api.grpc.gateway_websocket import WebSocket, is_upgrade
 from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter
 from txvbcast.api.listeners.http_request import BoundedRequest
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
@@ -70,19 +72,23 @@ class Http1Response:
             for name, values in request.requestHeaders.getAllRawHeaders()
         }
         peer = request.getClientAddress()
-        self._pending = gateway.serve(
-            WebRequest(
-                verb=request.method.decode("latin-1"),
-                path=request.path.decode("latin-1"),
-                host=fields.get("host", ""),
-                fields=fields,
-                peer=f"{peer.host}:{peer.port}",
-                timeout=fields.get("grpc-timeout", ""),
-                body=request.content.read(),
-                auth=request.channel.auth,
-            ),
-            self,
+        received = WebRequest(
+            verb=request.method.decode("latin-1"),
+            path=request.path.decode("latin-1"),
+            host=fields.get("host", ""),
+            fields=fields,
+            peer=f"{peer.host}:{peer.port}",
+            timeout=fields.get("grpc-timeout", ""),
+            body=request.content.read(),
+            auth=request.channel.auth,
+            query=request.uri.partition(b"?")[2].decode("latin-1"),
         )
+        if is_upgrade(received) and gateway.is_streaming(received.path):
+            websocket = WebSocket(self, request.channel)
+            if websocket.accept(received, gateway):
+                self._pending = request.channel.websocket = websocket
+        else:
+            self._pending = gateway.serve(received, self)
 
     def respond(self, status: int, content_type: str, body: bytes) -> None:
         """Send a complete response."""
@@ -100,6 +106,10 @@ class Http1Response:
         self._request.setResponseCode(status, HTTPStatus(status).phrase.encode())
         self._request.setHeader("Content-Type", content_type)
         self._request.setHeader("X-Content-Type-Options", "nosniff")
+        channel = self._request.channel
+        if channel.site.is_leaving():
+            channel.persistent = False
+            self._request.setHeader("Connection", "close")
 
     def send(self, data: bytes) -> None:
         """Send a chunk of a streamed response."""
@@ -144,18 +154,29 @@ class JsonChannel(ApiChannel):
     """An HTTP/1.1 connection to the etcd API port."""
 
     requests: list[JsonRequest]
+    websocket: WebSocket | None = None  # set once the connection has been upgraded
+
+    def dataReceived(self, data: bytes) -> None:
+        """Pass data to the HTTP parser, or to the WebSocket that has taken over the connection."""
+        if self.websocket is None:
+            super().dataReceived(data)  # type: ignore[no-untyped-call]
+        else:
+            self.websocket.received(data)
 
     def close(self) -> None:
         """Fail the calls in progress and close the connection, because the node is stopping."""
         for request in tuple(self.requests):
             request.stop()
-        self.loseConnection()  # type: ignore[no-untyped-call]
+        if self.websocket is None:  # a WebSocket closes the connection when its call ends
+            self.loseConnection()  # type: ignore[no-untyped-call]
 
 
 class JsonSite(Site):
     """The HTTP/1.1 site of the etcd API port.
 
     :ivar gateway: handles the requests.
+    :ivar is_leaving: returns whether responses should ask clients to close their connections, so that a load balancer
+        can send their next request to another node.
     """
 
     noisy = False
@@ -163,12 +184,19 @@ class JsonSite(Site):
     requestFactory = JsonRequest
 
     def __init__(
-        self, gateway: Gateway, body_bytes_max: int, limiter: ConnectionLimiter, budget: ReceiveBudget, reactor: Any
+        self,
+        gateway: Gateway,
+        body_bytes_max: int,
+        limiter: ConnectionLimiter,
+        budget: ReceiveBudget,
+        reactor: Any,
+        is_leaving: Callable[[], bool],
     ) -> None:
         super().__init__(  # type: ignore[no-untyped-call]
             Resource(), parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
         )
         self.gateway = gateway
+        self.is_leaving = is_leaving
         self.body_bytes_max = body_bytes_max
         self.limiter = limiter
         self.budget = budget

@@ -23,6 +23,7 @@ class WebStream:
         self._body = bytearray()
         self._body_bytes_max = body_bytes_max
         self._pending: PendingResponse | None = None
+        self._is_draining = False
 
     # --- the request ---
 
@@ -50,7 +51,7 @@ class WebStream:
     def _begin(self) -> None:
         self._stream.release_budget()
         headers = self._headers
-        path = headers.path.partition("?")[0]
+        path, _, query = headers.path.partition("?")
         caller = headers.caller
         request = WebRequest(
             headers.verb,
@@ -61,8 +62,11 @@ class WebStream:
             headers.timeout,
             bytes(self._body),
             caller.auth,
+            query,
         )
         self._pending = self._gateway.serve(request, self)
+        if self._is_draining:
+            self.drain()
 
     # --- the response ---
 
@@ -111,6 +115,12 @@ class WebStream:
         """End the call with an error, because the node is stopping."""
         if self._pending is not None:
             self._pending.stop()
+
+    def drain(self) -> None:
+        """End the call if it would never end by itself, now or as soon as its request is complete."""
+        self._is_draining = True
+        if self._pending is not None:
+            self._pending.drain()
 
 
 def _fields(status: int, content_type: str) -> list[tuple[str, str]]:

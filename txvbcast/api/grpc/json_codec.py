@@ -201,8 +201,11 @@ def _integer(value: int | str) -> int:
 
 
 def _bytes(text: str) -> bytes:
-    """Decode base64, ignoring line breaks."""
-    return b64decode(text.replace("\n", "").replace("\r", ""), validate=True)
+    """Decode standard or URL-safe base64, with or without padding. Line breaks are ignored."""
+    text = text.replace("\n", "").replace("\r", "")
+    if not text.endswith("="):
+        text += "=" * (-len(text) % 4)
+    return b64decode(text, altchars=b"-_", validate=True)
 
 
 def _excerpt(value: Any) -> str:

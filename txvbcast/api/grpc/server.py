@@ -242,6 +242,9 @@ class UnaryCall:
         self.fail(STOPPED)
         self._cancel()
 
+    def drain(self) -> None:
+        """Let the call finish, because clients do not retry a write."""
+
     def expire(self) -> None:
         """Fail and cancel the call, because its deadline has passed."""
         self.fail(DEADLINE_EXCEEDED)
@@ -350,6 +353,10 @@ class StreamCall:
     def stop(self) -> None:
         """Fail the call, because the node is stopping."""
         self._served.end(STOPPED)
+
+    def drain(self) -> None:
+        """Let the service end the call, because the client has to move to another node."""
+        self._served.drain()
 
     def expire(self) -> None:
         """Fail the call, because its deadline has passed."""

@@ -1,4 +1,4 @@
-"""An HTTP/2 connection: startup, shutdown and back-pressure."""
+"""An HTTP/2 connection: startup, draining, shutdown and back-pressure."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ log = Logger()
 #: How long a client may take to close its side after we closed ours.
 CLOSE_TIMEOUT_S: Final = 1.0
 
+_LEAVING: Final = "the node is about to be paused or stopped; use another one"
+
 
 @attrs.frozen
 class Http2Context:
@@ -56,6 +58,8 @@ class Http2Connection(Protocol):
         self._context = context
         self._frames = FrameReader()
         self._is_closing = False  # further input is ignored
+        self._is_held = False  # the server's preface is to be withheld
+        self._pings = 0
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
         self._writer: FrameWriter
@@ -71,6 +75,7 @@ class Http2Connection(Protocol):
         self._tcp = self.transport
         peer = self._tcp.getPeer()
         self._writer = FrameWriter(self._tcp, context.turn)
+        self._writer.is_held = self._is_held
         self._streams = Demultiplexer(
             HeaderDecoder(f"{peer.host}:{peer.port}", self.auth),
             self._writer,
@@ -79,6 +84,7 @@ class Http2Connection(Protocol):
             context.streams_max,
             context.open,
             self._on_busy,
+            self._on_pong,
         )
         self._tcp.registerProducer(self, True)
         context.limiter.opened(self)
@@ -104,8 +110,52 @@ class Http2Connection(Protocol):
     def _on_busy(self, is_busy: bool) -> None:
         if is_busy:
             self._context.limiter.mark_busy(self)
+            self.release()
         elif not self._is_closing:
             self._context.limiter.mark_idle(self)
+            if self._streams.is_draining:
+                self._send_ping()
+
+    # --- draining ---
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the client has been asked to leave."""
+        return self._streams.is_draining
+
+    def hold(self) -> None:
+        """Withhold the server's SETTINGS until :meth:`release`. Call this before the connection is made.
+
+        A gRPC client waits for them, and uses its other endpoints meanwhile. A client that sends a request without
+        waiting, such as a health check, releases the connection itself.
+        """
+        self._is_held = True
+
+    def release(self) -> None:
+        """Send the withheld frames, if there are any."""
+        if self._writer.is_held:
+            self._writer.flush()
+
+    def drain(self) -> None:
+        """Ask the client to open no more streams, and close the connection when its calls have finished.
+
+        The first GOAWAY allows any stream ID, because requests may be on their way (RFC 9113, section 6.8). A
+        connection that is held has no calls, and stays as it is.
+        """
+        if self._is_closing or self._writer.is_held or self.is_draining:
+            return
+        self._writer.write(frames.goaway(frames.STREAM_ID_MAX, ErrorCode.NO_ERROR, _LEAVING))
+        self._send_ping()
+        self._streams.drain()
+
+    def _send_ping(self) -> None:
+        self._pings += 1
+        self._writer.write(frames.frame(frames.PING, 0, 0, self._pings.to_bytes(8)))
+
+    def _on_pong(self, payload: bytes) -> None:
+        """Close a drained connection once its client has read the GOAWAY and the last response."""
+        if self.is_draining and not self._streams.is_busy and int.from_bytes(payload) == self._pings:
+            self._end(ErrorCode.NO_ERROR, _LEAVING)
 
     # --- back-pressure ---
 

@@ -32,7 +32,9 @@ class Demultiplexer:
 
     :param streams_max: the maximum number of concurrent streams.
     :param on_busy: called with True when the first stream opens, and with False when the last one closes.
+    :param on_pong: called with the payload of each PING acknowledgement.
     :ivar last_id: the highest stream ID that the client has opened.
+    :ivar is_draining: whether :meth:`drain` has been called.
     """
 
     def __init__(
@@ -44,20 +46,28 @@ class Demultiplexer:
         streams_max: int,
         open: Callable[[RequestHeaders, Http2Stream], RequestHandler],
         on_busy: Callable[[bool], None],
+        on_pong: Callable[[bytes], None],
     ) -> None:
         self.writer = writer
         self.budget = budget
         self.last_id = 0
+        self.is_draining = False
         self._decoder = decoder
         self._control_frames = ControlFrameLimiter(clock)
         self._streams_max = streams_max
         self._open = open
         self._on_busy = on_busy
+        self._on_pong = on_pong
         self._streams: dict[int, Http2Stream] = {}
         self._has_settings = False  # the client's first SETTINGS frame has arrived
         self._block: tuple[int, int, bytes] | None = None  # an incomplete field block: stream ID, flags, bytes
         self._credit_bytes = frames.WINDOW_BYTES  # the connection's receive window
         self._new_window_bytes = frames.WINDOW_BYTES  # the initial send window of a new stream
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a stream is open."""
+        return bool(self._streams)
 
     def send_preface(self) -> None:
         """Send the server's SETTINGS frame, and enlarge the connection's receive window."""
@@ -90,6 +100,12 @@ class Demultiplexer:
         """Tell every stream's handler that the node is stopping."""
         for stream in tuple(self._streams.values()):
             stream.handler.stop()
+
+    def drain(self) -> None:
+        """End the streams that would never end by themselves, including those that are opened later."""
+        self.is_draining = True
+        for stream in tuple(self._streams.values()):
+            stream.handler.drain()
 
     def lose_all(self) -> None:
         """Drop all streams, because the connection is closing."""
@@ -210,6 +226,8 @@ class Demultiplexer:
         stream.handler.opened()
         if has_ended:
             stream.handler.received(b"", True)
+        if self.is_draining:
+            stream.handler.drain()
 
     def _on_trailers(self, stream_id: int, has_ended: bool) -> None:
         stream = self._streams.get(stream_id)
@@ -241,7 +259,9 @@ class Demultiplexer:
             self._control_frames.add()
             if kind == frames.SETTINGS:
                 self._on_settings(flags, body)
-            elif kind == frames.PING and not flags & frames.ACK:
+            elif kind == frames.PING and flags & frames.ACK:
+                self._on_pong(body)
+            elif kind == frames.PING:
                 self.writer.write(frame(frames.PING, frames.ACK, 0, body))
             elif kind == frames.RST_STREAM:
                 self._on_rst_stream(stream_id)

@@ -42,9 +42,9 @@ WINDOW_BYTES: Final = 65_535
 FRAME_BYTES_MAX: Final = 16_384
 
 WINDOW_BYTES_MAX: Final = (1 << 31) - 1
+STREAM_ID_MAX: Final = (1 << 31) - 1
 _HEADER: Final = struct.Struct(">HBBBI")
 _HEADER_BYTES: Final = 9
-_STREAM_BITS: Final = (1 << 31) - 1
 _PRIORITY_BYTES: Final = 5
 
 Frame = tuple[int, int, int, bytes]
@@ -142,7 +142,7 @@ class FrameReader:
             if end > size:
                 break
             at = end
-            yield kind, flags, stream_id & _STREAM_BITS, data[start:end]
+            yield kind, flags, stream_id & STREAM_ID_MAX, data[start:end]
         self._buffer = data[at:]
 
     def _check_preface(self, data: bytes) -> bool:

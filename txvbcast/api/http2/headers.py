@@ -33,6 +33,9 @@ _CONNECTION_SPECIFIC_FIELDS: Final = frozenset(
 
 _TIMEOUT_NAME: Final = b"grpc-timeout"
 
+#: An HPACK dynamic table size update to 0.
+_NO_TABLE: Final = b"\x20"
+
 Fields = tuple[tuple[bytes, bytes], ...]
 _Key = TypeVar("_Key", bytes, Fields)
 
@@ -157,5 +160,9 @@ def _parse_fields(fields: Fields, peer: str, auth: AuthContext) -> RequestHeader
 
 
 def block_of(fields: Iterable[tuple[str, str]]) -> bytes:
-    """Encode a field block that does not use or change the client's dynamic table."""
-    return Encoder().encode([(name, value, True) for name, value in fields], huffman=False)
+    """Encode a field block that does not use the client's dynamic table.
+
+    Every block sets the table's size to 0, so it is valid whenever the client lowers SETTINGS_HEADER_TABLE_SIZE, even
+    if it was encoded earlier (RFC 9113, section 4.3.1).
+    """
+    return _NO_TABLE + Encoder().encode([(name, value, True) for name, value in fields], huffman=False)

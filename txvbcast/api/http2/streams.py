@@ -38,6 +38,9 @@ class RequestHandler(Protocol):
     def stop(self) -> None:
         """End the stream with an error response, because the node is stopping."""
 
+    def drain(self) -> None:
+        """End the stream if it would never end by itself, because its client has to move to another node."""
+
 
 class StreamOwner(Protocol):
     """The connection that a stream belongs to."""

@@ -53,6 +53,7 @@ class FrameWriter:
     """Writes the frames of all streams on one connection.
 
     :ivar is_full: whether the transport is paused. If so, only frames that are exempt from flow control are sent.
+    :ivar is_held: whether queued frames wait for an explicit :meth:`flush`, or until they fill one write.
     :ivar window_bytes: the connection's send window.
     :ivar unsent_bytes: the total unsent data of all streams.
     """
@@ -65,6 +66,7 @@ class FrameWriter:
         self._ready: dict[OutStream, None] = {}  # streams with unsent data and an open send window
         self._queued_calls: deque[Callable[[], None]] = deque()
         self.is_full = False
+        self.is_held = False
         self.window_bytes = WINDOW_BYTES
         self.unsent_bytes = 0
 
@@ -72,7 +74,7 @@ class FrameWriter:
 
     def write(self, data: bytes) -> None:
         """Queue serialized frames for the end of the reactor turn, without applying flow control."""
-        if not self._gathered:
+        if not self._gathered and not self.is_held:
             self._turn.at_end_first(self.flush)
         self._gathered.append(data)
         self._gathered_bytes += len(data)
@@ -81,6 +83,7 @@ class FrameWriter:
 
     def flush(self) -> None:
         """Write the queued frames to the socket."""
+        self.is_held = False
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
         if gathered:
             send(self._transport, b"".join(gathered))

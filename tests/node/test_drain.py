@@ -1,0 +1,181 @@
+"""Tests of the decision which etcd clients an absent node drains, and of the wait for that drain."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from txvbcast.config import EtcdConfig
+from txvbcast.node.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, Drain
+from txvbcast.node.event_log import EventLog
+from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, DrainMessage, Standing
+
+IDS = (1, 2, 3)
+#: The fingerprints of a client that is connected to all nodes, and of one that knows only node 1.
+MOBILE, FIXED = 10, 11
+LIMIT_S = 60.0
+
+
+class FakePort:
+    """A port whose clients leave when the test lets them."""
+
+    def __init__(self, *clients: int) -> None:
+        self.served = set(clients)
+        self.leaving: set[int] = set()
+        self.must_leave: Callable[[int], bool] = lambda client: False
+        self.on_closed: Callable[[], None] = lambda: None
+
+    @property
+    def is_draining(self) -> bool:
+        return bool(self.leaving)
+
+    def clients(self) -> set[int]:
+        return self.served
+
+    def drain(self, must_leave: Callable[[int], bool]) -> None:
+        self.must_leave = must_leave
+        self.leaving |= set(filter(must_leave, self.served))
+        self.served -= self.leaving
+
+    def resume(self) -> None:
+        self.must_leave = lambda client: False
+
+    def close(self) -> None:
+        self.leaving.clear()
+        self.on_closed()
+
+
+class DrainTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.clock, self.settings = Clock(), EtcdConfig()
+        self.silent: set[int] = set()
+        self.events = {k: EventLog() for k in IDS}
+        self.ports = {1: FakePort(MOBILE, FIXED), 2: FakePort(MOBILE), 3: FakePort(MOBILE)}
+        self.replicas = {k: self.replica(k) for k in IDS}
+        self.drains = {
+            k: Drain(self.replicas[k], self.events[k], self.ports[k], self.sender(k), self.clock, lambda: self.settings)
+            for k in IDS
+        }
+        self.port = self.ports[1]
+
+    def replica(self, me: int) -> Any:
+        return SimpleNamespace(
+            master=2,
+            own=SimpleNamespace(state="normal"),
+            changes=SimpleNamespace(source=SELF),
+            peers={k: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL)) for k in IDS},
+            context=SimpleNamespace(me=me, links={k: SimpleNamespace(level=OPERATIONS_LEVEL) for k in IDS if k != me}),
+        )
+
+    def sender(self, sender: int) -> Callable[[int, DrainMessage], None]:
+        def send(to: int, message: DrainMessage) -> None:
+            self.assertGreaterEqual(self.replicas[sender].context.links[to].level, OPERATIONS_LEVEL)
+            if to not in self.silent:
+                self.clock.callLater(0, self.drains[to].received, sender, message)
+
+        return send
+
+    def enter(self, state: str, node_id: int = 1) -> None:
+        self.replicas[node_id].own.state = state
+        self.events[node_id].add("own_standing", node_id, "", 0.0, {"state": state})
+        self.clock.advance(0)
+
+    def announce(self) -> Any:
+        drained = self.drains[1].wait(1, LIMIT_S)
+        self.enter("leaving")
+        return drained
+
+    def test_only_clients_of_other_members_are_drained_and_awaited(self) -> None:
+        drained = self.announce()
+        self.assertEqual((self.port.leaving, self.port.served), ({MOBILE}, {FIXED}))
+        self.assertNoResult(drained)
+        self.port.close()
+        self.successResultOf(drained)
+
+    def test_wait_ends_at_the_lower_of_both_limits(self) -> None:
+        drained, hurried = self.announce(), self.drains[1].wait(1, 0.5)
+        self.clock.advance(0.5)
+        self.successResultOf(hurried)
+        self.assertNoResult(drained)
+        self.clock.advance(self.settings.drain_timeout_s)
+        self.successResultOf(drained)
+
+    def test_clients_are_held_off_until_the_node_is_normal(self) -> None:
+        self.announce()
+        self.silent = {2, 3}
+        self.clock.advance(3600)  # the pause
+        for state in ("inactive", "returning", "catching_up"):
+            self.enter(state)
+            self.assertTrue(self.port.must_leave(MOBILE), state)
+        self.enter("normal")
+        self.assertFalse(self.port.must_leave(MOBILE))
+
+    def test_members_that_cannot_serve_do_not_count(self) -> None:
+        self.enter("catching_up", 2)
+        self.replicas[3].master = 0
+        self.successResultOf(self.announce())
+        self.assertEqual(self.port.served, {MOBILE, FIXED})
+
+    def test_client_that_connects_elsewhere_later_is_drained_then(self) -> None:
+        self.announce()
+        self.ports[3].served.add(FIXED)
+        self.clock.advance(POLL_INTERVAL_S)
+        self.assertEqual(self.port.leaving, {MOBILE, FIXED})
+
+    def test_client_may_return_when_the_other_members_fall_silent(self) -> None:
+        self.announce()
+        self.silent = {2, 3}
+        self.clock.pump([POLL_INTERVAL_S] * (MISSED_POLLS_MAX + 2))
+        self.assertFalse(self.port.must_leave(MOBILE))
+
+    def test_silent_member_is_awaited_only_while_a_client_is_undecided(self) -> None:
+        self.silent = {3}
+        drained = self.announce()
+        self.port.close()
+        self.assertNoResult(drained)
+        self.port.served.clear()
+        self.port.close()
+        self.successResultOf(drained)
+
+    def test_earlier_versions_are_neither_asked_nor_awaited(self) -> None:
+        for link in self.replicas[1].context.links.values():
+            link.level = OPERATIONS_LEVEL - 1
+        self.successResultOf(self.announce())
+        self.successResultOf(self.drains[1].wait(2, LIMIT_S))
+        self.assertEqual(self.port.leaving, set())
+
+    def test_setting_forces_either_behaviour(self) -> None:
+        self.silent = {2, 3}
+        self.settings = EtcdConfig(drain="never")
+        self.successResultOf(self.announce())
+        self.assertEqual(self.port.leaving, set())
+        self.settings = EtcdConfig(drain="always")
+        self.clock.advance(POLL_INTERVAL_S)
+        self.assertEqual(self.port.leaving, {MOBILE, FIXED})
+
+    def test_proxy_waits_for_the_drain_of_the_member(self) -> None:
+        drained = self.drains[2].wait(1, LIMIT_S)
+        self.replicas[1].changes.source = "node 2: operator"
+        self.enter("inactive")
+        self.clock.advance(POLL_INTERVAL_S)
+        self.assertNoResult(drained)
+        self.port.close()
+        self.clock.advance(0)
+        self.successResultOf(drained)
+
+    def test_unannounced_pause_drains_nothing(self) -> None:
+        for state in ("returning", "catching_up"):
+            self.enter(state)
+        self.assertEqual((self.port.leaving, self.clock.getDelayedCalls()), (set(), []))
+
+    def test_shutdown_drains_all_clients_and_leaves_no_timers(self) -> None:
+        drained = self.drains[1].leave()
+        self.clock.advance(0)
+        self.assertEqual(self.port.leaving, {MOBILE, FIXED})
+        self.drains[1].stop()
+        self.successResultOf(drained)
+        self.assertEqual(self.clock.getDelayedCalls(), [])

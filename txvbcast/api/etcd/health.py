@@ -1,0 +1,74 @@
+"""etcd's health endpoints: ``/health``, ``/livez`` and ``/readyz``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from txvbcast.api.etcd.backend import Backend
+from txvbcast.api.grpc.gateway import JSON, TEXT, Document, Page, WebRequest
+from txvbcast.core.replica import Replica
+from txvbcast.wire.kv_limits import AlarmKind
+
+#: A health check, which returns the reason for its failure, or an empty string.
+Check = Callable[[], str]
+
+
+def why_not_ready(replica: Replica) -> str:
+    """Return why clients should prefer another node, or an empty string if this node is normal and has a master."""
+    if not replica.master:
+        return "RAFT NO LEADER"  # etcd's words
+    return "" if replica.own.state == "normal" else f"the node is {replica.own.state.replace('_', ' ')}"
+
+
+class HealthEndpoints:
+    """The health endpoints of one node.
+
+    Liveness does not depend on the cluster, so that a probe restarts neither an absent node nor the survivors of a lost
+    quorum.
+
+    :param stopping: returns the reason for the node's shutdown, or an empty string while it runs.
+    """
+
+    def __init__(self, node: Backend, stopping: Check) -> None:
+        self._node = node
+        self._stopping = stopping
+
+    def documents(self) -> Mapping[str, Document]:
+        """Return the handlers by path. As in etcd, each check of ``/livez`` and ``/readyz`` has its own path too."""
+        live: dict[str, Check] = {"serializable_read": lambda: ""}
+        ready = {"data_corruption": self._why_corrupt, **live, "linearizable_read": self._why_not_ready}
+        found: dict[str, Document] = {"/health": self._health}
+        for path, checks in (("/livez", live), ("/readyz", ready)):
+            found[path] = partial(_run_checks, checks)
+            found |= {f"{path}/{name}": partial(_run_checks, {name: check}) for name, check in checks.items()}
+        return found
+
+    def _health(self, request: WebRequest) -> Page:
+        reason = self._alarm(request.arguments.get("exclude", ()))
+        if request.arguments.get("serializable", [""])[0] != "true":
+            reason = reason or self._why_not_ready()
+        document = {"health": "false" if reason else "true", "reason": reason}
+        return 503 if reason else 200, JSON, json.dumps(document, separators=(",", ":")).encode()
+
+    def _alarm(self, excluded: Sequence[str]) -> str:
+        kinds = (alarm.kind.value for alarm in self._node.kv.alarms)
+        return next((f"ALARM {kind}" for kind in kinds if kind not in excluded), "")
+
+    def _why_corrupt(self) -> str:
+        is_corrupt = any(alarm.kind is AlarmKind.CORRUPT for alarm in self._node.kv.alarms)
+        return "alarm activated: CORRUPT" if is_corrupt else ""
+
+    def _why_not_ready(self) -> str:
+        return self._stopping() or why_not_ready(self._node.driver.replica)
+
+
+def _run_checks(checks: Mapping[str, Check], request: WebRequest) -> Page:
+    """Run the checks that the request does not exclude. List them if one fails, or if the request is verbose."""
+    excluded = request.arguments.get("exclude", ())
+    reasons = {name: check() for name, check in checks.items() if name not in excluded}
+    lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in reasons.items())
+    if any(reasons.values()):
+        return 503, TEXT, lines.encode()
+    return 200, TEXT, f"{lines if 'verbose' in request.arguments else ''}ok\n".encode()

@@ -1,0 +1,149 @@
+"""The JSON gateway's streaming calls over WebSocket (RFC 6455), with one JSON message per WebSocket message."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import attrs
+from wsproto import ConnectionType, WSConnection, events
+from wsproto.connection import ConnectionState
+from wsproto.frame_protocol import CloseReason
+from wsproto.utilities import RemoteProtocolError
+
+from txvbcast.api.grpc.gateway import TEXT, Gateway, StreamResponse, WebRequest, WebResponse
+
+#: The maximum size of a client's message. The requests of streaming calls hold little more than a key range.
+MESSAGE_BYTES_MAX: Final = 1 << 16
+
+#: A browser cannot set headers, so it passes its token as a second subprotocol after this one.
+_BEARER: Final = "Bearer"
+
+
+def is_upgrade(request: WebRequest) -> bool:
+    """Return whether an HTTP/1.1 request asks for a WebSocket."""
+    return request.verb == "GET" and request.fields.get("upgrade", "").lower() == "websocket"
+
+
+class WebSocket:
+    """A WebSocket that carries one streaming call.
+
+    Implements :class:`~.gateway.WebResponse` for the call, and :class:`~.gateway.PendingResponse` for the connection.
+
+    :param http: the response to the upgrade request, which reports back-pressure and carries a rejection.
+    :param channel: the HTTP channel that received that request.
+    """
+
+    def __init__(self, http: WebResponse, channel: Any) -> None:
+        self._http = http
+        self._channel = channel
+        self._transport = channel.transport
+        self._socket = WSConnection(ConnectionType.SERVER)
+        self._message = bytearray()
+        self._call: StreamResponse | None = None
+
+    def accept(self, request: WebRequest, gateway: Gateway) -> bool:
+        """Complete the handshake and open the call. Return False if the request got an HTTP error instead."""
+        headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in request.fields.items()]
+        try:
+            self._socket.initiate_upgrade_connection(headers, request.path)
+        except (RemoteProtocolError, UnicodeError) as error:
+            self._http.respond(400, TEXT, f"invalid WebSocket handshake: {error}\n".encode())
+            return False
+        offered = next(each.subprotocols for each in self._socket.events() if isinstance(each, events.Request))
+        has_token = len(offered) == 2 and offered[0] == _BEARER
+        if has_token:
+            request = attrs.evolve(request, fields={**request.fields, "authorization": offered[1]})
+        open_call = gateway.admit_stream(request, self._http)
+        if open_call is None:
+            return False
+        self._http.begin(101, "")  # only to learn about back-pressure: nothing is sent until a body is written
+        self._transport.write(self._socket.send(events.AcceptConnection(_BEARER if has_token else None)))
+        self._call = open_call(self)
+        return True
+
+    # --- the client's messages ---
+
+    def received(self, data: bytes) -> None:
+        """Process bytes from the client, and stop reading while the client does not read the responses."""
+        if self._socket.state is not ConnectionState.OPEN:
+            return
+        self._socket.receive_data(data)
+        for event in self._socket.events():
+            if isinstance(event, events.Message):
+                self._on_fragment(event)
+            elif isinstance(event, events.Ping):
+                self._send_event(event.response())
+            elif isinstance(event, events.CloseConnection):
+                self._close(event.code)
+            if self._socket.state is not ConnectionState.OPEN:
+                self.lost()
+                return
+        if self.is_full:
+            self._transport.pauseProducing()
+
+    def _on_fragment(self, fragment: events.Message[Any]) -> None:
+        self._message += fragment.data.encode() if isinstance(fragment.data, str) else fragment.data
+        if len(self._message) > MESSAGE_BYTES_MAX:
+            self._close(CloseReason.MESSAGE_TOO_BIG, f"a message must be at most {MESSAGE_BYTES_MAX} bytes")
+        elif fragment.message_finished and self._call is not None:
+            message, self._message = bytes(self._message), bytearray()
+            self._call.received(message)
+
+    # --- the response ---
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the send buffer is full."""
+        return self._http.is_full
+
+    def respond(self, status: int, content_type: str, body: bytes) -> None:
+        """Send the error of a call that failed before its first response, and close the connection."""
+        self.send(body)
+        self.end()
+
+    def begin(self, status: int, content_type: str) -> None:
+        """Do nothing: a WebSocket has no response headers."""
+
+    def send(self, data: bytes) -> None:
+        """Send one line of JSON as a text message."""
+        self._send_event(events.TextMessage(data.decode().removesuffix("\n")))
+
+    def end(self) -> None:
+        """Close the connection, because the call has ended."""
+        self._close(CloseReason.NORMAL_CLOSURE)
+
+    def abort(self) -> None:
+        """Abort the connection."""
+        self._transport.abortConnection()
+
+    def _close(self, code: int, reason: str = "") -> None:
+        if self._send_event(events.CloseConnection(code, reason)):
+            self._channel.loseConnection()
+
+    def _send_event(self, event: events.Event) -> bool:
+        """Send a frame, and return True. Return False instead if the closing frame has already been sent."""
+        is_open = self._socket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING)
+        if is_open:
+            self._transport.write(self._socket.send(event))
+        return is_open
+
+    # --- connection events ---
+
+    def ready(self) -> None:
+        """Resume reading and sending, because the send buffer has drained."""
+        self._transport.resumeProducing()
+        if self._call is not None:
+            self._call.ready()
+
+    def lost(self) -> None:
+        """End the call, because the client has disconnected."""
+        if self._call is not None:
+            self._call.lost()
+
+    def stop(self) -> None:
+        """Fail the call, because the node is stopping."""
+        if self._call is not None:
+            self._call.stop()
+
+    def drain(self) -> None:
+        """Do nothing: HTTP/1.1 connections are not drained."""
