@@ -1,36 +1,46 @@
-"""The etcd snapshot stream: ``etcdctl snapshot save`` receives all keys at one revision, followed by a checksum."""
+"""etcd's Maintenance.Snapshot method: ``etcdctl snapshot save`` receives an etcd database with the store's data."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from hashlib import sha256
+from contextlib import suppress
 from typing import Any, Final
 
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
 
-from txvbcast.api.etcd.backend import Backend
-from txvbcast.api.etcd.convert import key_value
+from txvbcast.api.etcd.backend import TOO_MANY, Backend
+from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
+from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.api.etcd.proto.messages import SnapshotResponse
 from txvbcast.api.etcd.proto.services import streaming
-from txvbcast.api.grpc.calls import CallStream, Method
-from txvbcast.kv.reader import KvReader, Row
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.errors import SubmissionError
+from txvbcast.security.access import Action
 
-#: The approximate size of one response.
-CHUNK_BYTES: Final = 32 << 10
-#: Clients check that the snapshot is a whole number of pages, followed by a SHA-256 digest.
-PAGE_BYTES: Final = 512
+log = Logger()
+
+#: The number of snapshots that a node sends at a time. Each keeps the values that are overwritten meanwhile in memory.
+TRANSFERS_MAX: Final = 4
+#: How long a snapshot waits for a quorum to confirm that the node is up to date.
+QUORUM_S: Final = 3.0
+#: A transfer is cancelled if the client reads nothing for this long.
+STALL_S: Final = 60.0
+
+STALLED: Final = CallError(Code.DEADLINE_EXCEEDED, "etcdserver: the client stopped reading the snapshot")
 
 
 class SnapshotService:
     """etcd's Maintenance.Snapshot method on one node.
 
-    The snapshot is a sequence of etcd ``KeyValue`` messages, each prefixed with its length in four bytes. It is not an
-    etcd database file. To restore a cluster, use ``vbcast backup`` instead.
+    :ivar transfers: the snapshots that are being sent.
     """
 
     def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self.node = node
         self.clock = clock
+        self.transfers: set[Snapshot] = set()
 
     def methods(self) -> Sequence[Method]:
         """Return the service's only gRPC method."""
@@ -43,55 +53,75 @@ class Snapshot:
     def __init__(self, service: SnapshotService, stream: CallStream) -> None:
         self._service = service
         self._stream = stream
-        self._chunks: Iterator[bytes] | None = None
-        self._digest = sha256()
-        self._has_begun = False
-        self._is_over = False
+        self._chunks: Iterator[tuple[bytes, int] | None] | None = None
+        self._header: Any = None
+        self._timer: IDelayedCall | None = None
 
     def received(self, message: Any) -> None:
-        """Start the transfer when the client's request arrives."""
-        if not self._has_begun:
-            self._has_begun = True
-            self._service.node.kv.reader(is_range=True).addCallback(self._begin)
+        """Start the transfer when the client's request arrives.
 
-    def _begin(self, reader: KvReader) -> None:
-        self._chunks = _chunks(reader.range(b"", None))
-        self._send_next()
-
-    def _send_next(self) -> None:
-        if self._is_over or self._chunks is None or self._stream.is_full:
+        :raises CallError: if too many transfers are in progress.
+        """
+        transfers = self._service.transfers
+        if self in transfers:
             return
-        chunk = next(self._chunks, None)
-        if chunk is None:
-            self._stream.send(SnapshotResponse(header=self._service.node.header(), blob=self._digest.digest()))
+        if len(transfers) >= TRANSFERS_MAX:
+            raise TOO_MANY
+        transfers.add(self)
+        Deferred.fromCoroutine(self._begin())
+
+    async def _begin(self) -> None:
+        node, caller = self._service.node, self._stream.caller
+        is_current = False
+        with suppress(SubmissionError):  # a stale snapshot may be all that can be saved
+            await node.driver.read_barrier(QUORUM_S)
+            is_current = True
+        reader = await node.kv.reader(is_range=True)
+        if self not in self._service.transfers:
+            return
+        omitted = "passwords, tokens, the role 'operate', the key history and other resource managers"
+        if node.users is not None and node.access.may(caller.auth, Action.ADMIN):
+            accounts = user_records(node.users.users.users.copy()), role_records(node.users.users.roles.copy())
+        else:
+            accounts = iter(()), iter(())
+            omitted = f"users and roles (the caller is no administrator), {omitted}"
+        log.info(
+            "sending an etcd snapshot of revision {revision} to {client}; it omits {omitted}; "
+            "use 'vbcast backup' for a complete backup",
+            revision=reader.revision, client=caller.peer, omitted=omitted,
+        )  # fmt: skip
+        if not is_current:
+            log.warn("the etcd snapshot for {client} may be stale: no quorum confirmed it", client=caller.peer)
+        self._header = node.header(reader.revision)
+        self._chunks = encode(Contents(reader.revision, reader.range(b"", None), reader.lease_ttls(), *accounts))
+        self.ready()
+
+    def ready(self) -> None:
+        """Do the next step of the transfer, and schedule the one after it unless the client has to read first."""
+        if self._chunks is None:
+            return
+        self._cancel_timer()
+        if self._stream.is_full:
+            self._timer = self._service.clock.callLater(STALL_S, self._stream.end, STALLED)
+            return
+        self._timer = self._service.clock.callLater(0.0, self.ready)
+        try:
+            chunk = next(self._chunks)
+        except StopIteration:
             self._stream.end()
             return
-        if chunk:
-            self._digest.update(chunk)
-            self._stream.send(SnapshotResponse(header=self._service.node.header(), remaining_bytes=1, blob=chunk))
-        self._service.clock.callLater(0.0, self._send_next)
+        if chunk is not None:
+            self._stream.send(SnapshotResponse(header=self._header, blob=chunk[0], remaining_bytes=chunk[1]))
 
     def half_closed(self) -> None:
         """Keep the stream open after the client has finished sending, because it still reads responses."""
 
-    def ready(self) -> None:
-        """Resume the snapshot transfer, now that the client has read the pending data."""
-        self._send_next()
-
     def lost(self) -> None:
         """Stop the transfer."""
-        self._is_over = True
+        self._service.transfers.discard(self)
+        self._chunks = None
+        self._cancel_timer()
 
-
-def _chunks(rows: Iterator[Row]) -> Iterator[bytes]:
-    """Yield the encoded keys in chunks, padded to whole pages."""
-    size, buffer = 0, bytearray()
-    for name, value in rows:
-        data = key_value(name, value).SerializeToString()
-        buffer += len(data).to_bytes(4, "big") + data
-        if len(buffer) >= CHUNK_BYTES:
-            size += len(buffer)
-            yield bytes(buffer)
-            buffer.clear()
-    size += len(buffer)
-    yield bytes(buffer) + bytes(-size % PAGE_BYTES)
+    def _cancel_timer(self) -> None:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()

@@ -1,0 +1,1 @@
+"""Read and write etcd's snapshot files: a bbolt database with etcd's buckets, followed by its SHA-256."""

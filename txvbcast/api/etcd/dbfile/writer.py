@@ -1,0 +1,130 @@
+"""Encode a key-value store as an etcd snapshot, in short steps and without copying its values."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from heapq import merge
+from itertools import islice
+from typing import Any, Final, Generic, TypeVar
+
+import attrs
+
+from txvbcast.api.etcd.convert import key_value
+from txvbcast.api.etcd.dbfile import buckets
+from txvbcast.api.etcd.dbfile.bolt_writer import BoltWriter, Items
+from txvbcast.api.etcd.proto.messages import Lease
+from txvbcast.kv.reader import Row
+from txvbcast.runtime.steps import Steps
+
+#: The size of a chunk, and the approximate number of bytes that one step encodes.
+CHUNK_BYTES: Final = 32 << 10
+#: The number of keys or leases that one step sorts.
+RUN_ITEMS: Final = 2048
+
+A = TypeVar("A")
+B = TypeVar("B")
+
+
+@attrs.frozen
+class Contents:
+    """The data for an etcd snapshot. Each iterable is read once, in any order.
+
+    :ivar leases: the ID and the TTL in seconds of each lease.
+    :ivar users: ``User`` messages.
+    :ivar roles: ``Role`` messages.
+    """
+
+    revision: int
+    rows: Iterable[Row]
+    leases: Iterable[tuple[int, int]] = ()
+    users: Iterable[Any] = ()
+    roles: Iterable[Any] = ()
+
+
+class _SortedPairs(Generic[A, B]):
+    """Pairs that are sorted in steps, and can then be read repeatedly. Each pair costs two references."""
+
+    def __init__(self, key: Callable[[tuple[A, B]], Any]) -> None:
+        self._key = key
+        self._runs: list[tuple[tuple[Any, ...], ...]] = []
+
+    def add(self, pairs: Iterable[tuple[A, B]], count: int = 0) -> Steps[None]:
+        pairs = iter(pairs)
+        while run := sorted(islice(pairs, count or RUN_ITEMS), key=self._key):
+            self._runs.append(tuple(zip(*run, strict=True)))
+            yield
+
+    def __iter__(self) -> Iterator[tuple[A, B]]:
+        return merge(*(zip(firsts, seconds, strict=True) for firsts, seconds in self._runs), key=self._key)
+
+    def free(self) -> Steps[None]:
+        while self._runs:
+            del self._runs[-8:]
+            yield
+
+
+def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None]:
+    """Yield the snapshot in chunks, each with the number of database bytes after it. The last chunk is the SHA-256.
+
+    None is yielded after each step that has no chunk ready, to let the caller return control to the reactor.
+    """
+    rows = _SortedPairs[str, Any](lambda row: row[1].modified or row[1].version)
+    leases = _SortedPairs[bytes, int](lambda lease: lease[0])
+    users, roles = (_SortedPairs[bytes, bytes](lambda record: record[0]) for _ in range(2))
+    yield from rows.add(contents.rows)
+    yield from leases.add((buckets.LEASE_ID.pack(lease), ttl_s) for lease, ttl_s in contents.leases)
+    yield from users.add(((user.name, user.SerializeToString()) for user in contents.users), 64)
+    yield from roles.add(((role.name, role.SerializeToString()) for role in contents.roles), 4)
+
+    def all_buckets() -> Mapping[bytes, Items]:
+        compacted = buckets.revision_key(contents.revision)
+        return dict.fromkeys(buckets.ALL, ()) | {
+            buckets.KEYS: _key_records(rows, contents.revision),
+            buckets.LEASES: _lease_records(leases),
+            buckets.META: [(name, compacted) for name in buckets.COMPACTIONS if contents.revision],
+            buckets.USERS: users,
+            buckets.ROLES: roles,
+        }
+
+    counted, size = BoltWriter(), 0
+    for chunk in _chunks(counted.body(all_buckets())):
+        size += len(chunk)
+        yield None
+    head = counted.head()
+    digest = hashlib.sha256(head)
+    yield head, size
+    for chunk in _chunks(BoltWriter().body(all_buckets())):
+        digest.update(chunk)
+        size -= len(chunk)
+        yield chunk, size
+    yield from rows.free()
+    yield from leases.free()
+    yield digest.digest(), 0
+
+
+def _key_records(rows: Iterable[Row], revision: int) -> Items:
+    last = position = 0
+    for name, value in rows:
+        record = key_value(name, value)
+        position = position + 1 if record.mod_revision == last else 0
+        last = record.mod_revision
+        yield buckets.revision_key(last, position), record.SerializeToString()
+    if last < revision:  # etcdutl takes the snapshot's revision from the last record; this one deletes no key
+        yield buckets.revision_key(revision) + buckets.TOMBSTONE, b""
+
+
+def _lease_records(leases: Iterable[tuple[bytes, int]]) -> Items:
+    for key, ttl_s in leases:
+        yield key, Lease(ID=buckets.LEASE_ID.unpack(key)[0], TTL=ttl_s).SerializeToString()
+
+
+def _chunks(nodes: Iterable[bytes]) -> Iterator[bytes]:
+    buffer = bytearray()
+    for node in nodes:
+        buffer += node
+        while len(buffer) >= CHUNK_BYTES:
+            yield bytes(buffer[:CHUNK_BYTES])
+            del buffer[:CHUNK_BYTES]
+    if buffer:
+        yield bytes(buffer)
