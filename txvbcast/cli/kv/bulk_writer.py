@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from threading import Event, Lock
 from urllib.parse import quote
 
@@ -37,25 +38,24 @@ class KeyWriter:
     _failures: list[CommandError] = attrs.field(factory=list)
     _lock: Lock = attrs.field(factory=Lock)
 
-    def write(self, lines: Sequence[KeyLine]) -> None:
-        """Set the keys in ``lines``, which must not contain a key twice.
+    def write(self, lines: Iterator[KeyLine], count: int) -> None:
+        """Set the ``count`` keys in ``lines``, which must start with the largest and not contain a key twice.
 
         :raises CommandError: if a write fails. The message says how many keys were set.
         """
         # Write the largest value first, on its own: if the cluster rejects its size, nothing has been changed.
-        ordered = sorted(lines, key=lambda line: line.payload_bytes, reverse=True)
-        self._write_concurrently([ordered[:1]])
-        self._write_concurrently([ordered[first::WRITERS] for first in range(1, WRITERS + 1)])
+        self._write_concurrently(islice(lines, 1), 1)
+        self._write_concurrently(lines, WRITERS)
         if self._failures:
-            raise self._failure(len(lines))
+            raise self._failure(count)
 
-    def _write_concurrently(self, partitions: Sequence[Sequence[KeyLine]]) -> None:
-        """Write each partition in its own thread. After Ctrl-C, wait for the outstanding writes to finish."""
+    def _write_concurrently(self, lines: Iterator[KeyLine], threads: int) -> None:
+        """Write ``lines`` in several threads. After Ctrl-C, wait for the outstanding writes to finish."""
         # The pool does not wait for a thread whose start was interrupted, so no thread writes until all have started.
         started = Event()
-        with ThreadPoolExecutor(len(partitions)) as pool:
+        with ThreadPoolExecutor(threads) as pool:
             try:
-                writers = [pool.submit(self._write_each, partition, started) for partition in partitions]
+                writers = [pool.submit(self._write_each, lines, started) for _ in range(threads)]
                 started.set()
                 for writer in writers:
                     writer.result()
@@ -64,11 +64,13 @@ class KeyWriter:
             finally:
                 started.set()
 
-    def _write_each(self, lines: Sequence[KeyLine], started: Event) -> None:
+    def _write_each(self, lines: Iterator[KeyLine], started: Event) -> None:
         started.wait()
         with self.nodes.persistent() as nodes:
-            for line in lines:
-                if self._failures:
+            while not self._failures:
+                with self._lock:
+                    line = next(lines, None)
+                if line is None:
                     return
                 self._write_one(nodes, line)
 
@@ -80,7 +82,7 @@ class KeyWriter:
             nodes.call(lambda api: api.send("PUT", path, query, line.value, timeout_s))
         except CommandError as failed:
             if "found_version" not in failed.document:
-                where = f"line {line.number}, key {printable(line.key)}"
+                where = f"{line.place}, key {printable(line.key)}"
                 self._failures.append(failed.with_detail(f"{where}: {failed.message}"))
                 return
             with self._lock:

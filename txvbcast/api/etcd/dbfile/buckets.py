@@ -26,6 +26,8 @@ REVISION: Final = struct.Struct(">QcQ")
 #: The suffix of a revision that deletes its key.
 TOMBSTONE: Final = b"t"
 LEASE_ID: Final = struct.Struct(">q")
+#: etcd's limit for the TTL of a lease.
+TTL_S_MAX: Final = 9_000_000_000
 
 #: A file has a SHA-256 at its end if that many bytes follow its last whole sector.
 SECTOR_BYTES: Final = 512

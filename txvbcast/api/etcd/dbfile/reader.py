@@ -24,8 +24,6 @@ from txvbcast.errors import StoreError
 HEAD_BYTES: Final = 32
 #: The highest valid revision or key version. It leaves room for the revision jump of a restore.
 NUMBER_MAX: Final = 1 << 62
-#: etcd's limit for the TTL of a lease.
-TTL_S_MAX: Final = 9_000_000_000
 
 _LENGTH_BYTES: Final = 4
 _CHUNK_BYTES: Final = 1 << 18
@@ -160,7 +158,7 @@ class EtcdSnapshot:
                 self._reach(read_extent(self._file, extent), extent)
         for _, extent in database.items(buckets.LEASES):
             lease = self._message(Lease, extent)
-            if not lease.ID or not 0 < lease.TTL <= TTL_S_MAX:
+            if not lease.ID or not 0 < lease.TTL <= buckets.TTL_S_MAX:
                 raise corrupt(extent.offset, f"invalid lease with ID {lease.ID} and TTL {lease.TTL}")
             self._index.execute("INSERT OR REPLACE INTO leases VALUES (?, ?)", (lease.ID, lease.TTL))
         for key, extent in database.items(buckets.AUTH):

@@ -72,8 +72,9 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None
     rows = _SortedPairs[str, Any](lambda row: row[1].modified or row[1].version)
     leases = _SortedPairs[bytes, int](lambda lease: lease[0])
     users, roles = (_SortedPairs[bytes, bytes](lambda record: record[0]) for _ in range(2))
-    yield from rows.add(contents.rows)
-    yield from leases.add((buckets.LEASE_ID.pack(lease), ttl_s) for lease, ttl_s in contents.leases)
+    attached: set[int] = set()
+    yield from rows.add(_noting_leases(contents.rows, attached))
+    yield from leases.add(_all_leases(contents.leases, attached))
     yield from users.add(((user.name, user.SerializeToString()) for user in contents.users), 64)
     yield from roles.add(((role.name, role.SerializeToString()) for role in contents.roles), 4)
 
@@ -103,6 +104,22 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None
     yield digest.digest(), 0
 
 
+def _noting_leases(rows: Iterable[Row], attached: set[int]) -> Iterator[Row]:
+    for row in rows:
+        if row[1].lease:
+            attached.add(row[1].lease)
+        yield row
+
+
+def _all_leases(leases: Iterable[tuple[int, int]], attached: set[int]) -> Iterator[tuple[bytes, int]]:
+    for lease, ttl_s in leases:
+        attached.discard(lease)
+        yield buckets.LEASE_ID.pack(lease), ttl_s
+    # A partly applied log entry may have ended a lease whose keys are still visible. etcd would keep them forever.
+    for lease in attached:
+        yield buckets.LEASE_ID.pack(lease), 1
+
+
 def _key_records(rows: Iterable[Row], revision: int) -> Items:
     last = position = 0
     for name, value in rows:
@@ -116,7 +133,7 @@ def _key_records(rows: Iterable[Row], revision: int) -> Items:
 
 def _lease_records(leases: Iterable[tuple[bytes, int]]) -> Items:
     for key, ttl_s in leases:
-        yield key, Lease(ID=buckets.LEASE_ID.unpack(key)[0], TTL=ttl_s).SerializeToString()
+        yield key, Lease(ID=buckets.LEASE_ID.unpack(key)[0], TTL=min(ttl_s, buckets.TTL_S_MAX)).SerializeToString()
 
 
 def _chunks(nodes: Iterable[bytes]) -> Iterator[bytes]:
