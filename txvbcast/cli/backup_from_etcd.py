@@ -27,7 +27,7 @@ from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LEVEL, Run
 from txvbcast.wire.users import USERS_MANAGER
 
-#: The TTL of the leases in a file from txvbcast 0.2, which has only their IDs.
+#: The TTL of the leases in a file from txvbcast 0.1, which has only their IDs.
 UNKNOWN_TTL_S: Final = 60
 
 _SEQ: Final = 1
@@ -78,7 +78,7 @@ class EtcdImport:
         found = self._accounts.warnings()
         if snapshot.is_key_list:
             found.append(
-                "txvbcast 0.2 wrote this file, so it has no users, roles or TTLs; "
+                "txvbcast 0.1 wrote this file, so it has no users, roles or TTLs; "
                 f"each lease gets a TTL of {UNKNOWN_TTL_S} s"
             )
         if self._accounts.passwords and not snapshot.has_auth:

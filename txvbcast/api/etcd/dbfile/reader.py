@@ -40,7 +40,7 @@ def is_snapshot(head: bytes) -> bool:
 
 
 def _is_key_list(head: bytes) -> bool:
-    """Recognize what txvbcast 0.2 sent in place of a database: ``KeyValue`` messages, each after its length."""
+    """Recognize what txvbcast 0.1 sent in place of a database: ``KeyValue`` messages, each after its length."""
     return head[:1] in (b"\0", b"\1") and head[_LENGTH_BYTES:].startswith(b"\x0a") or head == hashlib.sha256().digest()
 
 
@@ -62,7 +62,7 @@ class EtcdSnapshot:
     """The contents of an etcd snapshot. Create it with :func:`open_snapshot`.
 
     :ivar revision: the revision of the store.
-    :ivar is_key_list: whether txvbcast 0.2 wrote the file, which then has only keys.
+    :ivar is_key_list: whether txvbcast 0.1 wrote the file, which then has only keys.
     :ivar has_auth: whether authentication was enabled.
     :ivar has_alarms: whether an alarm was raised.
     """
