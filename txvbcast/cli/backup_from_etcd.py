@@ -129,7 +129,10 @@ class EtcdImport:
             counts["keys"] += 1
             counts["bytes"] += len(key) + len(value)
             counts["large"] += config is not None and len(key) + len(value) > config.protocol.limits.payload
-            yield name_of(key), StoredValue(value, _SEQ, record.create_revision, record.mod_revision, record.version, lease)
+            yield (
+                name_of(key),
+                StoredValue(value, _SEQ, record.create_revision, record.mod_revision, record.version, lease),
+            )
 
 
 def _store_name(config: Config) -> str:

@@ -99,7 +99,9 @@ class ImportedAccounts:
 
     def _apply(self, command: Command) -> None:
         """Apply a command, and raise ValueError with the reason if it is rejected."""
-        outcome = decode_outcome(self._manager.commit(Tx(USERS_MANAGER, encode_command(command), Mode.BROADCAST, "", 0)))
+        outcome = decode_outcome(
+            self._manager.commit(Tx(USERS_MANAGER, encode_command(command), Mode.BROADCAST, "", 0))
+        )
         if outcome.failure is UserFailure.MALFORMED:
             raise ValueError("its name, or a key in its permissions, is too long")
         if outcome.failure:

@@ -91,7 +91,9 @@ _DECODERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Entry]]] = {
 def _string(document: Mapping[str, Any], name: str) -> str:
     found = document.get(name)
     if not isinstance(found, str):
-        raise ValueError(f'"{name}" must be a string, got {shown(found)}' if name in document else f'"{name}" is missing')
+        raise ValueError(
+            f'"{name}" must be a string, got {shown(found)}' if name in document else f'"{name}" is missing'
+        )
     return found
 
 

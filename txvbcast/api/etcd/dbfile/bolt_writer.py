@@ -80,7 +80,9 @@ class BoltWriter:
             level.size_bytes = bolt.PAGE.size + sum(_size(each, height) for each in level.items)
             yield from self._close(levels, height, full, flags)
 
-    def _close(self, levels: list[_Level], height: int, items: list[tuple[bytes, bytes]], flags: int) -> Iterator[bytes]:
+    def _close(
+        self, levels: list[_Level], height: int, items: list[tuple[bytes, bytes]], flags: int
+    ) -> Iterator[bytes]:
         """Write a node, and add it to its parent."""
         reference = items[0][0], self.pages.to_bytes(8, "little")
         yield self._node(items, height, flags)

@@ -1,0 +1,89 @@
+"""Tests of the Maintenance.Snapshot method."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import attrs
+from twisted.internet.task import Clock
+from twisted.logger import capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.api.etcd.dbfile.samples import Restored, restored
+from tests.api.etcd.stored import StoredSide
+from txvbcast.api.etcd import snapshot
+from txvbcast.api.etcd.backend import Backend
+from txvbcast.api.grpc.calls import CallError
+from txvbcast.errors import NoQuorum
+from txvbcast.security.access import OPEN, AuthContext, Trust
+from txvbcast.security.users import User, Users
+from txvbcast.wire.kv_operations import GrantLease, PutOp, RevokeLease, encode_command
+
+
+class Stream:
+    """A call whose client reads only while ``is_full`` is false."""
+
+    def __init__(self, service: snapshot.SnapshotService, auth: AuthContext) -> None:
+        self.caller = SimpleNamespace(auth=auth, peer="127.0.0.1:5")
+        self.is_full = True
+        self.sent: list[Any] = []
+        self.send = self.sent.append
+        self.ends: list[CallError | None] = []
+        self.receiver = snapshot.Snapshot(service, self)
+        self.receiver.received(None)
+
+    def end(self, error: CallError | None = None) -> None:
+        self.ends.append(error)
+        self.receiver.lost()
+
+
+class SnapshotServiceTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.clock, self.driver, users = Clock(), StoredSide().driver, Users()
+        users.put("reader", User(("read",)))
+        node = Backend(driver=self.driver, kv=self.driver.service(self.clock), cluster_id=5, node_id=1, addresses=dict)
+        node = attrs.evolve(node, access=users, users=SimpleNamespace(users=users))
+        self.service = snapshot.SnapshotService(node, self.clock)
+        self.logged = self.enterContext(capturedLogs())
+
+    def apply(self, *commands: Any) -> None:
+        for command in commands:
+            self.driver.submit("kv", encode_command(command))
+
+    def read(self, stream: Stream) -> Restored:
+        stream.is_full = False
+        stream.receiver.ready()
+        self.clock.advance(0)
+        self.assertEqual((stream.ends, self.clock.getDelayedCalls()), ([None], []))
+        data = b"".join(response.blob for response in stream.sent)
+        self.assertEqual(len(stream.sent[0].blob) + stream.sent[0].remaining_bytes + 32, len(data))
+        return restored(data)
+
+    def test_writes_during_the_transfer_are_not_included(self) -> None:
+        self.apply(GrantLease(5, 60), PutOp(b"a", b"old", 0), PutOp(b"b", b"leased", 5))
+        revision, stream = self.driver.kv.store.revision, Stream(self.service, OPEN)
+        self.apply(PutOp(b"a", b"new", 0), RevokeLease(5), GrantLease(6, 60), PutOp(b"c", b"", 6))
+        found = self.read(stream)
+        self.assertEqual([(each.value, each.lease) for each in found.keys], [(b"old", 0), (b"leased", 5)])
+        self.assertEqual((found.store.revision, found.store.leases.now), (revision, {"5": 60}))
+
+    def test_only_an_administrator_receives_users_and_the_log_says_what_is_omitted(self) -> None:
+        for name, users in (("admin", ["admin", "reader"]), ("reader", ["admin"])):
+            found = self.read(Stream(self.service, AuthContext(Trust.NAMED, name)))
+            self.assertEqual(sorted(found.users.users), users)
+            self.assertIn("passwords, tokens", formatEvent(self.logged[-1]))
+            self.assertEqual("users and roles" in formatEvent(self.logged[-1]), name == "reader")
+
+    def test_node_without_a_quorum_sends_its_data_and_warns(self) -> None:
+        self.apply(PutOp(b"a", b"", 0))
+        self.driver.failure = NoQuorum("alone")
+        self.assertEqual(len(self.read(Stream(self.service, OPEN)).keys), 1)
+        self.assertIn("may be stale", formatEvent(self.logged[-1]))
+
+    def test_transfers_are_limited_and_stalled_ones_are_cancelled(self) -> None:
+        streams = [Stream(self.service, OPEN) for _ in range(snapshot.TRANSFERS_MAX)]
+        self.assertRaises(CallError, Stream, self.service, OPEN)
+        self.clock.advance(snapshot.STALL_S)
+        self.assertEqual([stream.ends for stream in streams], [[snapshot.STALLED]] * len(streams))
+        self.read(Stream(self.service, OPEN))

@@ -1,0 +1,169 @@
+"""Tests of ``vbcast restore``, ``verify`` and ``kv import`` with the files of etcd and Consul."""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+from typing import Any
+
+import attrs
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.api.etcd.dbfile.samples import database, lease, put, recorded, restored, sealed
+from tests.cli.test_backup import BackupCase
+from txvbcast.api.etcd.dbfile import buckets
+from txvbcast.cli.init_files import write_cluster
+from txvbcast.cli.input_files import peek, seekable
+from txvbcast.cli.kv import json_stream
+from txvbcast.config.file import load
+from txvbcast.errors import StoreError
+
+VALUES = {"a/ü": b"5432", "b": b"\xff\0", "c": b""}
+SNAPSHOT = sealed(
+    database(
+        {
+            buckets.KEYS: [put(2 + n, key.encode(), value) for n, (key, value) in enumerate(VALUES.items())],
+            buckets.LEASES: [lease(5, 60)],
+        }
+    )
+)
+
+
+def b64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+KVS = [
+    {"key": b64(key.encode()), "create_revision": 2, "mod_revision": 2, "version": 1}
+    | ({"value": b64(value)} if value else {})
+    for key, value in VALUES.items()
+]
+RESPONSE = {"header": {"cluster_id": 1 << 63, "revision": 3}, "kvs": KVS, "count": 3}
+CONSUL = [{"key": key, "flags": 0, "value": b64(value)} for key, value in VALUES.items()]
+
+
+def lines(items: list[Any], **options: Any) -> bytes:
+    return "".join(json.dumps(item, **options) + "\n" for item in items).encode()
+
+
+class RestoreTests(BackupCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.new = self.folder / "new"
+        (path,) = write_cluster(self.new, 1, ["127.0.0.1"], 8400, "new", insecure=True)
+        self.config = load(path)
+
+    async def test_restore_and_verify_report_what_is_carried_over(self) -> None:
+        path = self.file(SNAPSHOT)
+        report = {"format": "etcd", "revision": 4, "keys": 3, "leases": 1, "users": 0, "roles": 0, "warnings": []}
+        self.assertEqual(await self.to_json("verify", path), {"path": path, **report})
+        text = await self.text("restore", "-", str(self.new), stdin=SNAPSHOT)
+        self.assertIn("etcd snapshot at revision 4 (keys: 3, leases: 1, users: 0, roles: 0).\nNot carried over: ", text)
+        self.assertEqual((await self.to_json("verify", str(self.config.data_dir)))["state_seq"], 1)
+
+    async def test_bad_file_is_rejected_and_nothing_is_written(self) -> None:
+        def contents() -> dict[Any, bytes | None]:
+            return {path: path.read_bytes() if path.is_file() else None for path in self.new.rglob("*")}
+
+        before = contents()
+        for data, reason in (
+            (SNAPSHOT[:2000], "truncated: it has 2000 of"),
+            (SNAPSHOT[:-32], "--skip-hash-check"),
+            (SNAPSHOT.replace(b"5432", b"5433"), "SHA-256 does not match"),
+        ):
+            await self.fails(1, "restore", self.file(data), str(self.new), says=reason)
+            await self.fails(1, "verify", self.file(data), says=reason)
+            self.assertEqual(contents(), before)
+        await self.text("restore", self.file(SNAPSHOT[:-32]), str(self.new), "--skip-hash-check")
+
+    def test_limits_of_the_new_cluster_are_checked(self) -> None:
+        config = self.config
+        protocol = attrs.evolve(config.protocol, limits=attrs.evolve(config.protocol.limits, payload=5))
+        small = attrs.evolve(config, protocol=protocol, kv=attrs.evolve(config.kv, quota_bytes=5))
+        payload, quota = restored(SNAPSHOT, small).report["warnings"]
+        self.assertIn("limits.payload", payload)
+        self.assertIn("exceeds kv.quota", quota)
+        error = self.assertRaises(StoreError, restored, SNAPSHOT, attrs.evolve(config, resource_managers=()))
+        self.assertIn("has no key-value store", str(error))
+
+
+class ImportTests(BackupCase):
+    def held(self) -> dict[str, bytes]:
+        return {key: value for key, value, _ in self.node.kv.items()}
+
+    async def test_every_form_of_export_gives_the_same_keys(self) -> None:
+        from_api = [{"Key": each["key"], "Flags": 0, "Value": each["value"] or None} for each in CONSUL]
+        for content, *options in (
+            (lines([RESPONSE]),),
+            (lines([RESPONSE], indent=2, sort_keys=True).decode().encode("utf-16"),),
+            (lines([{**RESPONSE, "kvs": KVS[:1]}, {"header": {}}, {**RESPONSE, "kvs": KVS[1:]}]),),
+            (lines(KVS),),
+            (lines(KVS, indent=2),),
+            (lines([CONSUL], indent="\t"),),
+            (lines(CONSUL),),
+            (lines([from_api]),),
+            (lines([{"key": each["key"], "value": each.get("value")} for each in KVS]), "--format=etcd"),
+            (SNAPSHOT,),
+        ):
+            self.node.kv.restore_rows({}, 0)
+            self.assertEqual(await self.text("kv", "import", "-", *options, stdin=content), "keys set: 3\n")
+            self.assertEqual(self.held(), VALUES, content)
+
+    async def test_own_format_stays_text(self) -> None:
+        await self.text("kv", "import", "-", stdin=lines([{"key": "YQ==", "value": "YQ==", "version": 1, "flags": 0}]))
+        await self.text("kv", "import", "-", "--format=vbcast", stdin=lines([{"key": "b", "value": "b", "flags": 0}]))
+        self.assertEqual(self.held(), {"YQ==": b"YQ==", "b": b"b"})
+
+    async def test_dropped_leases_and_flags_and_a_partial_range_are_reported(self) -> None:
+        content = lines([{**RESPONSE, "kvs": [{**KVS[0], "lease": 7}], "more": True}, [{**CONSUL[1], "flags": 4}]])
+        code, _, err = await self.run_here("kv", "import", "-", stdin=content)
+        self.assertEqual(code, 0)
+        for warning in ("never expire: 1", "flags were dropped: 1", "without --limit"):
+            self.assertIn(warning, err)
+
+    async def test_bad_file_is_rejected_and_nothing_is_written(self) -> None:
+        for content, reason in (
+            (lines([RESPONSE])[:-3], "line 1: the file is truncated"),
+            (lines([CONSUL], indent=1)[:-2], "line 17: the file is truncated"),
+            (lines([CONSUL], indent=1).replace(b'"b",', b'"b"'), "line 9: invalid JSON"),
+            (lines([[CONSUL[0], {**CONSUL[1], "value": "text!"}]]), 'entry 2: "value" is not base64'),
+            (lines([KVS[0], {**KVS[1], "key": "/w=="}]), "'vbcast restore'"),
+            (recorded("txvbcast-0.1.db")[:-1], "may be truncated"),
+            (self.data, "use 'vbcast restore'"),
+        ):
+            await self.fails(2, "kv", "import", "-", stdin=content, says=reason)
+        self.assertEqual(self.node.asked, [])
+
+
+class JsonStreamTests(SynchronousTestCase):
+    ITEMS = [{"key": 'é"\U0001f600' * 30, "n": -1.5e10, "flag": True}, 1234567, None, [[]]]
+
+    def entries(self, text: str) -> list[Any]:
+        return list(json_stream.JsonStream(io.StringIO(text)).entries())
+
+    def test_result_does_not_depend_on_where_chunks_end(self) -> None:
+        text = json.dumps({"header": {}, "kvs": self.ITEMS, "count": 4}) + json.dumps(self.ITEMS, indent=1) + "[] 123"
+        for size in range(1, 200):
+            self.patch(json_stream, "_CHUNK_CHARS", size)
+            self.assertEqual(self.entries(text), [*self.ITEMS, *self.ITEMS, 123])
+
+    def test_every_truncation_is_rejected(self) -> None:
+        text = json.dumps({"header": {}, "kvs": self.ITEMS, "count": 4})
+        for size in range(1, len(text)):
+            self.assertRaises(ValueError, self.entries, text[:size])
+
+    def test_document_may_exceed_the_limit_for_an_entry(self) -> None:
+        self.patch(json_stream, "_CHUNK_CHARS", 10)
+        self.patch(json_stream, "ENTRY_CHARS_MAX", 100)
+        self.assertEqual(len(self.entries(json.dumps(["x" * 20] * 100))), 100)
+        self.assertIn("longer than", str(self.assertRaises(ValueError, self.entries, json.dumps(["x" * 1000]))))
+
+
+class PipeTests(SynchronousTestCase):
+    def test_peeked_pipe_is_copied_whole(self) -> None:
+        pipe = type("Pipe", (io.BytesIO,), {"seekable": lambda self: False})(SNAPSHOT * 10)
+        head, file = peek(pipe, 32)
+        with seekable(file) as copy:
+            copy.seek(0)
+            self.assertEqual((head, copy.read()), (SNAPSHOT[:32], SNAPSHOT * 10))
