@@ -14,7 +14,17 @@ from pathlib import Path
 from typing import Any, Final
 
 #: The fuzz targets. Each is a module of this package, and has a folder of the same name in :data:`CORPUS`.
-TARGETS: Final = ("frames", "strangers", "client_frames", "http2", "entrances", "logins", "datagrams", "config")
+TARGETS: Final = (
+    "etcd_snapshots",
+    "frames",
+    "strangers",
+    "client_frames",
+    "http2",
+    "entrances",
+    "logins",
+    "datagrams",
+    "config",
+)
 
 CORPUS: Final = Path(__file__).parent / "corpus"
 

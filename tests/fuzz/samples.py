@@ -15,7 +15,7 @@ import msgspec
 
 from tests.api.grpc import in_memory_port
 from tests.config.test_file import FULL, LEAST, REFUSED
-from tests.fuzz import CORPUS, bodies, entrances, frames, http2, logins, strangers
+from tests.fuzz import CORPUS, bodies, entrances, etcd_snapshots, frames, http2, logins, strangers
 from tests.wire import samples as wire_samples
 from tests.wire.samples import CLUSTER_ID, enveloped, framed
 from txvbcast.api.etcd.proto.messages import WatchCreateRequest, WatchRequest
@@ -461,4 +461,5 @@ _MAKERS: Final = {
     "logins": (_good_logins, _bad_logins),
     "datagrams": (_good_datagrams, _bad_datagrams),
     "config": (_good_files, _bad_files),
+    "etcd_snapshots": (etcd_snapshots.good, etcd_snapshots.bad),
 }

@@ -6,17 +6,20 @@ import json
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 import click
 
+from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
 from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.backup_from_etcd import EtcdImport
 from txvbcast.cli.backup_source import choose_source
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import STREAM_SILENCE_S
+from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command, printable
 from txvbcast.config import Config
 from txvbcast.config.file import load
@@ -70,9 +73,13 @@ def backup(session: CommandSession, file: str) -> None:
 @click.argument("file", metavar="FILE", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 @click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--node", "node_id", metavar="ID", type=NODE_ID, help="Node to restore to. Default: the lowest id.")
+@click.option("--skip-hash-check", is_flag=True, help="Accept an etcd database without a valid SHA-256 at its end.")
 @json_command
-def restore(file: str, directory: Path, node_id: int | None, as_json: bool) -> None:
+def restore(file: str, directory: Path, node_id: int | None, skip_hash_check: bool, as_json: bool) -> None:
     """Restore the backup in FILE, or on stdin (-), into a new cluster.
+
+    FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
+    restored, and the output says what could not be carried over.
 
     DIR is the directory that vbcast init wrote for the new cluster. The cluster can have any number of nodes, but none
     may have been started. The backup is written to one node's data directory. Then start all nodes: once all are up,
@@ -84,14 +91,15 @@ def restore(file: str, directory: Path, node_id: int | None, as_json: bool) -> N
     """
     config = _config(directory, node_id)
     try:
-        with _opened(file) as opened:
-            header = restore_to(_chunks(opened), config)
+        with _read_backup(file, config, not skip_hash_check) as (chunks, from_etcd):
+            header = restore_to(chunks, config)
     except StoreError as error:
         raise _refused(f"cannot restore {file}: {error}") from error
+    details, text = _describe(header, from_etcd, end=".")
     if as_json:
-        click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **_details(header)}))
+        click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **details}))
         return
-    click.echo(printable(f"Restored to {config.data_dir}: {_as_of(header)}.") + _warning(header))
+    click.echo(f"Restored to {printable(str(config.data_dir))}: {text}")
     click.echo(f"Start all nodes of the new cluster ({len(config.members)} in total). It resumes once all are up.")
 
 
@@ -99,7 +107,7 @@ def restore(file: str, directory: Path, node_id: int | None, as_json: bool) -> N
 @click.argument("path", metavar="PATH", type=click.Path(exists=True, path_type=Path))
 @json_command
 def verify(path: Path, as_json: bool) -> None:
-    """Check every byte of a backup or of a node's data directory. The node may be running.
+    """Check every byte of a backup, an etcd snapshot or a node's data directory. The node may be running.
 
     If there is corruption, the command reports the first corrupt position and exits with 1. Nothing is modified.
     """
@@ -119,9 +127,8 @@ def _verify_directory(path: Path) -> tuple[dict[str, Any], str]:
 
 
 def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
-    with _opened(str(path)) as file:
-        header = _check(_chunks(file))
-    return _details(header), printable(_as_of(header)) + _warning(header)
+    with _read_backup(str(path)) as (chunks, from_etcd):
+        return _describe(_check(chunks), from_etcd)
 
 
 # --- helpers ---------------------------------------------------------------------------------------
@@ -155,6 +162,33 @@ def _check(chunks: Iterable[bytes]) -> BackupHeader:
     for _ in contents:
         pass
     return header
+
+
+@contextmanager
+def _read_backup(
+    name: str, config: Config | None = None, checks_hash: bool = True
+) -> Iterator[tuple[Iterator[bytes], EtcdImport | None]]:
+    """Provide the chunks of the backup in a file. If the file is an etcd snapshot, also provide its conversion.
+
+    :param config: the node that the backup is for, if any.
+    """
+    with ExitStack() as stack:
+        from_etcd = None
+        try:
+            head, file = peek(stack.enter_context(_opened(name)), HEAD_BYTES)
+            if is_snapshot(head):
+                snapshot = stack.enter_context(open_snapshot(stack.enter_context(seekable(file)), checks_hash))
+                from_etcd = EtcdImport(snapshot, config)
+        except OSError as error:
+            raise StoreError(f"cannot read the backup: {error.strerror}") from error
+        yield _chunks(file) if from_etcd is None else from_etcd.backup(), from_etcd
+
+
+def _describe(header: BackupHeader, from_etcd: EtcdImport | None, end: str = "") -> tuple[dict[str, Any], str]:
+    """Describe what :func:`_read_backup` has read, as JSON and as text."""
+    if from_etcd is None:
+        return _details(header), printable(_as_of(header)) + end + _warning(header)
+    return from_etcd.to_json(), "\n".join(map(printable, from_etcd.describe()))
 
 
 def _opened(file: str) -> Any:

@@ -94,6 +94,10 @@ class KvReader:
         """Return the IDs of all leases."""
         return tuple(self._kv.store.held)
 
+    def lease_ttls(self) -> Iterator[tuple[int, int]]:
+        """Return the ID and the TTL in seconds of each lease. Later writes do not affect the result."""
+        return ((int(lease), ttl_s) for lease, ttl_s in self._kv.store.leases.all_rows())
+
     def lease_keys(self, lease: int) -> Collection[str]:
         """Return the names of the keys that are attached to a lease."""
         return self._kv.keys_of(lease)

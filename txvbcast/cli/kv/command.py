@@ -12,8 +12,7 @@ import click
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import GRACE_S, ApiResponse
-from txvbcast.cli.kv.bulk_writer import KeyWriter
-from txvbcast.cli.kv.jsonl import listed, read_key_lines
+from txvbcast.cli.kv.jsonl import listed
 from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
 from txvbcast.cli.kv.txn import txn
@@ -164,23 +163,35 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
 @kv.command(name="import")
 @click.argument("file")
 @click.option("--if-absent", is_flag=True, help="Skip keys that already exist.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["vbcast", "etcd", "consul"]),
+    help="Format of the JSON entries. Default: recognized by their fields.",
+)
 @timeout_option
 @node_command
-def import_keys(session: CommandSession, file: str, if_absent: bool, timeout: float) -> None:
-    """Import keys from FILE, or from stdin (-), in the format of vbcast kv export.
+def import_keys(session: CommandSession, file: str, if_absent: bool, form: str | None, timeout: float) -> None:
+    """Import keys from FILE, or from stdin (-).
 
-    Each line needs "key", and either "value" or "value_b64". Other fields are ignored, including "version": imported
-    keys get new versions. If a key occurs more than once, its last line wins. Keys that are not in FILE are kept.
+    FILE is the output of vbcast kv export, etcdctl get -w json or consul kv export, whole or with one entry per line,
+    or an etcd snapshot. In the first format, each line needs "key", and either "value" or "value_b64". Imported keys
+    get new versions and have no leases. If a key occurs more than once, its last entry wins. Keys that are not in FILE
+    are kept.
 
-    All lines are validated and held in memory before the first key is set. --timeout applies to each key. If --node
-    lists several nodes and the current one fails, the import continues on another. An import that fails partway reports
-    how many keys were set, and can be run again.
+    All entries are validated and copied to a temporary file before the first key is set. --timeout applies to each key.
+    If --node lists several nodes and the current one fails, the import continues on another. An import that fails
+    partway reports how many keys were set, and can be run again.
     """
-    lines = read_key_lines(file)
-    last = {line.key: line for line in lines}
-    writer = KeyWriter(session.nodes, timeout, if_absent)
-    writer.write(list(last.values()))
-    repeated = len(lines) - len(last)
+    from txvbcast.cli.kv.bulk_writer import KeyWriter
+    from txvbcast.cli.kv.import_file import open_import
+
+    with open_import(file, form) as found:
+        writer = KeyWriter(session.nodes, timeout, if_absent)
+        writer.write(found.largest_first(), found.keys)
+    for warning in found.warnings():
+        click.echo(f"vbcast: warning: {warning}", err=True)
+    repeated = found.repeated
     text = f"keys set: {writer.written}"
     if if_absent:
         text += f"; existing keys skipped: {writer.left_alone}"

@@ -18,6 +18,11 @@ Event: type 1 EventType, kv 2 KeyValue, prev_kv 3 KeyValue
     "authpb": """
 UserAddOptions: no_password 1 bool
 Permission: permType 1 PermissionType, key 2 bytes, range_end 3 bytes
+User: name 1 bytes, password 2 bytes, roles 3 *string, options 4 UserAddOptions
+Role: name 1 bytes, keyPermission 2 *Permission
+""",
+    "leasepb": """
+Lease: ID 1 int64, TTL 2 int64, RemainingTTL 3 int64
 """,
     "etcdserverpb": """
 ResponseHeader: cluster_id 1 uint64, member_id 2 uint64, revision 3 int64, raft_term 4 uint64
