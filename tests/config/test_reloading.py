@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.config import Config, HookConfig, KvConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
+from txvbcast.config import Config, EtcdConfig, HookConfig, KvConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
 from txvbcast.config.file import parse
 from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, with_reloadable
 
@@ -21,7 +21,7 @@ insecure: true
 """
 
 #: The nested settings that are checked field by field, and the attributes that have no YAML key.
-WITHIN = {"protocol": ProtocolConfig, "protocol.limits": LimitsConfig, "log": LogConfig}
+WITHIN = {"protocol": ProtocolConfig, "protocol.limits": LimitsConfig, "log": LogConfig, "etcd": EtcdConfig}
 NOT_IN_THE_FILE = {"file", "protocol.queue"}
 
 
