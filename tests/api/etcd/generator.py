@@ -29,7 +29,10 @@ _CALLS: Final[Sequence[tuple[str, Body]]] = (
     ("maintenance/defragment", {}),
     ("election/leader", {"name": b"nobody"}),
     ("election/proclaim", {"value": b"1"}),
+    ("election/proclaim", {"leader": {"lease": UNKNOWN_LEASE}}),
+    ("election/resign", {"leader": {"lease": UNKNOWN_LEASE}}),
     ("lock/unlock", {"key": b"nothing"}),
+    ("lock/unlock", {}),
 )
 
 #: Unusual but valid range request bodies, and invalid ones whose error text depends on the JSON library.

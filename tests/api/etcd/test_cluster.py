@@ -67,6 +67,10 @@ class ClusterTests(ServicesCase):
 class HealthTests(ServicesCase):
     """The gRPC health service."""
 
+    def setUp(self) -> None:
+        super().setUp()
+        self.driver.replica.own = SimpleNamespace(state="normal")
+
     def statuses(self, stream: int) -> list[int]:
         """Let the node poll once, and return the statuses that have arrived since the last call."""
         self.side.clock.advance(POLL_INTERVAL_S)
@@ -76,6 +80,12 @@ class HealthTests(ServicesCase):
         self.assertEqual(self.ask(CHECK).status, ServingStatus.SERVING)
         self.driver.replica.master = 0
         self.assertEqual(self.ask(CHECK).status, ServingStatus.NOT_SERVING)
+
+    def test_absence_fails_a_check_but_does_not_turn_a_watching_client_away(self) -> None:
+        stream = self.client.call(WATCH, HealthCheckRequest())
+        self.driver.replica.own.state = "inactive"
+        self.assertEqual(self.ask(CHECK).status, ServingStatus.NOT_SERVING)
+        self.assertEqual(self.statuses(stream), [ServingStatus.SERVING])
 
     def test_unknown_service_fails_a_check_but_not_a_watch(self) -> None:
         self.assertEqual(self.ask(CHECK, service="other"), (5, "unknown service"))

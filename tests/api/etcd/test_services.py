@@ -77,10 +77,10 @@ class MasterTests(ServicesCase):
         ):
             self.driver.failure = error
             self.assertEqual(self.ask(in_memory_port.PUT, key=b"a"), wanted)
-        for path, code in ((in_memory_port.RANGE, 14), (LEADER, 2)):
+        for path in (in_memory_port.RANGE, LEADER, LOCK):
             self.driver.failure = NoQuorum("no master")
             request = {"key": b"a"} if path == in_memory_port.RANGE else {"name": b"a"}
-            self.assertEqual(self.ask(path, **request), (code, "etcdserver: request timed out"))
+            self.assertEqual(self.ask(path, **request), (14, "etcdserver: request timed out"))
 
     def test_lagging_node_responds_after_applying_its_forwarded_write(self) -> None:
         """During a node's absence, other nodes submit its clients' writes."""

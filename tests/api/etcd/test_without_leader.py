@@ -35,6 +35,8 @@ CALLS: Final = (
     ("lease/timetolive", {"ID": "5"}),
     ("lease/leases", {}),
     ("maintenance/transfer-leadership", {"targetID": "5"}),
+    ("maintenance/alarm", {}),
+    ("cluster/member/list", {"linearizable": True}),
     ("lock/lock", {"name": "YQ=="}),
     ("lock/unlock", KEY),
     ("election/campaign", {"name": "YQ=="}),
@@ -42,6 +44,13 @@ CALLS: Final = (
     ("election/resign", LEADER),
     ("election/proclaim", LEADER),
 )
+#: etcd reports a timeout with one of three codes, depending on the call and the release. txvbcast always uses the one
+#: on which clients try another node.
+TIMEOUT_MESSAGES: Final = ("context deadline exceeded", "etcdserver: request timed out")
+TIMED_OUT: Final = {
+    "json": (503, {"code": 14, "message": "etcdserver: request timed out"}),
+    "grpc": ("UNAVAILABLE", {"message": "etcdserver: request timed out"}),
+}
 
 
 def response_to(address: str, way: str, path: str, body: Mapping[str, Any]) -> tuple[Any, Any]:
@@ -71,4 +80,5 @@ class WithoutLeaderTests(unittest.SynchronousTestCase):
             ]
             for way, call, responses in futures:
                 one, other = (each.result() for each in responses)
-                self.assertEqual(one, other, (way, call))
+                expected = TIMED_OUT[way] if one[1].get("message") in TIMEOUT_MESSAGES else one
+                self.assertEqual(other, expected, (way, call))

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from txvbcast.api.etcd.backend import Backend
+from txvbcast.api.etcd.health import why_not_ready
 from txvbcast.api.etcd.proto.enums import ServingStatus
 from txvbcast.api.etcd.proto.messages import HealthCheckResponse
 from txvbcast.api.etcd.proto.services import streaming, unary
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.clock import Clock, Timer
 
@@ -40,10 +42,10 @@ class HealthService:
         )
 
     def check(self, request: Any, caller: CallInfo) -> Any:
-        """Report whether the node is ready, as ``/health`` does."""
+        """Report SERVING if the node has a master and is not absent."""
         if request.service:
             raise UNKNOWN_SERVICE
-        return HealthCheckResponse(status=_status(bool(self._node.driver.replica.master)))
+        return HealthCheckResponse(status=_status(not why_not_ready(self._node.driver.replica)))
 
     @property
     def watched_status(self) -> ServingStatus:
@@ -81,6 +83,7 @@ class HealthWatch:
         self._stream = stream
         self._is_known = False  # whether the client asked for the empty service name
         self._sent: ServingStatus | None = None
+        stream.on_drain = self._drain
 
     def received(self, message: Any) -> None:
         """Start watching the service that the request names."""
@@ -94,6 +97,10 @@ class HealthWatch:
         if status is not self._sent and not self._stream.is_full:
             self._sent = status
             self._stream.send(HealthCheckResponse(status=status))
+
+    def _drain(self) -> None:
+        self._stream.send(HealthCheckResponse(status=ServingStatus.NOT_SERVING))
+        self._stream.end(STOPPED)
 
     def half_closed(self) -> None:
         """Keep the stream open after the client has finished sending, because it still reads responses."""

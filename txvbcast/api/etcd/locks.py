@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from txvbcast.api.etcd.backend import Backend
+from txvbcast.api.etcd.backend import TIMED_OUT, Backend
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.permissions import denial, queue_range
 from txvbcast.api.etcd.proto.messages import (
@@ -23,6 +23,7 @@ from txvbcast.api.etcd.proto.messages import (
     UnlockResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
+from txvbcast.api.etcd.validation import NO_KEY
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
@@ -50,6 +51,7 @@ IMPLICIT_LEASE_S: Final = 60
 NO_LEADER: Final = CallError(Code.UNKNOWN, "election: no leader")
 NOT_LEADER: Final = CallError(Code.UNKNOWN, "election: not leader")
 MISSING_LEADER: Final = CallError(Code.UNKNOWN, '"leader" field must be provided')
+MISSING_KEY: Final = CallError(Code.UNKNOWN, NO_KEY.message)
 LEASE_LOST: Final = CallError(Code.UNKNOWN, "etcdserver: session is expired")
 
 
@@ -89,6 +91,8 @@ class LockService:
 
     async def unlock(self, request: Any, caller: CallInfo) -> Any:
         """Release a lock by deleting its key."""
+        if not request.key:
+            raise MISSING_KEY
         result = await self._submit(DeleteRangeOp(request.key, request.key + b"\0"))
         return UnlockResponse(header=self._node.header(result.revision))
 
@@ -100,9 +104,7 @@ class LockService:
 
     async def proclaim(self, request: Any, caller: CallInfo) -> Any:
         """Update the leader's value without a new election."""
-        if not request.HasField("leader"):
-            raise MISSING_LEADER
-        leader = request.leader
+        leader = _leader_key(request)
         lease = leader.lease or await self._implicit_lease()
         step = PutOp(leader.key, request.value, lease)
         result = await self._submit(_if_created(leader.key, leader.rev, step))
@@ -113,9 +115,7 @@ class LockService:
 
     async def resign(self, request: Any, caller: CallInfo) -> Any:
         """Give up leadership, so that the next candidate takes over."""
-        if not request.HasField("leader"):
-            raise MISSING_LEADER
-        leader = request.leader
+        leader = _leader_key(request)
         step = DeleteRangeOp(leader.key, leader.key + b"\0")
         result = await self._submit(_if_created(leader.key, leader.rev, step))
         return ResignResponse(header=self._node.header(result.revision))
@@ -211,11 +211,23 @@ def _failing_as_client() -> Iterator[None]:
     """Change the status code of any CallError raised in the block to UNKNOWN.
 
     This matches etcd, whose lock and election services call the KV service as a client and lose its status codes.
+    A timeout remains UNAVAILABLE, so that clients try another node.
     """
     try:
         yield
     except CallError as error:
+        if error is TIMED_OUT:
+            raise
         raise CallError(Code.UNKNOWN, error.message) from error
+
+
+def _leader_key(request: Any) -> Any:
+    """Return the ``LeaderKey`` of a Proclaim or Resign request, or raise :class:`CallError` if it has none."""
+    if not request.HasField("leader"):
+        raise MISSING_LEADER
+    if not request.leader.key:
+        raise MISSING_KEY
+    return request.leader
 
 
 def _if_created(key: bytes, revision: int, step: PutOp | DeleteRangeOp) -> TxnCommand:
