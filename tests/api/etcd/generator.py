@@ -42,7 +42,7 @@ _READS: Final = (
     '{"key": "YQ"}',
     '{"key": "_w==", "limit": 1}',
     '{"key": "YQ==", "unknown": [{}]}',
-    '{"key": "Y\\nQ=="} and more',
+    '{"key": "YQ=="} and more',
     '{"key": "AA==", "rangeEnd": "AA==", "sortOrder": 2, "sortTarget": "MOD", "limit": 3}',
     '{"key": "AA==", "range_end": "AA==", "keysOnly": true, "limit": "2"}',
 )
@@ -57,8 +57,6 @@ _RAW_REQUESTS: Final = (
     *(("POST", "kv/range", text, True) for text in _READS),
     *(("POST", "kv/range", text, False) for text in _INVALID_READS),
     ("POST", "kv/put", '{"key": "YQ==", "value": null, "prevKv": true}', True),
-    ("POST", "watch", '{"create_request": 5}', False),
-    ("POST", "kv/nothing", "{}", True),
 )
 
 

@@ -12,7 +12,14 @@ from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
 from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.drain import fingerprint
-from txvbcast.api.etcd.proto.messages import CompactionRequest, DeleteRangeRequest, LeaderRequest, WatchRequest
+from txvbcast.api.etcd.proto.enums import ServingStatus
+from txvbcast.api.etcd.proto.messages import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    HealthCheckRequest,
+    LeaderRequest,
+    WatchRequest,
+)
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import frames
 
@@ -185,6 +192,14 @@ class StreamTests(SynchronousTestCase):
         self.drain()
         self.assertEqual([self.client.status(stream) for stream in streams], [STOPPED] * 3)
         self.assertTrue(self.side.transport.ended)
+
+    def test_health_watch_reports_not_serving_and_ends(self) -> None:
+        path = "/grpc.health.v1.Health/Watch"
+        stream = self.client.call(path, HealthCheckRequest())
+        self.drain()
+        self.assertEqual(self.client.status(stream), STOPPED)
+        statuses = [each.status for each in self.client.take_responses(path, stream)]
+        self.assertEqual(statuses, [ServingStatus.SERVING, ServingStatus.NOT_SERVING])
 
     def test_stream_that_crosses_the_goaway_ends_too(self) -> None:
         self.client.reads = False
