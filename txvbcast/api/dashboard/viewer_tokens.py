@@ -14,8 +14,8 @@ from typing import Any
 import attrs
 
 from txvbcast.config.addresses import parse_address
-from txvbcast.security import sessions
 from txvbcast.security.access import AuthContext, Trust, Unauthenticated
+from txvbcast.security.sessions import Sessions
 
 
 def _no_others() -> Mapping[int, tuple[str, str]]:
@@ -44,7 +44,7 @@ class ViewerTokens:
             {
                 "node_id": node_id,
                 "address": address,
-                "pass": sessions.begin(auth.user, key.encode(), self.wall_s()) if key else "",
+                "pass": self._signed_with(key).begin(auth.user) if key else "",
             }
             for node_id, (address, key) in self.others().items()
             if address
@@ -56,10 +56,14 @@ class ViewerTokens:
         :param auth: the caller's identity without the token.
         :raises Unauthenticated: if the token is invalid or has expired.
         """
-        user = sessions.owner(token, lambda name: self.own_key.encode(), self.wall_s())
+        user = self._signed_with(self.own_key).use(token)
         if user is None:
             raise Unauthenticated("the viewer token is invalid for this node or has expired; reload the dashboard")
         return AuthContext(Trust.NAMED, user) if user and not auth.has_all_permissions else auth
+
+    def _signed_with(self, key: str) -> Sessions:
+        """Return a signer that is used only once, so that using a token does not extend its lifetime."""
+        return Sessions(lambda name: key.encode(), self.wall_s)
 
     def sources(self) -> str:
         """Return the other nodes' addresses for the Content-Security-Policy header.
