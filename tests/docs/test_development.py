@@ -73,7 +73,8 @@ class OpeningExampleTests(unittest.TestCase):
     @extended
     def test_etcdctl_example_succeeds_and_members_have_https_urls(self) -> None:
         path = path_with("etcdctl")
-        lines, *_ = blocks((DOCS / "development/etcd-compatibility.md").read_text())
+        lines, *others = blocks((DOCS / "development/etcd-compatibility.md").read_text())
+        lines += next(block for block in others if "--user" in block)
         cluster = self.start()
         addresses = [load(node.config).listen.etcd for node in cluster.nodes.values()]
         script = lines.replace("127.0.0.1:8413", str(addresses[0])) + "etcdctl member list --write-out=json\n"
@@ -81,6 +82,7 @@ class OpeningExampleTests(unittest.TestCase):
         self.assertTrue(output.startswith("OK\ngreeting\nhello\n"), output)
         members = json.loads(output.splitlines()[-1])["members"]
         self.assertEqual([member["clientURLs"] for member in members], [[f"https://{each}"] for each in addresses])
+        self.assertEqual({url.partition(":")[0] for member in members for url in member["peerURLs"]}, {"https"})
 
 
 class EmbeddingTests(ClusterCase):

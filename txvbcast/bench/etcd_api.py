@@ -115,7 +115,7 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
     group measures the time from a put until every watcher is notified. The held group measures the extra memory and CPU
     time that a node needs for many watches, renewed leases or idle leases.
 
-    The exit code is 1 if a target is missed. Ratios require etcd (Debian's package etcd-server).
+    The exit code is 1 if a target is missed. Ratios require etcd (see scripts/get-tools).
     """
     wanted = Sizes(**sizes)
     if wanted.keys * (wanted.key_bytes + wanted.payload_bytes) > PREBUILT_BYTES_MAX:
