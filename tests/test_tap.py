@@ -107,7 +107,7 @@ class TwistdTests(unittest.TestCase):
         shutil.rmtree(self.directory / "node1")
         (self.directory / "node1").write_text("")
         _, stderr, status = await self.twistd("vbcast", "--config", "node1.yaml")
-        self.assertIn("StoreError", stderr)
+        self.assertRegex(stderr, r"(?s)vbcast: .*node1.*the node did not start, for the reason above")
         self.assertEqual(status, 1)
         names = sorted(path.name for path in self.directory.iterdir())
         self.assertEqual(names, ["node1", "node1.log", "node1.yaml"])

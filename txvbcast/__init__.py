@@ -4,12 +4,13 @@ from typing import TYPE_CHECKING, Any
 
 from txvbcast.errors import Aborted, Committed, ConfigError, NoQuorum, OutcomeUnknown, Overloaded, Unsafe, VbcastError
 from txvbcast.interfaces import IChangeAdapter, IObserver, IResourceManager, Refused, Tx
+from txvbcast.runtime.version import VERSION
 from txvbcast.wire.messages import Mode
 
 if TYPE_CHECKING:
     from txvbcast.service import Service
 
-__version__ = "0.2.0"
+__version__ = VERSION
 
 __all__ = [
     "Aborted",

@@ -88,6 +88,10 @@ class NodeFenced(VbcastError):
     """
 
 
+class NodeRemoved(NodeFenced):
+    """The node stopped itself because it was removed from the cluster. Restarting it does not help."""
+
+
 class ConfigError(VbcastError):
     """The configuration is invalid.
 
@@ -157,6 +161,7 @@ __all__ = [
     "NoQuorum",
     "NoSpace",
     "NodeFenced",
+    "NodeRemoved",
     "OutcomeUnknown",
     "Overloaded",
     "RemoteProtocolError",

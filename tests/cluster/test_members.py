@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -14,12 +17,15 @@ from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
+from tests.test_tap import TWISTD
 from tests.tiers import extended
+from txvbcast import __version__
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.init_files import PORTS_PER_NODE, write_cluster
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.main import root
 from txvbcast.config import Address
+from txvbcast.daemon import exit_status
 from txvbcast.store.sqlite import inspect
 
 #: Small enough to cause frequent snapshots.
@@ -83,6 +89,7 @@ class MembersCase(unittest.TestCase):
         process = node.process
         cluster.wait(f"the process of node {node.node_id} exits", lambda: process.poll() is not None)
         self.assertIn(f"node {node.node_id} was removed from this cluster", node.log.read_text())
+        self.assertEqual(process.returncode, exit_status.REMOVED)
 
     def keys(self, node: LocalNode) -> dict[str, str]:
         """Return a node's keys and values."""
@@ -118,6 +125,64 @@ class ReplacementTests(MembersCase):
         removed.start()
         self.assert_exits(cluster, removed)
         cluster.wait_settled()
+
+    @extended
+    def test_twistd_reports_that_a_removed_node_was_started_again(self) -> None:
+        cluster = self.start()
+        removed = self.remove(cluster, 2, 1)
+        cluster.wait_settled()
+        command = [sys.executable, "-c", TWISTD, "vbcast", "--config", str(removed.config)]
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        self.assertEqual(ended.returncode, 1)
+        self.assertIn("node 1 was removed from this cluster", ended.stderr)
+
+
+@extended
+class ShortMemberListTests(MembersCase):
+    """Clusters that have grown from one node, so that each file lists only the members up to its own node."""
+
+    def grow(self) -> LocalCluster:
+        cluster = self.start(1)
+        cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
+        for _ in range(2):
+            self.join(cluster, 1)
+            cluster.wait_settled()
+        return cluster
+
+    def listed(self, node: LocalNode, field: str) -> list[Any]:
+        return [member[field] for member in node.api.get("/v1/members").to_json()["members"]]
+
+    def test_cluster_returns_on_new_addresses_and_lists_them_while_members_are_down(self) -> None:
+        cluster = self.grow()
+        cluster.stop_nodes()
+        for node in cluster.nodes.values():
+            text = re.sub(r'(?m)^(  (client|http|etcd): ")127.0.0.1', r"\g<1>0.0.0.0", node.config.read_text())
+            node.config.write_text(text.replace("127.0.0.1", "127.0.0.2"))
+        with cluster[3].config.open("a") as config:
+            config.write("advertise: {etcd: nat.example:2379}\n")
+        cluster.start()
+        cluster.wait_settled()
+        ports = [self.base_port(cluster) + PORTS_PER_NODE * k for k in (1, 2, 3)]
+        moved = [f"127.0.0.2:{port}" for port in ports]
+        cluster.wait("the log has the new addresses", lambda: self.listed(cluster[1], "peer") == moved)
+        self.assertEqual(self.keys(cluster[3])["first"], "1")
+        self.assertEqual(self.listed(cluster[2], "version"), [__version__] * 3)
+        statuses = [node.api.get("/v1/status").to_json() for node in cluster.nodes.values()]
+        self.assertEqual([status["configuration_differs"] for status in statuses], [None] * 3)
+
+        cluster.stop_nodes()
+        cluster[1].start()
+        cluster.wait("node 1 answers", lambda: cluster[1].status() is not None)
+        self.assertEqual(self.listed(cluster[1], "http"), [f"127.0.0.2:{port + 2}" for port in ports])
+        self.assertEqual(self.listed(cluster[1], "etcd")[1:], [f"127.0.0.2:{ports[1] + 3}", "nat.example:2379"])
+
+    def test_first_node_rejoins_after_losing_its_disk_although_it_lists_only_itself(self) -> None:
+        cluster = self.grow()
+        cluster[1].kill()
+        shutil.rmtree(cluster[1].data_dir)
+        cluster[1].start()
+        cluster.wait_settled()
+        self.assertEqual(self.keys(cluster[1])["first"], "1")
 
 
 class TlsOnlyJoinTests(MembersCase):
@@ -234,15 +299,12 @@ class ForceQuorumTests(MembersCase):
         self.assertEqual(inspect(survivor.data_dir), before)
         done = self.vbcast("members", "force-quorum", survivor.config, "--yes")
         self.assertNotEqual(done["cluster_id"], before["cluster_id"])
-        folder = cluster.directory / "next"
-        self.vbcast("cert", "add-nodes", folder / "certs", survivor.config)
-        survivor.config.write_text(survivor.config.read_text().replace(" certs/", " next/certs/"))
         for node in cluster.nodes.values():
             node.start()
         for node_id in (1, 3):  # these continue as the old cluster
             self.addCleanup(cluster.nodes.pop(node_id).stop)
         cluster.wait_settled()
-        self.make_member(cluster, 2, folder).start()
+        self.join(cluster, 2)
         cluster.wait_settled()
         self.assertEqual(self.keys(cluster[4])["first"], "1")
         status = cluster[4].status()

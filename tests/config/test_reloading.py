@@ -22,7 +22,7 @@ insecure: true
 
 #: The nested settings that are checked field by field, and the attributes that have no YAML key.
 WITHIN = {"protocol": ProtocolConfig, "protocol.limits": LimitsConfig, "log": LogConfig, "etcd": EtcdConfig}
-NOT_IN_THE_FILE = {"file", "protocol.queue"}
+NOT_IN_THE_FILE = {"file", "protocol.queue", "protocol.advertised"}
 
 
 class ReloadingTests(unittest.SynchronousTestCase):

@@ -23,6 +23,7 @@ from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (
     LEVEL,
+    Addresses,
     ClaimWhy,
     Doubt,
     Entry,
@@ -57,6 +58,11 @@ def row(node_id: int, disk_id: str, voter: bool, to: Standing, incarnation: int 
     """Return a membership row that includes the member's name and address."""
     line = {"name": f"node{node_id}", "peer": f"127.0.0.1:{8400 + node_id}", "role": Role.MEMBER}
     return MemberRow(node_id, disk_id, voter, to, incarnation, change_id, LEVEL, **line)
+
+
+def advertising(own: MemberRow, *others: MemberRow) -> tuple[MemberRow, ...]:
+    """Return the rows with the addresses that the node under test advertises. Its peers advertise none."""
+    return msgspec.structs.replace(own, advertised=Addresses(peer="127.0.0.1:8401")), *others
 
 
 class DisksCase(unittest.TestCase):
@@ -191,7 +197,7 @@ class BootstrapEntryTests(DisksCase):
         self.link(3, disk_id="disk-3")
         expected = [(1, "new-1", 1), (2, "new-2", 4), (3, "disk-3", 1)]
         rows = [row(node_id, disk_id, True, NORMAL, incarnation) for node_id, disk_id, incarnation in expected]
-        self.assertEqual(list(self.rows().values()), rows)
+        self.assertEqual(tuple(self.rows().values()), advertising(*rows))
 
     def test_later_bootstrap_restores_votes_and_gives_a_copied_disk_a_new_incarnation(self) -> None:
         self.bootstrap()
@@ -328,7 +334,7 @@ class FeatureLevelTests(DisksCase):
         self.link(3, disk_id="new-3", level=LEVEL + 1)
         raised = self.disks.raised_level()
         names = ("disk-1", "disk-2", NO_DISK)
-        rows = tuple(row(k, disk_id, True, NORMAL) for k, disk_id in enumerate(names, 1))
+        rows = advertising(*(row(k, disk_id, True, NORMAL) for k, disk_id in enumerate(names, 1)))
         reason = f"all members support feature level {LEVEL}"
         self.assertEqual(raised, MembersEntry(rows, reason=reason, starts_chain=True))
         self.append(raised)

@@ -102,6 +102,12 @@ class MembersCase(unittest.TestCase):
 
 
 class AdditionTests(MembersCase):
+    def test_request_right_after_the_first_start_waits_for_the_bootstrap(self) -> None:
+        world = World(1, 3)
+        done = world.change_member(2, addition(4))
+        world.run_until(lambda: 4 in world.nodes, 10, "the member is added")
+        self.successResultOf(done)
+
     def test_new_member_catches_up_and_then_gets_its_vote(self) -> None:
         world = self.world()
         self.write(world, 2)

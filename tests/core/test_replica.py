@@ -8,7 +8,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import config, only, stored
 from txvbcast.core.context import TICK, TURN
-from txvbcast.core.effects import Apply, Effect, Persist, ReplyCommitted
+from txvbcast.core.effects import Apply, Effect, Notify, Persist, ReplyCommitted
 from txvbcast.core.inputs import Input, Persisted, Restored, Submitted, TimerFired
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Mode
@@ -49,3 +49,12 @@ class SingleNodeTests(unittest.SynchronousTestCase):
         self.run_through([Submitted(1, Mode.TWO_PHASE, (b"x",), 5.0)])
         voting = self.replica.step(self.now_s, TimerFired(TURN))
         self.assertEqual((only(Persist, voting), len(self.replica.proposals.held)), ([], 1))
+
+
+class StartupTests(unittest.TestCase):
+    def test_slow_startup_is_not_reported_as_a_pause_but_a_later_stall_is(self) -> None:
+        replica = Replica(config(), stored())
+        replica.step(0.0, Restored((), last=True))
+        steps = [replica.step(now_s, TimerFired(TICK)) for now_s in (5.0, 10.0)]
+        paused = [any(isinstance(each, Notify) and "was paused" in each.reason for each in step) for step in steps]
+        self.assertEqual(paused, [False, True])

@@ -174,6 +174,7 @@ class ProcessTests(unittest.TestCase):
         self.assertRegex(
             ended.stderr, r"listen\.http: cannot listen at 127\.0\.0\.1:\d+: .*; stop the process that is using it"
         )
+        self.assertEqual(ended.stderr.count("listen.http: cannot"), 1, "twistd must not repeat a part of the error")
         self.assertFalse((self.directory / "node1.pid").exists())
         self.assertIn("listen.http: cannot listen at", self.log.read_text())
 

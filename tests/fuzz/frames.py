@@ -29,7 +29,7 @@ from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import HEADER_BYTES, PEERS, Family, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
-from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls, StillThere
+from txvbcast.wire.messages import Hello, HelloRefused, Message, PeerAddresses, StartTls, StillThere
 
 _HEADER: Final = struct.Struct("!IBBHI")
 _CHECKED_BYTES: Final = 8
@@ -231,6 +231,9 @@ class RecordingReceiver:
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         return True
 
+    def removed(self, reason: str) -> None:
+        self.superseded(reason)
+
     def superseded(self, reason: str) -> None:
         check_loggable(reason)
 
@@ -281,7 +284,7 @@ class _LinkHarness:
         :param greeted: whether the peer sends a valid Hello first.
         """
         self.logged.clear()  # other code in this process also logs
-        peer = 1 if dialled else 3
+        peer, addresses = 1 if dialled else 3, set(self.links.book.candidates(1))
         receiver = self.links.receiver = RecordingReceiver()
         transport = Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         link = Link(self.links, peer if dialled else None)
@@ -298,17 +301,17 @@ class _LinkHarness:
         link.connectionLost()
         assert not receiver.up
         assert not any(self.links.links().values())
-        self._check_nothing_stays(dialled)
+        self._check_nothing_stays(dialled or set(self.links.book.candidates(1)) != addresses)
 
     def _check_received(
         self, messages: list[Message], failure: str | None, receiver: RecordingReceiver, link: Link
     ) -> None:
-        """Check that the receiver got the messages between Hello and the end of the link, except StillThere."""
+        """Check that the receiver got the messages between Hello and the end, except those of the link itself."""
         hello, rest = messages[0], messages[1:]
         assert isinstance(hello, Hello)
         assert link.peer == hello.node_id
         ending = next((at for at, m in enumerate(rest) if isinstance(m, Hello | HelloRefused | StartTls)), None)
-        assert receiver.got == [m for m in rest[:ending] if not isinstance(m, StillThere)]
+        assert receiver.got == [m for m in rest[:ending] if not isinstance(m, StillThere | PeerAddresses)]
         assert receiver.up == ([link.peer] if ending is None and failure is None else [])
 
     def _check_sent(self, transport: Transport, dialled: bool, link: Link) -> None:
@@ -323,11 +326,12 @@ class _LinkHarness:
             assert transport.ended
             check_loggable(message.reason)
 
-    def _check_nothing_stays(self, dialled: bool) -> None:
+    def _check_nothing_stays(self, dials: bool) -> None:
+        """Check that no timer remains but that for dialling node 1, after its link was lost or its address changed."""
         while self.clock.tcpClients:  # the connect probe after a lost link
             self.clock.tcpClients.pop()[2].clientConnectionFailed(None, Failure(ConnectionRefusedError()))
         waiting = self.clock.getDelayedCalls()
-        assert len(waiting) == (1 if dialled else 0), waiting  # the next attempt to dial
+        assert len(waiting) == (1 if dials else 0), waiting
         for call in waiting:
             call.cancel()
         for line in self.logged:

@@ -113,6 +113,7 @@ class RecordingReceiver:
     :ivar got: the received ``(peer, message)`` pairs, in order.
     :ivar refused: the peers whose addresses refused connections, in order.
     :ivar superseded_by: the reason from each call of :meth:`superseded`.
+    :ivar removed_by: the reason from each call of :meth:`removed`.
     :ivar identities: the latest identity of each peer.
     :ivar own: this node's identity.
     :ivar rejection_reasons: the reasons for rejecting peers, by their feature level.
@@ -125,6 +126,7 @@ class RecordingReceiver:
         self.got: list[tuple[int, Message]] = []
         self.refused: list[int] = []
         self.superseded_by: list[str] = []
+        self.removed_by: list[str] = []
         self.identities: dict[int, Identity] = {}
         self.own = own
         self.rejection_reasons: dict[int, str] = {}
@@ -172,6 +174,10 @@ class RecordingReceiver:
 
     def superseded(self, reason: str) -> None:
         self.superseded_by.append(reason)
+        self._changed()
+
+    def removed(self, reason: str) -> None:
+        self.removed_by.append(reason)
         self._changed()
 
     def of(self, peer: int) -> list[tuple[Any, ...]]:

@@ -32,6 +32,7 @@ from tests.net.samples import (
     reactor,
 )
 from tests.tiers import extended
+from txvbcast import __version__
 from txvbcast.config import HEARTBEAT_PRESETS, Address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import ConfigError, LocalProtocolError
@@ -40,7 +41,18 @@ from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import members_digest
-from txvbcast.wire.messages import Flight, FlightId, Hello, HelloRefused, MemberLine, Message, Mode, Propose, Read
+from txvbcast.wire.messages import (
+    Addresses,
+    Flight,
+    FlightId,
+    Hello,
+    HelloRefused,
+    MemberLine,
+    Message,
+    Mode,
+    Propose,
+    Read,
+)
 
 
 def reads(first: int, count: int) -> list[Message]:
@@ -67,21 +79,6 @@ class RealNetworkTests(NetCase):
             self.assertEqual(network.links(), dict.fromkeys(others, True))
             await self.until(lambda network=network: len(network._links._open) == 2)  # the self-probe has ended
         self.assertEqual([len(nodes[n][0]._links._diallers) for n in (1, 2, 3)], [0, 1, 2])
-
-    async def test_client_addresses_come_from_hello_and_outlive_link(self) -> None:
-        listed = members(3)
-        clients = {1: Address("0.0.0.0", 8411), 2: Address("two.example", 8421), 3: Address("::", 8431)}
-        networks = {}
-        for n, client in clients.items():
-            made = config(n, listed)
-            made = attrs.evolve(made, listen=attrs.evolve(made.listen, client=client))
-            networks[n], _ = await self.network(made)
-        everyone = {1: "127.0.0.1:8411", 2: "two.example:8421", 3: "127.0.0.1:8431"}
-        others = {n: {m: where for m, where in everyone.items() if m != n} for n in everyone}
-        await self.until(lambda: {n: network.client_addresses() for n, network in networks.items()} == others)
-        await networks[2].stop()
-        await self.until(lambda: not networks[1].links()[2])
-        self.assertEqual(networks[1].client_addresses(), others[1])
 
     async def test_messages_arrive_in_order_both_ways(self) -> None:
         listed = members(2)
@@ -347,6 +344,7 @@ class ScriptedPeerTests(NetCase):
         old = {name: getattr(hello(3, listed), name) for name in Hello.__struct_fields__[:11]}
         await self.linked(address, Hello(**old))
         await self.until(lambda: len(notes.link_events) == 2)
+        sent = replace(sent, addresses=Addresses(peer=str(listed[1].peer)), software=__version__)
         self.assertEqual(notes.identities, {2: sent, 3: Identity(1, "disk3", start=0, level=1)})
 
     async def test_connection_without_data_is_not_logged(self) -> None:

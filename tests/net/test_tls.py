@@ -50,6 +50,12 @@ class TlsCase(NetCase):
 class LinkTests(TlsCase, test_links.RealNetworkTests):
     """The link tests, repeated with TLS."""
 
+    async def test_certificates_of_the_original_cluster_link_only_nodes_of_one_generation(self) -> None:
+        listed = members(3)
+        nodes = [await self.network(config(k, listed, generation=7 * (k < 3))) for k in (1, 2, 3)]
+        await self.until(lambda: nodes[0][0].links()[2] and self.log_has("the cluster generation differs"))
+        self.assertEqual(nodes[2][1].link_events, [])
+
     async def test_another_cluster_is_rejected_on_both_sides(self) -> None:
         listed = members(2)
         _, first = await self.network(config(1, listed))
@@ -295,7 +301,7 @@ class CertificateTests(ModesCase):
         _, notes = await self.one(1, listed, TLS)
         notes.removal_notices[2] = "node 2 was removed from the cluster"
         second, removed = await self.one(2, listed, TLS)
-        await self.until(lambda: removed.superseded_by == ["node 2 was removed from the cluster"])
+        await self.until(lambda: removed.removed_by == ["node 2 was removed from the cluster"])
         self.assertEqual((notes.link_events, second.links()), ([], {1: False}))
 
 
@@ -308,15 +314,16 @@ class UnauthenticatedPeerTests(ModesCase):
         _, notes = await self.one(1, listed, TLS, **more)
         return notes, listed
 
-    async def test_version_without_tls_is_logged_but_connect_probe_is_not(self) -> None:
+    async def test_version_without_tls_is_logged_but_connect_probe_or_abandoned_attempt_is_not(self) -> None:
         _, listed = await self.node_1()
         probe = await self.linked(listed[0].peer)
         await self.end(probe)
-        peer = await self.linked(listed[0].peer)
-        self.assertEqual(peer.got, [HelloRefused(DEMAND.format(1), node_id=1, tls=True)])
-        self.assertEqual(self.logged, [])
-        peer.tcp.loseWriteConnection()
-        await self.until(lambda: peer.lost)
+        for _ in range(link_manager.WITHOUT_TLS_MIN):
+            peer = await self.linked(listed[0].peer)
+            self.assertEqual(peer.got, [HelloRefused(DEMAND.format(1), node_id=1, tls=True)])
+            self.assertEqual(self.logged, [])
+            peer.tcp.loseWriteConnection()
+            await self.until(lambda peer=peer: peer.lost)
         self.assertEqual(self.logged, [f"no link with a peer at {LOOPBACK}: {link._LEFT_WITHOUT_TLS}"])
 
     async def test_plaintext_hello_is_rejected(self) -> None:

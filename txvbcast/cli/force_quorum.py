@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-import secrets
 import time
 from pathlib import Path
-from typing import Final
 
 import click
 
-from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.generation import begin_generation
 from txvbcast.cli.session import json_command, printable
 from txvbcast.config import Config
 from txvbcast.config.file import load
@@ -28,8 +26,8 @@ from txvbcast.store.force_quorum import force_quorum as force
 def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
     """Form a new cluster from one surviving node, after a majority has been lost permanently.
 
-    CONFIG is the configuration file of the surviving node, which must be stopped. The node gets a new cluster id, which
-    is also written to CONFIG, and becomes the only member. Then start it, and add nodes with vbcast init --join.
+    CONFIG is the configuration file of the surviving node, which must be stopped. The node becomes the only member of a
+    new generation of the cluster, which is written to CONFIG. Certificates stay valid. Then start it, and add nodes.
 
     Any data that only the lost nodes had is lost, possibly including acknowledged transactions. Choose the node with
     the longest log: vbcast verify DATA_DIR prints a node's last seq. Nodes of the old cluster cannot rejoin the new
@@ -44,26 +42,18 @@ def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
         found = inspect_survivor(node)
         if not yes:
             _describe_only(node, found)
-        if found.cluster_id == node.cluster_id:
-            node = _with_another_id(config, node)
+        if found.cluster_id == node.qualified_cluster_id:
+            node = begin_generation(config)
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         force(node, f"{when}: an operator has begun this cluster with node {node.node_id} alone, as of seq {found.seq}")
     except (ConfigError, StoreError) as error:
         raise _refused(str(error)) from error
+    cluster_id = node.qualified_cluster_id
     if as_json:
-        click.echo(json.dumps({"node_id": node.node_id, "seq": found.seq, "cluster_id": node.cluster_id}))
+        click.echo(json.dumps({"node_id": node.node_id, "seq": found.seq, "cluster_id": cluster_id}))
         return
-    click.echo(f"node {node.node_id} is the only member of cluster {node.cluster_id}, with data up to seq {found.seq}")
-    if node.security is not None:
-        click.echo(_NEEDS_CERTIFICATE.format(config=config.name, name=f"node{node.node_id}"))
+    click.echo(f"node {node.node_id} is the only member of cluster {cluster_id}, with data up to seq {found.seq}")
     click.echo("Start it, then add nodes with: vbcast init DIR --join HOST:PORT")
-
-
-#: A certificate names its cluster, and a cluster's CA does not issue certificates for another cluster.
-_NEEDS_CERTIFICATE: Final = """\
-The node needs a new certificate, because its current one is for the old cluster. Create one in a new directory:
-  vbcast cert add-nodes DIR/certs {config}
-Then point 'security:' in {config} to the new ca.pem, {name}.pem and {name}-key.pem."""
 
 
 def _describe_only(node: Config, found: Survivor) -> None:
@@ -75,23 +65,6 @@ def _describe_only(node: Config, found: Survivor) -> None:
         f"nothing was changed. Node {node.node_id} has data up to seq {found.seq}, in epoch "
         f"{epochs.text(found.epoch)}, and would continue alone; data that only other nodes have would be lost. If "
         "their data directories are readable, compare them with 'vbcast verify DATA_DIR'. To use this node, add --yes"
-    )
-
-
-def _with_another_id(path: Path, node: Config) -> Config:
-    """Replace the cluster id in a configuration file, leaving the rest unchanged. Return the new configuration.
-
-    :raises ConfigError: if the old id does not occur exactly once in the file.
-    """
-    content, another = path.read_bytes(), secrets.token_hex(16)
-    for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
-        old = node.cluster_id.encode(encoding)
-        if content.count(old) == 1:
-            with atomic_write(str(path), keep_mode=True) as file:
-                file.write(content.replace(old, another.encode(encoding)))
-            return load(path)
-    raise ConfigError(
-        f"{path}: set cluster.id to {json.dumps(another)} or another new id by hand, and run this command again"
     )
 
 

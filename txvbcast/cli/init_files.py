@@ -114,6 +114,7 @@ class ClusterSpec:
     :ivar heartbeat: the YAML text of the ``heartbeat`` section.
     :ivar is_new: whether the cluster has yet to be bootstrapped.
     :ivar kv: the limits of the key-value store.
+    :ivar generation: the cluster's generation, which is 0 unless it was restored.
     """
 
     name: str
@@ -123,6 +124,7 @@ class ClusterSpec:
     heartbeat: str = DEFAULT_HEARTBEAT
     is_new: bool = False
     kv: KvConfig = KvConfig(quota_bytes=QUOTA_BYTES)
+    generation: int = 0
 
 
 def write_cluster(
@@ -284,6 +286,7 @@ def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
+        generation=f"  generation: {cluster.generation}\n" if cluster.generation else "",
         permit=_PERMIT_KEY.format(path=f"{node.name}/{PERMIT}") if cluster.is_new and data is None else "",
         data_dir=node.name if data is None else json.dumps(str(data / node.name), ensure_ascii=False),
     )
@@ -314,7 +317,7 @@ _TEMPLATE: Final = """\
 cluster:
   name: {cluster_name}
   id: {cluster_id}
-{permit}
+{generation}{permit}
 node:
   id: {node.number}
   name: {node.name}

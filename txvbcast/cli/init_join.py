@@ -89,7 +89,9 @@ def join(request: JoinRequest) -> Path:
     ]
     lines = sorted([*others, line])
     name, cluster_id = response.field("cluster", str), response.field("cluster_id", str)
-    cluster = ClusterSpec(name, cluster_id, lines, mode, _heartbeat(response), kv=_kv_limits(request.api))
+    generation = response.field("generation", int) if "generation" in response.to_json() else 0
+    kv = _kv_limits(request.api)
+    cluster = ClusterSpec(name, cluster_id, lines, mode, _heartbeat(response), kv=kv, generation=generation)
     certs = CertDirectory(request.directory / CERTS)
     has_ca = mode != "plain" and certs.ca_key.exists()
     if has_ca:

@@ -17,6 +17,7 @@ from txvbcast.config.settings import (
     STATE_BYTES,
     TIMEOUT_INTERVALS,
     Address,
+    AdvertiseConfig,
     Config,
     EtcdConfig,
     HeartbeatConfig,
@@ -40,6 +41,7 @@ from txvbcast.config.settings import (
 __all__ = [
     "ANY_EVENT",
     "Address",
+    "AdvertiseConfig",
     "CHANGE_KINDS",
     "CHANGE_OUTCOMES",
     "CHECK_INTERVAL_S",

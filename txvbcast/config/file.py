@@ -29,6 +29,7 @@ from txvbcast.config import (
     LOG_STREAMS,
     STATE_BYTES,
     TIMEOUT_INTERVALS,
+    AdvertiseConfig,
     Config,
     EtcdConfig,
     HeartbeatConfig,
@@ -168,6 +169,7 @@ _FILE: Final = section(
                 {
                     "name": Key(TEXT, required=True),
                     "id": Key(TEXT, required=True),
+                    "generation": Key(WHOLE),
                     "bootstrap_permit": Key(_path_of("file")),
                 }
             ),
@@ -183,6 +185,7 @@ _FILE: Final = section(
             section({name: Key(_ADDRESS, required=name != "etcd") for name in ("peer", "client", "http", "etcd")}),
             required=True,
         ),
+        "advertise": Key(section({name: Key(_ADDRESS) for name in ("client", "http", "etcd")})),
         "members": Key(
             list_of(
                 section(
@@ -312,10 +315,12 @@ def _build(values: Mapping[str, Any], folder: Path) -> Config:
     listed = {member.id: member.name for member in members}
     return Config(
         cluster_id=cluster["id"],
+        generation=cluster.get("generation", 0),
         cluster_name=cluster["name"],
         node_name=node.get("name", listed.get(node["id"], f"node{node['id']}")),
         vms=node.get("vms", ()),
         listen=ListenConfig(**values["listen"]),
+        advertise=AdvertiseConfig(**values.get("advertise", {})),
         data_dir=folder / values["data_dir"],
         protocol=_protocol(values, node["id"], node.get("witness", False), members),
         insecure=values.get("insecure", False),

@@ -220,6 +220,20 @@ class ListenConfig:
 
 
 @attrs.frozen
+class AdvertiseConfig:
+    """The addresses that member lists give for this node's client-facing ports. None means no address.
+
+    :ivar client: the address of the native client port.
+    :ivar http: the address of the HTTP API and the dashboard.
+    :ivar etcd: the address of the etcd API.
+    """
+
+    client: Address | None = None
+    http: Address | None = None
+    etcd: Address | None = None
+
+
+@attrs.frozen
 class PluginConfig:
     """The name, plugin and options of one resource manager or adapter."""
 
@@ -328,6 +342,7 @@ class ProtocolConfig:
         be the same on every node.
     :ivar witness: whether this node only stores the log and votes. A witness applies nothing and never becomes master.
     :ivar check_interval_s: time between two corruption checks; 0 disables periodic checks.
+    :ivar advertised: a copy of :attr:`Config.advertised`, which the service fills in.
     """
 
     node_id: int
@@ -343,6 +358,7 @@ class ProtocolConfig:
     state_bytes: int = STATE_BYTES
     witness: bool = False
     check_interval_s: float = CHECK_INTERVAL_S
+    advertised: AdvertiseConfig = AdvertiseConfig()
 
 
 @attrs.frozen
@@ -357,6 +373,8 @@ class Config:
     :ivar file: the file that the configuration was read from, or None if it was built in Python.
     :ivar bootstrap_permit: a file that must exist for this node to bootstrap a new cluster, or None if no permit is
         required.
+    :ivar advertise: the addresses to advertise in place of those in ``listen``.
+    :ivar generation: the number that distinguishes a restored cluster from others with the same ID; 0 for the original.
     """
 
     cluster_id: str
@@ -378,6 +396,24 @@ class Config:
     bootstrap_permit: Path | None = None
     kv: KvConfig = KvConfig()
     etcd: EtcdConfig = EtcdConfig()
+    advertise: AdvertiseConfig = AdvertiseConfig()
+    generation: int = 0
+
+    @property
+    def qualified_cluster_id(self) -> str:
+        """The cluster ID with its generation, as ``ID/GENERATION``; only ``ID`` for generation 0.
+
+        Peers, clients and the data directory identify the cluster by this string, whereas certificates name only
+        ``cluster_id``. Versions that do not know of generations therefore take another generation for another cluster.
+        """
+        return f"{self.cluster_id}/{self.generation}" if self.generation else self.cluster_id
+
+    @property
+    def advertised(self) -> AdvertiseConfig:
+        """The addresses from ``advertise``, or else from ``listen``, where the host may be a wildcard."""
+        advertise, listen = self.advertise, self.listen
+        etcd = None if self.protocol.witness else advertise.etcd or listen.etcd
+        return AdvertiseConfig(advertise.client or listen.client, advertise.http or listen.http, etcd)
 
     @property
     def node_id(self) -> int:

@@ -31,6 +31,9 @@ HOOKS_MAX: Final = 16
 #: The shortest ``hooks[].timeout``.
 HOOK_TIMEOUT_S_MIN: Final = 0.1
 
+#: The largest ``cluster.generation``, which every JSON parser can represent exactly.
+GENERATION_MAX: Final = 2**53 - 1
+
 #: The largest ``inactivity.margin``.
 MARGIN_MAX: Final = 100
 
@@ -78,8 +81,8 @@ def check_name(name: str) -> None:
 def problems(config: Config) -> list[ConfigProblem]:
     """Return all problems with the values of ``config``, including conflicts between them."""
     checks: tuple[Callable[[Config], Iterator[ConfigProblem]], ...] = (
-        _names, _own_membership, _members, _listening, _timing, _quorum, _limits, _estimates, _plugins, _hooks,
-        _security, _log,
+        _names, _generation, _own_membership, _members, _listening, _advertising, _timing, _quorum, _limits,
+        _estimates, _plugins, _hooks, _security, _log,
     )  # fmt: skip
     return [problem for check in checks for problem in check(config)]
 
@@ -96,6 +99,11 @@ def _names(config: Config) -> Iterator[ConfigProblem]:
     for path, name in named:
         yield from _problems_from(check_name, name, path)
     yield from _duplicates("node.vms[{}]", config.vms)
+
+
+def _generation(config: Config) -> Iterator[ConfigProblem]:
+    if not 0 <= config.generation <= GENERATION_MAX:
+        yield ConfigProblem("cluster.generation", f"expected 0 to {GENERATION_MAX}, got {config.generation}")
 
 
 def _own_membership(config: Config) -> Iterator[ConfigProblem]:
@@ -138,6 +146,19 @@ def _listening(config: Config) -> Iterator[ConfigProblem]:
         seen[name] = address
 
 
+def _advertising(config: Config) -> Iterator[ConfigProblem]:
+    for name, address in attrs.asdict(config.advertise, recurse=False).items():
+        if address is None:
+            continue
+        path = f"advertise.{name}"
+        yield from _problems_from(check_address, address, path)
+        if is_wildcard(address.host):
+            text = f"{address.host} is not an address that clients can connect to; give this node's own address"
+            yield ConfigProblem(path, text)
+        if getattr(config.listen, name) is None:
+            yield ConfigProblem(path, f"the port is disabled: set listen.{name}, or remove this key")
+
+
 def _timing(config: Config) -> Iterator[ConfigProblem]:
     protocol = config.protocol
     heartbeat = protocol.heartbeat
@@ -177,9 +198,9 @@ def _timing(config: Config) -> Iterator[ConfigProblem]:
 
 
 def _quorum(config: Config) -> Iterator[ConfigProblem]:
-    floor, members = config.protocol.quorum.planned_floor, len(config.members)
-    if not 1 <= floor <= max(members, 1):
-        yield ConfigProblem("quorum.planned_floor", f"expected 1 to {members} (the number of members), got {floor}")
+    floor = config.protocol.quorum.planned_floor  # no upper limit, because the cluster may have unlisted members
+    if floor < 1:
+        yield ConfigProblem("quorum.planned_floor", f"expected at least 1, got {floor}")
 
 
 def _limits(config: Config) -> Iterator[ConfigProblem]:

@@ -264,6 +264,8 @@ class Cluster:
             row = m.MemberRow(hello.node_id, hello.disk_id, True, m.Standing.NORMAL, hello.incarnation, 0, hello.level)
             line = self.line(hello.node_id)
             has_address = level >= m.MEMBERS_LEVEL
+            if level >= m.OPERATIONS_LEVEL:
+                row = replace(row, advertised=m.Addresses(hello.peer or "", hello.client, hello.http, hello.etcd))
             rows.append(replace(row, name=line.name, peer=line.peer, role=m.Role.MEMBER) if has_address else row)
         return m.MembersEntry(tuple(rows), founding=True, starts_chain=level >= m.INTEGRITY_LEVEL or UNSET)
 

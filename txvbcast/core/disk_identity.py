@@ -14,6 +14,7 @@ import msgspec
 from msgspec import UNSET
 
 from txvbcast.core import epochs
+from txvbcast.core.addresses import own_addresses, resolved, with_addresses
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ResetLinks
@@ -26,6 +27,8 @@ from txvbcast.wire.messages import (
     LEVEL,
     MEMBERS_LEVEL,
     NEW_DISK,
+    OPERATIONS_LEVEL,
+    Addresses,
     Doubt,
     Grant,
     MemberRow,
@@ -220,7 +223,21 @@ class DiskRegistry:
             heartbeat_timeout_ms=round(context.config.heartbeat.timeout_s * 1000),
             names_members=journal.table.names_members,
             witness=context.config.witness,
+            addresses=own_addresses(context.config),
         )
+
+    def addresses(self) -> dict[int, Addresses]:
+        """Return the addresses at which each member is reached, by node ID. An unknown address is empty."""
+        return {line.id: resolved(self._advertised(line.id), line.peer) for line in self.context.members}
+
+    def _advertised(self, node_id: int) -> Addresses:
+        """Return a member's addresses from its running process, or else from the log, or else from its last Hello."""
+        if node_id == self.context.me:
+            return own_addresses(self.context.config)
+        recorded = self.journal.table[node_id].advertised
+        if recorded and node_id not in self.context.links:
+            return recorded
+        return self.identities[node_id].addresses if node_id in self.identities else Addresses()
 
     def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Return the reason to reject a link from a peer with this identity, or None to accept it."""
@@ -342,6 +359,7 @@ class DiskRegistry:
         self.context.reach(CoverageProbe.COPIED_DISK_ADMITTED if identity.was else CoverageProbe.NEW_DISK_ADMITTED)
         kind = "a copied or rolled-back disk" if identity.was else "a new disk"
         row = self._new_incarnation_row(member, identity, voter=False)
+        row = self._advertising(row, self.journal.table.level)
         return MembersEntry((row,), reason=f"node {member.node_id} has {kind}: it will vote once it has caught up")
 
     @property
@@ -363,6 +381,28 @@ class DiskRegistry:
             return None
         reason = f"node {member.node_id} is now a {role.value}, as configured"
         return MembersEntry((member.row(role=role),), reason=reason)
+
+    def changed_addresses(self) -> MembersEntry | None:
+        """Return a log entry that records the members' changed addresses, or None if the log has the current ones."""
+        table = self.journal.table
+        if table.level < OPERATIONS_LEVEL:
+            return None
+        rows = tuple(
+            self._advertising(member.row(), table.level)
+            for member in table.members
+            if self._advertised(member.node_id) != (member.advertised or Addresses())
+            and self.is_registered(member.node_id)
+        )
+        if not rows:
+            return None
+        nodes = ", ".join(str(row.node_id) for row in rows)
+        return MembersEntry(rows, reason=f"the configured addresses have changed at node {nodes}")
+
+    def _advertising(self, row: MemberRow, level: int) -> MemberRow:
+        """Return ``row`` with the member's current addresses, if the entry's feature ``level`` allows for them."""
+        if level < OPERATIONS_LEVEL:
+            return row
+        return with_addresses(row, self.journal.table[row.node_id], self._advertised(row.node_id))
 
     def _new_incarnation_row(self, member: Member, identity: Identity, voter: bool) -> MemberRow:
         return member.row(
@@ -395,7 +435,7 @@ class DiskRegistry:
             member.row(level=levels[member.node_id], disk_id=self._disk_to_register(member)) for member in table.members
         )
         if level >= MEMBERS_LEVEL:
-            rows = tuple(map(self._addressed, rows))
+            rows = tuple(self._advertising(self._addressed(row), level) for row in rows)
         reason = f"all members support feature level {level}"
         return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
 
@@ -415,6 +455,7 @@ class DiskRegistry:
         level = min(row.level for row in rows)
         if level >= MEMBERS_LEVEL:
             rows = tuple(self._with_role(self._addressed(row), bootstrap_members.get(row.node_id)) for row in rows)
+            rows = tuple(self._advertising(row, level) for row in rows)
         entry = MembersEntry(rows, founding=True, reason="all members are present")
         if level < INTEGRITY_LEVEL:
             return entry

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import attrs
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from txvbcast.core.absence import AbsenceProtocol
 from txvbcast.core.checksums import SnapshotChecksums
@@ -23,8 +23,19 @@ from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.standing import OwnStanding, Peer
-from txvbcast.wire.messages import Heartbeat, HeartbeatReply, QuorumCheck, QuorumCheckReply, Read, Standing
+from txvbcast.wire.messages import (
+    OPERATIONS_LEVEL,
+    Heartbeat,
+    HeartbeatReply,
+    Lag,
+    QuorumCheck,
+    QuorumCheckReply,
+    Read,
+    Standing,
+)
 
+#: A heartbeat reports the lag of at most this many members, so that it fits in a datagram.
+LAGS_MAX = 16
 #: The standing that a node reports in its replies, by its own state. Any other state is reported as catching up.
 _STANDINGS = {"normal": Standing.NORMAL, "leaving": Standing.NORMAL, "inactive": Standing.INACTIVE}
 
@@ -36,6 +47,7 @@ class Heartbeats:
     :ivar count_stored: records that a member has stored this term's log up to a seq.
     :ivar resume_ordering: orders the flights and standing changes that arrived while the term was paused.
     :ivar applied: the applied seq that each member has reported to this master.
+    :ivar lags: the members' lags from the latest heartbeat that had them.
     """
 
     context: ReplicaContext
@@ -55,6 +67,7 @@ class Heartbeats:
     resume_ordering: Callable[[], None]
     beat: int = 0
     applied: dict[int, int] = attrs.field(factory=dict)
+    lags: tuple[Lag, ...] | None = None
 
     def send(self) -> None:
         """Send heartbeats if this node is the master. Otherwise, resend any unanswered absence announcement."""
@@ -67,8 +80,10 @@ class Heartbeats:
         agreed = self.sums.agreed()
         self.sums.compare(agreed)
         check_sums = self.sums.checks.publish()
+        lags = self._highest_lags()
         for peer in self.context.others:
             heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed, check_sums=check_sums)
+            heartbeat = msgspec.structs.replace(heartbeat, lags=lags)
             self.context.out.append(SendDatagram(peer, heartbeat))
             if self._may_be_losing_datagrams(peer):
                 self.context.send(peer, msgspec.structs.replace(heartbeat, urgent=True))
@@ -78,6 +93,22 @@ class Heartbeats:
     def send_to(self, term: MasterTerm, peer: int) -> None:
         """Send an extra heartbeat to one member immediately."""
         self.context.out.append(SendDatagram(peer, self._make(term, peer)))
+
+    def lag_of(self, node_id: int) -> int | None:
+        """Return how many committed entries a member has not stored, according to the master; None if it is unknown."""
+        term = self.mastership.core.term
+        if term is not None:
+            return max(0, self.journal.committed - term.stored[node_id]) if node_id in term.stored else None
+        if self.lags is None or not self.watch.master:
+            return None
+        unlisted = 0 if len(self.lags) < LAGS_MAX else None
+        return next((lag.entries for lag in self.lags if lag.node_id == node_id), unlisted)
+
+    def _highest_lags(self) -> tuple[Lag, ...] | UnsetType:
+        if self.journal.table.level < OPERATIONS_LEVEL:
+            return UNSET
+        lags = [Lag(line.id, entries) for line in self.context.members if (entries := self.lag_of(line.id)) != 0]
+        return tuple(sorted(lags, key=lambda lag: lag.entries or 0, reverse=True)[:LAGS_MAX])
 
     def _may_be_losing_datagrams(self, peer: int) -> bool:
         """Return whether ``peer`` has been silent for so long that its heartbeats should also be sent over TCP.
@@ -112,6 +143,8 @@ class Heartbeats:
             self.context.reach(CoverageProbe.HEARTBEAT_OVERTAKEN)
             return  # reordered in transit
         self.following.beat = message.beat
+        if message.lags is not UNSET:
+            self.lags = message.lags
         self.following.want_start()
         self.following.on_watermarks(message.ordered, message.committed, message.everywhere)
         self.following.drain()

@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
 from txvbcast.wire.messages import (
     LEVEL,
+    Addresses,
     ChangeMember,
     Entry,
     FlightId,
@@ -52,7 +53,7 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """The fields of a node's Hello that identify its process and describe its disk and log."""
+    """The fields of a node's Hello that identify its process and describe its disk, log and addresses."""
 
     incarnation: int
     disk_id: str
@@ -66,6 +67,8 @@ class Identity(msgspec.Struct, frozen=True):
     names_members: bool = False
     witness: bool = False
     log: LogSummary | UnsetType = UNSET
+    addresses: Addresses = Addresses()
+    software: str = ""
 
 
 class PeerUp(msgspec.Struct, frozen=True):

@@ -81,7 +81,7 @@ class MemberMonitor:
         if not self.journal.open_standings:
             all_members = self.journal.table.members
             changed = chain(map(self.disks.admission_entry, all_members), map(self.disks.changed_role, all_members))
-            members = next(filter(None, changed), None) or self.disks.raised_level()
+            members = next(filter(None, changed), None) or self.disks.raised_level() or self.disks.changed_addresses()
             if members is not None:
                 term.order_members(members)
                 return  # no entry may follow until this one is committed

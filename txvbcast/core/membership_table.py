@@ -14,8 +14,9 @@ from typing import Any
 
 import attrs
 import msgspec
+from msgspec import UNSET, UnsetType
 
-from txvbcast.wire.messages import NEW_DISK, MemberRow, MembersEntry, Role, Standing, StandingEntry
+from txvbcast.wire.messages import NEW_DISK, Addresses, MemberRow, MembersEntry, Role, Standing, StandingEntry
 
 #: The disk id of a member that has no registered disk. No real disk has this id.
 NO_DISK = f"{NEW_DISK}none"
@@ -51,6 +52,7 @@ class Member:
     :ivar level: the highest feature level that the member's version supports.
     :ivar name: the member's name; empty until the log records it.
     :ivar peer: the member's peer address; empty until the log records it.
+    :ivar advertised: the addresses in the member's configuration. Until the log records them, snapshots omit the field.
     """
 
     node_id: int
@@ -67,6 +69,7 @@ class Member:
     name: str = ""
     peer: str = ""
     role: Role = Role.MEMBER
+    advertised: Addresses | UnsetType = UNSET
 
     @property
     def absence(self) -> tuple[int, int]:
@@ -117,6 +120,7 @@ class Member:
             name=row.name or self.name,
             peer=row.peer or self.peer,
             role=row.role or self.role,
+            advertised=row.advertised or self.advertised,
         )
 
     @property

@@ -265,7 +265,10 @@ class Replica:
         """
         context = self.context
         context.now_s = now_s
-        if now_s > self.liveness.stopped_after_s:  # this input may have been queued during the whole pause
+        if now_s > self.liveness.stopped_after_s and self._is_starting:
+            self.liveness.on_tick(now_s)  # the rest of the process's startup is not a pause
+            self.mastership.core.quiet_since_s = now_s
+        elif now_s > self.liveness.stopped_after_s:  # this input may have been queued during the whole pause
             self._on_woke(self.liveness.on_tick(now_s), "its timer fired late")
             self._settle()
             if _is_heartbeat(event):
@@ -279,6 +282,11 @@ class Replica:
         if context.started and self.watch.check():
             self._settle()
         return context.take_effects()
+
+    @property
+    def _is_starting(self) -> bool:
+        """Whether this node has had no tick and no contact with a peer, so that its view cannot be stale."""
+        return not (self._ticks or self.context.links or self.following.epoch)
 
     def _settle(self) -> None:
         context = self.context

@@ -7,7 +7,7 @@ from typing import Any
 from txvbcast.core import epochs
 from txvbcast.core.membership_table import needed
 from txvbcast.core.replica import Replica
-from txvbcast.wire.messages import MemberLine, Standing
+from txvbcast.wire.messages import Addresses, MemberLine, Standing
 
 OWN_STANDINGS = {
     "normal": "normal",
@@ -24,7 +24,7 @@ def status(replica: Replica) -> dict[str, Any]:
     Only the master knows ``stored``, ``applied`` and the queue size of other members; elsewhere they are null.
     """
     journal, term = replica.journal, replica.term
-    voters = journal.table.voters
+    voters, addresses = journal.table.voters, replica.disks.addresses()
     return {
         "node_id": replica.context.me,
         "epoch": journal.log_epoch,
@@ -52,7 +52,7 @@ def status(replica: Replica) -> dict[str, Any]:
             for peer, conflict in sorted(replica.divergence.conflicts.items())
             if peer not in journal.applied_table.removed
         ],
-        "members": [_member(replica, member) for member in replica.context.members],
+        "members": [_member(replica, member, addresses[member.id]) for member in replica.context.members],
         "quorum": {
             "voters": list(voters),
             "needed": needed(voters),
@@ -70,7 +70,7 @@ def absence_of(replica: Replica, member: int) -> str:
     return f"{member}.{incarnation}.{number}" if number else ""
 
 
-def _member(replica: Replica, line: MemberLine) -> dict[str, object]:
+def _member(replica: Replica, line: MemberLine, addresses: Addresses) -> dict[str, object]:
     node_id = line.id
     core = replica.peers[node_id].core
     member = replica.journal.table[node_id]
@@ -82,10 +82,16 @@ def _member(replica: Replica, line: MemberLine) -> dict[str, object]:
     remaining_ms = max(0, round(core.expected_ms - (now_s - core.announced_s) * 1000))
     response = replica.context.config.response_timeout
     waited = core.standing is Standing.NORMAL and core.deadline_s is None
+    identity = replica.disks.identities.get(node_id)
     return {
         "node_id": node_id,
         "name": line.name,
         "peer": line.peer,
+        "client": addresses.client or None,
+        "http": addresses.http or None,
+        "etcd": addresses.etcd or None,
+        "version": None if identity is None else identity.software or None,
+        "lag": replica.heartbeats.lag_of(node_id),
         "role": member.role.value,
         "standing": core.standing.value,
         "voter": member.voter,

@@ -21,18 +21,19 @@ from zope.interface import implementer
 
 from txvbcast.config import Config
 from txvbcast.core.vm_changes import silence_timeout_s
+from txvbcast.daemon import exit_status
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
-from txvbcast.errors import ConfigError, CorruptStore, DiskFull, StoreError, reason_of
+from txvbcast.errors import ConfigError, CorruptStore, DiskFull, NodeRemoved, StoreError, reason_of
 from txvbcast.interfaces import IObserver
 from txvbcast.service import Service
 from txvbcast.store.space import Space, format_approximate_size
 
 log = Logger()
 
-#: The number of bytes that twistd reads from the daemon's status pipe.
-_PIPE_BYTES_MAX: Final = 100
+#: The status that reports a failure to twistd. It holds no details, because twistd prints only its first 100 bytes.
+_START_FAILED: Final = b"1 the node did not start, for the reason above"
 #: The interval at which a node with a full disk checks for free space.
 FREE_SPACE_POLL_S: Final = 5.0
 #: The threshold of the youngest garbage collector generation, which is the default from Python 3.13 on. With the
@@ -51,13 +52,13 @@ def stop(reactor: Any) -> None:
         return
 
 
-def exit_with_failure(reactor: Any) -> None:
-    """Stop the reactor, even if it has not started yet, and make the process exit with status 1.
+def exit_with_failure(reactor: Any, status: int = exit_status.FAILED) -> None:
+    """Stop the reactor, even if it has not started yet, and make the process exit with ``status``.
 
     The caller must have logged the reason.
     """
     # twistd cannot exit with a non-zero status by itself. It flushes its log before atexit handlers run.
-    atexit.register(os._exit, 1)
+    atexit.register(os._exit, status)
     reactor.callWhenRunning(stop, reactor)
 
 
@@ -142,9 +143,9 @@ class Launch:
         """Make the foreground process exit with status 0."""
         self._end(b"0")
 
-    def failed(self, error: BaseException) -> None:
-        """Make the foreground process report ``error`` and exit with status 1."""
-        self._end(f"1 {type(error).__name__}: {error}".encode("ascii", "backslashreplace")[:_PIPE_BYTES_MAX])
+    def failed(self) -> None:
+        """Make the foreground process exit with status 1. The caller must have logged the reason."""
+        self._end(_START_FAILED)
 
     def _end(self, status: bytes) -> None:
         if self._terminal.closed:
@@ -175,7 +176,8 @@ def freeze_heap() -> None:
 class NodeProcess(service.MultiService):
     """The Twisted service that runs a node.
 
-    If an error occurs that an operator can fix, the service logs one line and exits with status 1.
+    If an error occurs that an operator can fix, the service logs one line and exits with status 1. A node that was
+    removed from its cluster exits with :data:`~txvbcast.daemon.exit_status.REMOVED`.
 
     If the disk fills up, the node is closed and restarted once there is free space. If its data is corrupt, it is
     restarted immediately and attempts a repair.
@@ -208,6 +210,7 @@ class NodeProcess(service.MultiService):
         self._recent = RecentLines()
         self._recent_lines = level.only(self._recent)
         self._has_served = False
+        self._has_failed = False
         self._closed: Deferred[None] = succeed(None)  # fires once a node that is being replaced has stopped
         self._node = self._make()
         self._node.setServiceParent(self)  # type: ignore[no-untyped-call]
@@ -253,7 +256,7 @@ class NodeProcess(service.MultiService):
             super().startService()  # type: ignore[no-untyped-call]
         except (ConfigError, StoreError) as error:
             log.critical("vbcast: {error}", error=error)
-            self._report_failure(error)
+            self._report_failure()
             if self._pid_file is not None:
                 self._pid_file.unlink(missing_ok=True)
             raise SystemExit(1) from None
@@ -289,7 +292,11 @@ class NodeProcess(service.MultiService):
     def _report_ready(self) -> None:
         self._supervisor.notify("READY=1")
         if self._launch is not None:
-            self._launch.succeeded()
+            self._node.check_removal().addCallback(self._report_success, self._launch)
+
+    def _report_success(self, result: None, launch: Launch) -> None:
+        if not self._has_failed:
+            launch.succeeded()
 
     # --- fatal node errors ------------------------------------------------------------------
 
@@ -348,10 +355,11 @@ class NodeProcess(service.MultiService):
         self._end(error)
 
     def _end(self, error: BaseException) -> None:
-        """Exit with status 1, and report ``error`` to the operator's terminal if the daemon is still starting."""
-        exit_with_failure(self._reactor)
-        self._report_failure(error)
+        """Exit because of ``error``, and make twistd report the failure if the daemon is still starting."""
+        exit_with_failure(self._reactor, exit_status.REMOVED if isinstance(error, NodeRemoved) else exit_status.FAILED)
+        self._report_failure()
 
-    def _report_failure(self, error: BaseException) -> None:
+    def _report_failure(self) -> None:
+        self._has_failed = True
         if self._launch is not None:
-            atexit.register(self._launch.failed, error)
+            atexit.register(self._launch.failed)

@@ -117,6 +117,15 @@ class KeyValueService:
         if not self.revision:
             raise Aborted(not_yet(feature))
 
+    async def wait_for_revisions(self, feature: str, timeout_s: float = REQUEST_S) -> None:
+        """Like :meth:`require_revisions`, but first wait for a new node to learn the cluster's feature level.
+
+        :raises NoQuorum: no master responded in time.
+        """
+        if not self.revision:
+            await self._node.read_barrier(timeout_s)
+        self.require_revisions(feature)
+
     # --- reads ---
 
     def reader(self, is_range: bool = False) -> Deferred[KvReader]:

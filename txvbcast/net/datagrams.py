@@ -92,7 +92,7 @@ class Datagrams:
         self._reactor = reactor
         self._encryption = encryption or Encryption(config.node_id)
         self._own_id = config.node_id
-        self._cluster_id = config.cluster_id
+        self._cluster_id = config.qualified_cluster_id
         self._peers: dict[int, Address] = {m.id: m.peer for m in config.members if m.id != config.node_id}
         self._hosts: dict[int, tuple[str, ...]] = {}  # by peer; empty if the host name does not resolve
         self._linked_hosts: dict[int, str] = {}

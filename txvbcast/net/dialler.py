@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -47,6 +47,7 @@ class Dialler:
     link has been up for a while, so that rejected links also back off.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
+    :param addresses: the member's possible addresses. Each attempt that gives no lasting link moves on to the next.
     :param factory: creates the protocol. Its owner must call :meth:`lost` when the connection closes.
     :param chance: returns random numbers from 0 to 1, for jitter.
     :param unreachable: called with the reason for each failed attempt.
@@ -55,17 +56,17 @@ class Dialler:
     def __init__(
         self,
         reactor: Any,
-        address: Address,
+        addresses: Sequence[Address],
         factory: IProtocolFactory,
         chance: Callable[[], float],
         unreachable: Callable[[str], None],
     ) -> None:
         self._reactor = reactor
-        self._address = address
+        self.addresses = addresses
         self._factory = factory
         self._chance = chance
         self._unreachable = unreachable
-        self._endpoint = endpoint(reactor, address)
+        self._index = 0
         self._failures = 0
         self._began_s = 0.0
         self._stopped = False
@@ -76,13 +77,13 @@ class Dialler:
         """Dial now. A host name is resolved again for each attempt."""
         self._pause = None
         self._began_s = self._reactor.seconds()
-        self._attempt = self._endpoint.connect(self._factory)
+        self._attempt = endpoint(self._reactor, self.addresses[self._index]).connect(self._factory)
         self._attempt.addCallbacks(self._connected, self._failed)
 
     def stop(self) -> None:
         """Stop dialling, and cancel any attempt in progress. An established connection stays open."""
         self._stopped = True
-        if self._pause is not None:
+        if self._pause is not None and self._pause.active():
             self._pause.cancel()
             self._pause = None
         if self._attempt is not None:
@@ -98,6 +99,8 @@ class Dialler:
         if up_s >= RETRY_MAX_S:
             self._failures = 0
             self._began_s = self._reactor.seconds()
+        else:
+            self._next_address()
         self._dial_later()
 
     def _connected(self, protocol: object) -> None:
@@ -108,8 +111,12 @@ class Dialler:
         if self._stopped:
             return
         why = str(failure.getErrorMessage()).rstrip(".")
-        self._unreachable(f"cannot connect to {self._address}: {why}")
+        self._unreachable(f"cannot connect to {self.addresses[self._index]}: {why}")
+        self._next_address()
         self._dial_later()
+
+    def _next_address(self) -> None:
+        self._index = (self._index + 1) % len(self.addresses)
 
     def _dial_later(self) -> None:
         delay_s = retry_delay_s(self._failures, self._chance())

@@ -18,7 +18,7 @@ from __future__ import annotations
 import enum
 import re
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -29,15 +29,26 @@ from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from txvbcast.config.addresses import parse_address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
+from txvbcast.net.address_book import usable
 from txvbcast.net.tls import Encryption, Securable
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.tls_errors import explain
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
-from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls, StillThere
+from txvbcast.wire.messages import (
+    Addresses,
+    Hello,
+    HelloRefused,
+    MemberLine,
+    Message,
+    PeerAddresses,
+    StartTls,
+    StillThere,
+)
 
 #: The first bytes that clients of other protocols send when they connect to the peer port by mistake.
 _FOREIGN_PROTOCOLS: Final = {"TLS": re.compile(rb"\x16\x03"), "HTTP": re.compile(rb"[A-Z]{3,7} ")}
@@ -65,6 +76,9 @@ _LEFT_WITHOUT_TLS: Final = (
 
 #: The maximum number of characters of a peer's text in a log line.
 QUOTED_CHARS_MAX: Final = 300
+
+#: The fields that are the same in an :class:`~txvbcast.core.inputs.Identity` and in a Hello.
+COPIED_FIELDS: Final = tuple(name for name in Identity.__struct_fields__ if name not in ("addresses", "software"))
 
 
 class Receiver(Protocol):
@@ -103,6 +117,9 @@ class Receiver(Protocol):
     def superseded(self, reason: str) -> None:
         """Stop this process, because another one is running as this node. This is called at most once."""
 
+    def removed(self, reason: str) -> None:
+        """Stop this process, because this node was removed from the cluster. This is called at most once."""
+
 
 class LinkOwner(Protocol):
     """The manager of a link, which provides its settings and receives its lifecycle events.
@@ -129,6 +146,12 @@ class LinkOwner(Protocol):
 
     def duplicate_reported(self, reason: str, linked_s: float) -> None:
         """Handle a report that another process with this node's ID has been linked for ``linked_s`` seconds."""
+
+    def removal_reported(self, reason: str) -> None:
+        """Handle a member's report that this node was removed from the cluster."""
+
+    def addresses_reported(self, members: Iterable[MemberLine]) -> None:
+        """Handle a member's report of addresses at which other members may be reached."""
 
     def opened(self, link: Link) -> None:
         """Handle a new connection, before the peer's Hello has arrived."""
@@ -324,6 +347,8 @@ class Link(Securable):
             self._on_refused(message)
         elif isinstance(message, StillThere):
             self._on_still_there(message)
+        elif isinstance(message, PeerAddresses):
+            self._owner.addresses_reported(message.members)
         elif isinstance(message, Hello | StartTls):
             self.refuse(HelloRefused(f"received a second {type(message).__name__} on one link"))
         else:
@@ -362,9 +387,9 @@ class Link(Securable):
     def _on_refused(self, message: HelloRefused) -> None:
         """Handle the peer's rejection of this link.
 
-        If it reports a duplicate of this node, that is trusted only if the peer's Hello was already accepted.
+        A report of this node's removal or duplicate is trusted only if the peer's Hello was already accepted.
         """
-        why = _printable(message.reason)
+        why = printable(message.reason)
         reason = f"the peer rejected the link: {why}"
         if isinstance(message.node_id, int):
             self.claimed_id = message.node_id
@@ -372,7 +397,9 @@ class Link(Securable):
         self._owner.refused(self, reason)
         if message.diverged:
             self._owner.diverged(self, message.diverged, why)
-        if self.peer and isinstance(message.rival_ms, int):
+        if self.peer and message.removed:
+            self._owner.removal_reported(why)
+        elif self.peer and isinstance(message.rival_ms, int):
             self._owner.duplicate_reported(why, message.rival_ms / 1000)
 
     def _on_still_there(self, message: StillThere) -> None:
@@ -450,11 +477,20 @@ class Link(Securable):
 
 
 def identity_of(hello: Hello) -> Identity:
-    """Return the identity of the process and the disk that sent ``hello``."""
-    return Identity(**{name: getattr(hello, name) for name in Identity.__struct_fields__})
+    """Return the identity of the process and the disk that sent ``hello``. Invalid addresses are left out."""
+    addresses = Addresses(str(usable(hello.peer or "") or ""), *map(_valid, (hello.client, hello.http, hello.etcd)))
+    copied = {name: getattr(hello, name) for name in COPIED_FIELDS}
+    return Identity(**copied, addresses=addresses, software=printable(hello.software or ""))
 
 
-def _printable(text: str) -> str:
+def _valid(address: str) -> str:
+    try:
+        return str(parse_address(address))
+    except ValueError:
+        return ""
+
+
+def printable(text: str) -> str:
     """Truncate a peer's text and replace its control characters, for logging."""
     return "".join(char if char.isprintable() else "?" for char in text[:QUOTED_CHARS_MAX])
 

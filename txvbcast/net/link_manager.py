@@ -8,9 +8,11 @@ lets a joining node, which usually has the highest ID, reach all the others by i
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+import attrs
 import msgspec
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.interfaces import IAddress, IDelayedCall, IListeningPort
@@ -18,18 +20,21 @@ from twisted.internet.protocol import Factory
 from twisted.logger import Logger
 
 from txvbcast.config import Address, Config
-from txvbcast.config.addresses import parse_address, reached_by
+from txvbcast.config.addresses import parse_address
+from txvbcast.core.addresses import own_addresses
 from txvbcast.core.inputs import Identity
+from txvbcast.net.address_book import AddressBook
 from txvbcast.net.connect_probe import ConnectProber
 from txvbcast.net.dialler import Dialler
 from txvbcast.net.duplicate_nodes import ALWAYS_MS, DuplicateNodeDetector
-from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
+from txvbcast.net.link import COPIED_FIELDS, HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
 from txvbcast.net.rejections import PeerRejections, heartbeat_ms
 from txvbcast.net.tls import Encryption
+from txvbcast.runtime import version
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import check_hello, members_digest
-from txvbcast.wire.messages import Hello, HelloRefused, MemberLine, Message
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Hello, HelloRefused, MemberLine, Message, PeerAddresses
 
 #: The range of wire versions that this software supports.
 VERSION_MIN: Final = 1
@@ -44,6 +49,10 @@ SETTLED_S: Final = 1.0
 #: How long the link to a removed member stays open.
 REMOVAL_GRACE_S: Final = 0.5
 
+#: How many connections in a row a host must close without starting TLS before it is reported as lacking TLS. A node
+#: that supports TLS does the same once in a while, when it gives up a connection that was slow to open.
+WITHOUT_TLS_MIN: Final = 3
+
 #: The maximum number of distinct link problems that are remembered to avoid repeated warnings.
 PROBLEMS_MAX: Final = 256
 
@@ -56,9 +65,11 @@ def configured(config: Config) -> tuple[MemberLine, ...]:
 def own_hello(config: Config, identity: Identity, members: tuple[MemberLine, ...]) -> Hello:
     """Return the Hello that this node sends on a new link."""
     interval_ms, timeout_ms = heartbeat_ms(config.protocol.heartbeat)
-    known = {**msgspec.structs.asdict(identity), "heartbeat_timeout_ms": timeout_ms}
+    known = {name: getattr(identity, name) for name in COPIED_FIELDS} | {"heartbeat_timeout_ms": timeout_ms}
+    addresses = own_addresses(attrs.evolve(config.protocol, advertised=config.advertised))
     return Hello(
-        cluster_id=config.cluster_id,
+        cluster_id=config.qualified_cluster_id,
+        generation=config.generation or msgspec.UNSET,
         cluster_name=config.cluster_name,
         node_id=config.node_id,
         version_min=VERSION_MIN,
@@ -66,9 +77,11 @@ def own_hello(config: Config, identity: Identity, members: tuple[MemberLine, ...
         members_digest=members_digest(members),
         members=members,
         vms=config.vms,
-        client=str(config.listen.client),
-        etcd=str(config.listen.etcd or ""),
-        http=str(config.listen.http),
+        peer=addresses.peer,
+        client=addresses.client,
+        http=addresses.http,
+        etcd=addresses.etcd,
+        software=version.VERSION,
         heartbeat_interval_ms=interval_ms,
         **known,
     )
@@ -94,6 +107,8 @@ class LinkManager:
     :ivar on_new_members: called with the extended member list when a peer with a newer log knows more members; by
         default :meth:`know`.
     :ivar page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
+    :ivar book: the addresses of the other members.
+    :ivar on_peer_up: called when a link has come up, after the receiver was notified.
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
     :param linked: called with a peer's ID and IP address when its link comes up, before the receiver is notified.
     :param link_bytes_max: see :data:`~txvbcast.net.link.LINK_BYTES_MAX`.
@@ -124,13 +139,14 @@ class LinkManager:
         self.encryption = encryption or Encryption(config.node_id)
         self.is_running = False
         self.on_new_members: Callable[[tuple[MemberLine, ...]], None] = self.know
+        self.on_peer_up: Callable[[], None] = lambda: None
         self._config = config
         self._linked = linked
         self.turn = turn or EndOfTurnQueue(reactor)
         self._chance = chance
         self._members: tuple[MemberLine, ...] = ()
         self.page_key = ""
-        self._addresses: dict[int, Address] = {}
+        self.book = AddressBook(config.members)
         self._diallers: dict[int, Dialler] = {}
         self._prober = ConnectProber(reactor, self._on_connection_refused)
         self._duplicates = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
@@ -141,11 +157,11 @@ class LinkManager:
         self._open: dict[Link, None] = {}  # every established connection
         self._strangers: dict[Link, None] = {}  # accepted connections without a Hello, oldest first
         self._up: dict[int, Link] = {}  # the links that the receiver considers up
-        self._client_addresses: dict[int, str] = {}
-        self._etcd_addresses: dict[int, str] = {}
-        self._dashboards: dict[int, tuple[str, str]] = {}
+        self._greeted: dict[int, Identity] = {}  # from each member's last Hello
+        self._page_keys: dict[int, str] = {}
         self._stopped: set[int] = set()
         self._problems: dict[tuple[str, str], None] = {}
+        self._left_without_tls: Counter[str] = Counter()  # by host, since its last link
         self._refused: set[int] = set()  # peers whose link was rejected, until a later one has lasted
         self._settling: dict[int, IDelayedCall] = {}
         self._removal_timers: dict[Link, IDelayedCall] = {}
@@ -160,20 +176,22 @@ class LinkManager:
     def know(self, members: tuple[MemberLine, ...]) -> None:
         """Replace the member list. Links to removed members are closed after a short delay."""
         addresses = {member.id: parse_address(member.peer) for member in members if member.id != self.node_id}
-        before, self._addresses, self._members = self._addresses, addresses, members
+        before, self._members = self.book.listed, members
+        self.book.know(addresses)
         for peer in before.keys() | addresses.keys():
-            if peer < self.node_id and before.get(peer) != addresses.get(peer):
-                self._update_dialler(peer)
+            self._update_dialler(peer)
             self._forget_if_gone(peer)
         for link in self._up.values():
             if link.peer not in addresses and link not in self._removal_timers:
                 self._removal_timers[link] = self.reactor.callLater(REMOVAL_GRACE_S, self._close_removed, link)
 
     def _forget_if_gone(self, peer: int) -> None:
-        """Discard a removed member's datagram keys once its link is closed."""
-        if peer not in self._addresses and peer not in self._up:
+        """Discard a removed member's keys and identity once its link is closed."""
+        if peer not in self.book.listed and peer not in self._up:
             self.encryption.forget(peer)
             self._stopped.discard(peer)
+            self._greeted.pop(peer, None)
+            self._page_keys.pop(peer, None)
 
     def _close_removed(self, link: Link) -> None:
         """Close the link to a removed member, which has had time to learn of its removal from the master."""
@@ -183,27 +201,50 @@ class LinkManager:
             link.refuse(refusal)
 
     def _update_dialler(self, peer: int) -> None:
-        """Start dialling a peer's new address, or stop if it has none. An established connection stays open."""
-        former = self._diallers.pop(peer, None)
+        """Start dialling a peer's new addresses, or stop if it has none. An established connection stays open."""
+        addresses, former = self.book.candidates(peer), self._diallers.get(peer)
+        if peer > self.node_id or (former is not None and set(former.addresses) == set(addresses)):
+            return
         if former is not None:
-            former.stop()
-        if peer not in self._addresses:
+            self._diallers.pop(peer).stop()
+        if not addresses:
             return
 
         def unreachable(reason: str) -> None:
             self._log_problem(f"node {peer}", reason)
 
         factory = _LinkFactory(self, peer)
-        dialler = self._diallers[peer] = Dialler(
-            self.reactor, self._addresses[peer], factory, self._chance, unreachable
-        )
+        dialler = self._diallers[peer] = Dialler(self.reactor, addresses, factory, self._chance, unreachable)
         if self.is_running and not any(link.dialled == peer for link in self._open):
             dialler.start()
+
+    def addresses_reported(self, members: Iterable[MemberLine]) -> None:
+        """Also try the addresses that a node of this cluster has reported for members that have no link."""
+        for member in members:
+            if member.id not in self._up:
+                self.book.report(member.id, member.peer)
+                self._update_dialler(member.id)
+
+    def _report_addresses(self, new_peer: int) -> None:
+        """Send the addresses of linked members that differ from the member list, after a link has come up.
+
+        Members that are only linked with this node can then find each other, even without a quorum.
+        """
+        stated = {peer: self._greeted[peer].addresses.peer for peer in self._up}
+        moved = [
+            MemberLine(member.id, member.name, stated[member.id])
+            for member in self._members
+            if stated.get(member.id, "") not in ("", member.peer)
+        ]
+        for peer in self._up if any(member.id == new_peer for member in moved) else (new_peer,):
+            others = tuple(member for member in moved if member.id != peer)
+            if others and self._greeted[peer].level >= OPERATIONS_LEVEL:
+                self.send(peer, PeerAddresses(others))
 
     def _removal_rejection(self, peer: int) -> HelloRefused | None:
         """Return the rejection that makes a removed member's process exit, or None if ``peer`` was not removed."""
         removal_notice = self.receiver.removal_notice(peer)
-        return None if removal_notice is None else HelloRefused(removal_notice, rival_ms=ALWAYS_MS)
+        return None if removal_notice is None else HelloRefused(removal_notice, rival_ms=ALWAYS_MS, removed=True)
 
     # --- lifecycle ---------------------------------------------------------------------
 
@@ -282,7 +323,7 @@ class LinkManager:
 
     def links(self) -> dict[int, bool]:
         """Return, for the ID of each other member, whether its link is up."""
-        return {peer: peer in self._up for peer in self._addresses}
+        return {peer: peer in self._up for peer in self.book.listed}
 
     def plain(self) -> list[int]:
         """Return the IDs of the members whose links are plaintext."""
@@ -296,17 +337,9 @@ class LinkManager:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._rejections.all()
 
-    def client_addresses(self) -> dict[int, str]:
-        """Return each peer's client address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
-        return dict(self._client_addresses)
-
-    def etcd_addresses(self) -> dict[int, str]:
-        """Return each peer's etcd API address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
-        return dict(self._etcd_addresses)
-
-    def pages(self) -> dict[int, tuple[str, str]]:
-        """Return each other member's dashboard address and viewer token key, from its last Hello."""
-        return {peer: dashboard for peer, dashboard in self._dashboards.items() if peer in self._addresses}
+    def page_keys(self) -> dict[int, str]:
+        """Return each peer's viewer token key, from its last Hello."""
+        return dict(self._page_keys)
 
     # --- LinkOwner ---------------------------------------------------------------------
 
@@ -338,10 +371,12 @@ class LinkManager:
             return HelloRefused(problem)
         if self._is_peer(link, theirs) and (conflict := self.receiver.conflict(theirs.node_id, identity_of(theirs))):
             return HelloRefused(conflict, diverged=own_hello(self._config, self.receiver.identity(), self._members))
-        if theirs.cluster_id == self._config.cluster_id:
+        if theirs.cluster_id == self._config.qualified_cluster_id:
             removal = self._removal_rejection(theirs.node_id)
             if removal is not None:
                 return removal
+        if theirs.peer and link.dialled is None and self._is_peer(link, theirs):  # it may have dialled to be found
+            self.addresses_reported([MemberLine(theirs.node_id, "", theirs.peer)])
         further = self._unknown_members(theirs)
         reason = self.rejection_reason(theirs, link.dialled) or self._check_membership(theirs.node_id, further)
         if reason is not None:
@@ -356,7 +391,8 @@ class LinkManager:
     def _is_peer(self, link: Link, theirs: Hello) -> bool:
         """Return whether the Hello message ``theirs`` comes from the expected peer in this cluster."""
         expected = link.peer or link.dialled or theirs.node_id
-        is_other_node = theirs.cluster_id == self._config.cluster_id and self.node_id != theirs.node_id == expected
+        is_same_cluster = theirs.cluster_id == self._config.qualified_cluster_id
+        is_other_node = is_same_cluster and self.node_id != theirs.node_id == expected
         return is_other_node and self.encryption.rejection_reason(theirs, link.shown) is None
 
     def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
@@ -366,10 +402,14 @@ class LinkManager:
 
     def _unknown_members(self, theirs: Hello) -> tuple[MemberLine, ...]:
         """Return the members to add from a peer with a newer log. This node may need them to obtain that log."""
-        ours, known = self.receiver.identity(), {member.id for member in self._members}
-        further = tuple(member for member in theirs.members if member.id not in known)
+        known = {member.id for member in self._members}
+        return tuple(member for member in self._newer_members(theirs) if member.id not in known)
+
+    def _newer_members(self, theirs: Hello) -> tuple[MemberLine, ...]:
+        """Return the member list in a peer's Hello if it comes from a newer log than this node's, otherwise nothing."""
+        ours = self.receiver.identity()
         is_newer = (theirs.log_epoch, theirs.stored) > (ours.log_epoch, ours.stored)
-        return further if is_newer and theirs.names_members else ()
+        return theirs.members if is_newer and theirs.names_members else ()
 
     def _check_membership(self, peer: int, further: tuple[MemberLine, ...]) -> str | None:
         """Return why ``peer`` cannot be linked even with the ``further`` members that it lists, or None."""
@@ -411,6 +451,12 @@ class LinkManager:
         self._is_superseded = True
         self.receiver.superseded(reason)
 
+    def removal_reported(self, reason: str) -> None:
+        """Stop this process, because a member reports that this node was removed from the cluster."""
+        if not self._is_superseded:
+            self._is_superseded = True
+            self.receiver.removed(reason)
+
     def opened(self, link: Link) -> None:
         """Track a new connection, and abort the oldest one without a Hello if there are too many."""
         self._open[link] = None
@@ -432,21 +478,25 @@ class LinkManager:
             self._down(older, reason)
         self._up[link.peer] = link
         self._stopped.discard(link.peer)
+        self._left_without_tls.pop(link.host, None)
         problem = self._rejections.linked(hello)
         if problem is not None:
             self.log.warn("{problem}", problem=problem)
-        identity = identity_of(hello)
+        identity = self._greeted[link.peer] = identity_of(hello)
         self._duplicates.linked(link.peer, identity)
         if link.peer in self._refused:
             self._settling[link.peer] = self.reactor.callLater(SETTLED_S, self._settled, link)
         else:
             self._settled(link)
-        self._client_addresses[link.peer] = reached_by(hello.client, link.host)
-        self._etcd_addresses[link.peer] = reached_by(hello.etcd, link.host)
-        self._dashboards[link.peer] = (reached_by(hello.http, link.host), hello.page_key)
+        self._page_keys[link.peer] = hello.page_key
+        self.book.linked(link.peer, identity.addresses.peer)
+        self._update_dialler(link.peer)
+        self.addresses_reported(set(self._newer_members(hello)).difference(self._members))
         self.encryption.linked(link.peer, link)
         self._linked(link.peer, link.host)
         self.receiver.peer_up(link.peer, identity, hello.vms)
+        self._report_addresses(link.peer)
+        self.on_peer_up()
 
     @property
     def own_address(self) -> Address:
@@ -454,9 +504,10 @@ class LinkManager:
         lines = {member.id: member for member in (*configured(self._config), *self._members)}
         return parse_address(lines[self.node_id].peer)
 
-    def unlinked_above(self) -> dict[int, Address]:
-        """Return the addresses of the members that should dial this node but have no link to it."""
-        return {peer: self._addresses[peer] for peer in self._addresses if self.node_id < peer not in self._up}
+    def unlinked_above(self) -> list[tuple[int, Address]]:
+        """Return each possible address of the members that should dial this node but have no link, with their IDs."""
+        unlinked = (peer for peer in self.book.listed if self.node_id < peer not in self._up)
+        return [(peer, address) for peer in unlinked for address in self.book.candidates(peer)]
 
     def _settled(self, link: Link) -> None:
         """Log that a link is up, and clear the peer's earlier link problems, now that the link has proved stable.
@@ -475,7 +526,7 @@ class LinkManager:
         self._strangers.pop(link, None)
         self._log_problem(link.peer_name, reason)
         known = link.dialled or link.claimed_id
-        if known in self._addresses:
+        if known in self.book.listed:
             self._rejections.refused(known, reason)
         if link.peer:
             self._refused.add(link.peer)
@@ -486,22 +537,30 @@ class LinkManager:
         del self._open[link]
         self._strangers.pop(link, None)
         self._unflushed.pop(link, None)
-        if link.up_since_s is None and self.is_running and not link.was_connect_probe:
+        if link.left_without_tls:
+            self._on_left_without_tls(link, reason)
+        elif link.up_since_s is None and self.is_running and not link.was_connect_probe:
             self._log_problem(link.peer_name, reason)
-            if link.left_without_tls:
-                self._attribute_rejection(link.host, reason)
         try:
             self._down(link, reason)
         finally:  # the member is dialled again whatever the receiver raises
             self._reconnect(link)
+
+    def _on_left_without_tls(self, link: Link, reason: str) -> None:
+        if len(self._left_without_tls) >= PROBLEMS_MAX:
+            self._left_without_tls.clear()
+        self._left_without_tls[link.host] += 1
+        if self._left_without_tls[link.host] >= WITHOUT_TLS_MIN and self.is_running:
+            self._log_problem(link.peer_name, reason)
+            self._attribute_rejection(link.host, reason)
 
     def _reconnect(self, link: Link) -> None:
         if link.dialled is not None:
             up_s = 0.0 if link.up_since_s is None else self.reactor.seconds() - link.up_since_s
             if link.dialled in self._diallers:
                 self._diallers[link.dialled].lost(up_s)
-        if link.peer in self._addresses and link.was_lost and self.is_running:
-            self._prober.probe(link.peer, self._addresses[link.peer])
+        if link.peer in self.book.listed and link.was_lost and self.is_running:
+            self._prober.probe(link.peer, self.book.listed[link.peer])
         self._check_all_gone()
 
     def _attribute_rejection(self, host: str, reason: str) -> None:
@@ -509,9 +568,9 @@ class LinkManager:
 
         Nothing is recorded unless exactly one unconnected member is expected to dial from ``host``.
         """
-        due = [peer for peer, address in self.unlinked_above().items() if address.host == host]
+        due = {peer for peer, address in self.unlinked_above() if address.host == host}
         if len(due) == 1:
-            self._rejections.refused(due[0], reason)
+            self._rejections.refused(due.pop(), reason)
 
     def _on_connection_refused(self, peer: int) -> None:
         if peer not in self._up:

@@ -61,9 +61,10 @@ class Network:
         encryption = Encryption(config.node_id, credentials, has_plain=config.insecure)
         self._datagrams = Datagrams(config, reactor, encryption)
         self._links = LinkManager(
-            config, reactor, self._on_linked, link_bytes_max, hello_timeout_s, turn=turn, encryption=encryption
+            config, reactor, self._datagrams.linked, link_bytes_max, hello_timeout_s, turn=turn, encryption=encryption
         )
         self._links.on_new_members = self.know
+        self._links.on_peer_up = lambda: self.on_members_changed()
         self._links.page_key = page_key
         self.on_members_changed = on_members_changed
         self._configured = self.members = configured(config)
@@ -102,6 +103,10 @@ class Network:
         closing = [self._self_probe.stop(), self._links.stop(), self._datagrams.stop()]
         return DeferredList(closing).addCallback(lambda _: None)
 
+    def check_removal(self) -> Deferred[None]:
+        """Ask all members at once whether this node was removed; see :meth:`SelfProbe.check_removal`."""
+        return self._self_probe.check_removal()
+
     def _listen(self, hosts: tuple[str, ...]) -> None:
         """Bind the first IP address of each address family."""
         chosen = {is_ipv6(host): host for host in reversed(hosts)}
@@ -132,15 +137,15 @@ class Network:
         self._links.know(members)
         self.on_members_changed()
 
-    def _on_linked(self, peer: int, host: str) -> None:
-        """Handle a new link. The peer's Hello may have reported new client addresses."""
-        self._datagrams.linked(peer, host)
-        self.on_members_changed()
-
     @property
     def difference(self) -> str | None:
-        """The first difference between the configured and the current member list, or None if they are equal."""
-        return difference(self._configured, self.members, "in this node's configuration", "in the cluster")
+        """The first member whose configured name or address is outdated, described for an operator; otherwise None.
+
+        Members that have joined or left since the configuration was written do not count.
+        """
+        both = {member.id for member in self._configured} & {member.id for member in self.members}
+        ours, current = (tuple(each for each in lines if each.id in both) for lines in (self._configured, self.members))
+        return difference(ours, current, "in this node's configuration", "in the cluster")
 
     def send(self, to: int, message: Message) -> None:
         """Send ``message`` over the link to node ``to``, or drop it if there is no link.
@@ -192,14 +197,6 @@ class Network:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._links.link_problems()
 
-    def client_addresses(self) -> dict[int, str]:
-        """Return each peer's client address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
-        return self._links.client_addresses()
-
-    def etcd_addresses(self) -> dict[int, str]:
-        """Return each peer's etcd API address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
-        return self._links.etcd_addresses()
-
-    def pages(self) -> dict[int, tuple[str, str]]:
-        """Return each other member's dashboard address and viewer token key, from its last Hello."""
-        return self._links.pages()
+    def page_keys(self) -> dict[int, str]:
+        """Return each peer's viewer token key, from its last Hello."""
+        return self._links.page_keys()

@@ -16,7 +16,7 @@ from twisted.internet.task import LoopingCall
 
 from txvbcast.config import Config
 from txvbcast.core.inputs import Identity
-from txvbcast.errors import NodeFenced
+from txvbcast.errors import NodeFenced, NodeRemoved
 from txvbcast.net.network import Network
 from txvbcast.security.credentials import Credentials
 from txvbcast.wire.messages import NEW_DISK, U64_MAX, Message, Read, ReadAt
@@ -128,3 +128,7 @@ class QuorumProbe:
     def superseded(self, reason: str) -> None:
         """Fail the probe, because another process is running as this node."""
         self._finish(NodeFenced(reason))
+
+    def removed(self, reason: str) -> None:
+        """Fail the probe, because this node was removed from the cluster."""
+        self._finish(NodeRemoved(reason))

@@ -7,8 +7,8 @@ until it reaches itself or is linked with every member. Another process of the s
 the equal node ID, and reports how long it has been linked. If that is longer than this process has been running, this
 process stops.
 
-If members with higher IDs do not dial this node, it contacts them after a while. They may not know of it yet, and learn
-its address from its Hello. Or the node was removed while it was down, and receives a removal notice.
+If members with higher IDs do not dial this node, it contacts them after a while. They may not know its new address, and
+learn it from its Hello. Or the node was removed while it was down, and receives a removal notice.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from txvbcast.config import Address, Config
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.dialler import endpoint
 from txvbcast.net.duplicate_nodes import ADVICE, ALWAYS_MS
+from txvbcast.net.link import printable
 from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.tls import Encryption, Securable
 from txvbcast.wire.codec import encode_frame
@@ -37,6 +38,8 @@ EXCHANGE_TIMEOUT_S: Final = 1.0
 PAUSE_S: Final = 1.0
 #: How long this node waits to be dialled by the members with higher IDs before it contacts them.
 CONTACT_DELAY_S: Final = 5.0
+#: The time limit for asking the members whether this node was removed.
+REMOVAL_CHECK_S: Final = 1.0
 
 
 class _ProbeProtocol(Securable):
@@ -94,6 +97,7 @@ class SelfProbe:
         self._is_wanted = True
         self._probing: Deferred[None] = succeed(None)
         self._contacting: Deferred[None] = succeed(None)
+        self._checking: Deferred[Any] = succeed(None)
 
     def start(self) -> None:
         """Start probing."""
@@ -106,10 +110,23 @@ class SelfProbe:
         :return: a Deferred that fires when the probe's connections are closed.
         """
         self._is_wanted = False  # a cancelled name lookup looks like an ordinary failure
-        tasks = [self._probing, self._contacting]
+        tasks = [self._probing, self._contacting, self._checking]
         for each in tasks:
             each.cancel()
         return DeferredList(tasks).addCallback(lambda _: None)
+
+    def check_removal(self) -> Deferred[None]:
+        """Ask all members at once whether this node was removed, and report a removal to the link manager.
+
+        This node sends its Hello only to a member whose own Hello does not list it, so no link is disturbed.
+
+        :return: a Deferred that fires when all members have responded, or after :data:`REMOVAL_CHECK_S`.
+        """
+        book, done = self._links.book, Deferred[None]()
+        asked = [self._contact(at, peer, if_unlisted=True) for peer in book.listed for at in book.candidates(peer)]
+        self._checking = DeferredList([Deferred.fromCoroutine(each).addErrback(_ignore_cancellation) for each in asked])
+        self._checking.addTimeout(REMOVAL_CHECK_S, self._reactor).addCallback(lambda _: done.callback(None))
+        return done
 
     def _done(self, linked_s: float | None) -> None:
         if linked_s is not None:
@@ -139,17 +156,25 @@ class SelfProbe:
         """Repeatedly contact the members that should dial this node but do not."""
         await deferLater(self._reactor, CONTACT_DELAY_S)
         while self._is_wanted and not all(self._links.links().values()):
-            for peer, address in self._links.unlinked_above().items():
-                result = await self._dial(address, peer)
-                if isinstance(result, HelloRefused) and result.rival_ms == ALWAYS_MS:
-                    self._links.duplicate_reported(result.reason, math.inf)
+            for peer, address in self._links.unlinked_above():
+                await self._contact(address, peer)
             await deferLater(self._reactor, PAUSE_S)
 
-    async def _dial(self, address: Address, node_id: int) -> Hello | HelloRefused | None:
+    async def _contact(self, address: Address, peer: int, if_unlisted: bool = False) -> None:
+        """Greet a member, and stop this process if the member responds that it must."""
+        result = await self._dial(address, peer, if_unlisted)
+        if isinstance(result, HelloRefused) and result.removed:
+            self._links.removal_reported(printable(result.reason))
+        elif isinstance(result, HelloRefused) and result.rival_ms == ALWAYS_MS:
+            self._links.duplicate_reported(printable(result.reason), math.inf)
+
+    async def _dial(self, address: Address, node_id: int, if_unlisted: bool = False) -> Hello | HelloRefused | None:
         """Dial ``address`` and exchange Hello messages.
 
         Return this process's own Hello if the probe reached this process, the rejection if node ``node_id`` sent one,
         and otherwise None.
+
+        :param if_unlisted: whether to send this node's Hello only if the other node does not list it as a member.
         """
         try:
             protocol: Any = await endpoint(self._reactor, address).connect(_ProbeFactory(self._links.encryption))
@@ -157,13 +182,15 @@ class SelfProbe:
             return None
         deadline = self._reactor.callLater(EXCHANGE_TIMEOUT_S, protocol.transport.abortConnection)
         try:
-            return await self._exchange_hellos(protocol, node_id)
+            return await self._exchange_hellos(protocol, node_id, if_unlisted)
         finally:
             if deadline.active():
                 deadline.cancel()
             await protocol.leave()
 
-    async def _exchange_hellos(self, protocol: _ProbeProtocol, node_id: int) -> Hello | HelloRefused | None:
+    async def _exchange_hellos(
+        self, protocol: _ProbeProtocol, node_id: int, if_unlisted: bool
+    ) -> Hello | HelloRefused | None:
         ours, theirs = self._links.hello(), await protocol.messages.get()
         if not isinstance(theirs, Hello) or (theirs.cluster_id, theirs.node_id) != (ours.cluster_id, node_id):
             return None
@@ -171,6 +198,8 @@ class SelfProbe:
             return None
         if theirs.start == ours.start:
             return theirs
+        if if_unlisted and (not theirs.names_members or any(member.id == ours.node_id for member in theirs.members)):
+            return None
         protocol.transport.write(encode_frame(ours))
         response = await protocol.messages.get()
         return response if isinstance(response, HelloRefused) else None

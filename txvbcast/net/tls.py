@@ -25,6 +25,7 @@ from txvbcast.security.identity import NodeIdentity, Principal
 from txvbcast.security.sealing import Seals
 from txvbcast.security.transport import start_tls
 from txvbcast.wire.codec import FrameDecoder, encode_frame
+from txvbcast.wire.hello import certified_cluster_id
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls
 
 #: The maximum frame size before a Hello is accepted. The Hello of a cluster with a thousand members is 50 to 500 KiB.
@@ -98,7 +99,7 @@ class Encryption:
         """
         if shown is None:
             return None if self.has_plain else self._tls_only_reason
-        if shown != NodeIdentity(theirs.cluster_id, theirs.node_id):
+        if shown != NodeIdentity(certified_cluster_id(theirs), theirs.node_id):
             return f"node {theirs.node_id} presented the certificate of {shown}; set its own in 'security:'"
         return None
 

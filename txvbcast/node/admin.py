@@ -56,6 +56,7 @@ class AdminHost(Protocol):
     snapshotter: Snapshotter
     absence_history: AbsenceHistory
     halted: bool
+    read_barrier: Callable[..., Deferred[int]]
 
     @property
     def applied(self) -> int:
@@ -121,7 +122,10 @@ class Admin:
             :class:`~txvbcast.errors.Unsafe` if the change is rejected, or with :class:`~txvbcast.errors.NoQuorum` if
             there is no response in time.
         """
-        return self._request(lambda ticket: inputs.MemberChangeRequested(ticket, change))
+        request = partial(inputs.MemberChangeRequested, change=change)
+        if self._host.replica.journal.applied:
+            return self._request(request)
+        return self._host.read_barrier().addCallback(lambda _: self._request(request))  # wait for the bootstrap
 
     def _request_about(self, member: int, make_input: Callable[[int, int], Input]) -> Deferred[None]:
         ids = [each.id for each in self._host.replica.context.members]
@@ -165,6 +169,7 @@ class Admin:
         for member in document["members"]:
             if member["node_id"] == self._host.config.node_id:
                 member["vms"] = facts.get("vms", [])
+                member["version"] = facts.get("version")
         return document
 
     def behind(self, level: int) -> str:

@@ -40,6 +40,7 @@ class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar state_bytes: the size of the snapshot, or 0 if there is none and the log is complete.
     :ivar without_quorum: no quorum confirmed that the node was up to date, so acknowledged writes may be missing.
     :ivar level: the cluster's feature level; 0 if an earlier release wrote the backup.
+    :ivar generation: the cluster's generation.
     """
 
     seq: int
@@ -51,6 +52,7 @@ class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     state_bytes: int
     without_quorum: bool = False
     level: int = 0
+    generation: int = 0
 
 
 class LogChunk(msgspec.Struct, frozen=True, tag="log"):

@@ -43,6 +43,9 @@ class CheckHost(Protocol):
     def submit(self, rm: str, payload: bytes, mode: Mode, timeout_s: float, /) -> Deferred[Committed]:
         """Submit a transaction."""
 
+    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
+        """Wait until this node has applied everything that was committed at the time of the call."""
+
     def behind(self, level: int, /) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
@@ -117,6 +120,11 @@ class CorruptionCheck:
         :return: fires with the results once every normal member has reported, or with those so far after
             ``timeout_s``. Fails with a :class:`~txvbcast.errors.SubmissionError` if the check cannot be started.
         """
+        if not self._host.replica.journal.applied:  # a new node does not know the cluster's feature level yet
+            return self._host.read_barrier(min(timeout_s, SUBMIT_S)).addCallback(lambda _: self._run(timeout_s))
+        return self._run(timeout_s)
+
+    def _run(self, timeout_s: float) -> Deferred[dict[str, Any]]:
         if obstacle := self._obstacle():
             return fail(Aborted(f"cannot run a corruption check: {obstacle}"))
         deadline_s = self._clock.seconds() + timeout_s

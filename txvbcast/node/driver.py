@@ -409,6 +409,10 @@ class Driver:
         """Halt because another process is running as this node."""
         self.stop_for(reason)
 
+    def removed(self, reason: str) -> None:
+        """Halt because this node was removed from the cluster."""
+        self._stop_with(errors.NodeRemoved(reason))
+
     def _persisted(self, token: int) -> None:
         self._step(inputs.Persisted(token))
 

@@ -46,6 +46,9 @@ class UserAdminHost(Protocol):
     def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = ..., /) -> Deferred[Committed]:
         """Submit a transaction."""
 
+    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
+        """Wait until this node has applied everything that was committed at the time of the call."""
+
     def behind(self, level: int, /) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
@@ -70,6 +73,8 @@ class UserAdmin:
         """
         if self._is_witness:
             raise NotChanged("this node is a witness and cannot make changes; use another node")
+        if self._node.behind(USERS_LEVEL):  # a new node does not know the cluster's feature level yet
+            await self._node.read_barrier(timeout_s)
         behind = self._node.behind(USERS_LEVEL)
         if behind:
             raise NotChanged(f"users and roles cannot change yet: {behind}")

@@ -291,6 +291,16 @@ class Service(service.Service):
         """Return the status of this node and its view of the cluster, as the JSON object of ``GET /v1/status``."""
         return self.driver.status()
 
+    def check_removal(self) -> Deferred[None]:
+        """Ask the other members whether this node was removed while it was down. Call this once it is listening.
+
+        If it was, ``on_halt`` is called with :class:`~txvbcast.errors.NodeRemoved`. A node finds that out by itself
+        too, but only after some seconds.
+
+        :return: a Deferred that fires when the members have responded, or after a second.
+        """
+        return self._started().node.network.check_removal()
+
     # --- starting ---
 
     def _started(self) -> Started:

@@ -28,7 +28,6 @@ from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
 from txvbcast.config import Address
-from txvbcast.config.addresses import reached_by
 from txvbcast.config.reloading import Reloaded
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
@@ -185,16 +184,17 @@ class ApiServers:
 
 
 def _native_connections(context: ApiContext, clients_max: int) -> ClientConnections:
-    components, network = context.components, context.node.network
+    components, replica = context.components, context.node.driver.replica
     config, limits = components.config, components.config.protocol.limits
 
     def nodes(host: str) -> tuple[NodeLine, ...]:
-        known = network.client_addresses()
-        known[config.node_id] = reached_by(str(config.listen.client), host)
-        return tuple(NodeLine(member.id, member.name, known.get(member.id, "")) for member in network.members)
+        addresses = replica.disks.addresses()
+        return tuple(
+            NodeLine(member.id, member.name, addresses[member.id].client) for member in replica.context.members
+        )
 
     port_info = PortInfo(
-        cluster_id=config.cluster_id,
+        cluster_id=config.qualified_cluster_id,
         cluster_name=config.cluster_name,
         node_id=config.node_id,
         payload_bytes_max=limits.payload,
@@ -257,10 +257,10 @@ def _etcd_port(
     etcd_node = backend.Backend(
         driver=node.driver,
         kv=context.key_values[0],
-        cluster_id=int.from_bytes(sha256(config.cluster_id.encode()).digest()[:8], "big"),
+        cluster_id=int.from_bytes(sha256(config.qualified_cluster_id.encode()).digest()[:8], "big"),
         node_id=config.node_id,
-        addresses=lambda: {**node.network.etcd_addresses(), config.node_id: str(config.listen.etcd)},
         has_tls=config.security is not None,
+        addresses=lambda: {member: at.etcd for member, at in node.driver.replica.disks.addresses().items()},
         access=components.users,
         users=context.user_admin,
         by_password=context.authenticator.by_password,

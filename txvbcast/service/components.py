@@ -37,7 +37,7 @@ def load_credentials(config: Config) -> credentials.Credentials | None:
 
 def protocol_config(config: Config) -> ProtocolConfig:
     """Return the settings that the driver needs."""
-    return attrs.evolve(config.protocol, queue=config.queue)
+    return attrs.evolve(config.protocol, queue=config.queue, advertised=config.advertised)
 
 
 class Components:

@@ -119,7 +119,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
     """
     config, reactor = components.config, components.reactor
     store, stored = SqliteStore.open(
-        config.data_dir, config.node_id, config.cluster_id, reactor, callbacks.store_failed, components.turn
+        config.data_dir, config.node_id, config.qualified_cluster_id, reactor, callbacks.store_failed, components.turn
     )
     try:
         if corrupt_files.was_repaired(config.data_dir) or not bootstrap_permit.has_permit(config.bootstrap_permit):
@@ -141,7 +141,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             leases=leases,
             limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
             disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
-            viewer_tokens=ViewerTokens(page_key, network.pages),
+            viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver)),
         )
     except BaseException:
         store.close()
@@ -179,6 +179,12 @@ def make_driver(
         events=components.events,
     )
     return network, driver
+
+
+def dashboards(network: Network, driver: Driver) -> dict[int, tuple[str, str]]:
+    """Return each other member's HTTP address and viewer token key, by node ID. Either is empty if it is unknown."""
+    keys, addresses = network.page_keys(), driver.replica.disks.addresses()
+    return {peer: (at.http, keys.get(peer, "")) for peer, at in addresses.items() if peer != driver.config.node_id}
 
 
 def trace_flights(driver: Driver, config: Config) -> None:

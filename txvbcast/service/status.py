@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from txvbcast.net.network import Network
+from txvbcast.runtime.version import VERSION
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started
-from txvbcast.service.running_node import RunningNode
+from txvbcast.service.running_node import RunningNode, dashboards
 
 
 def status_details(components: Components, started: Started) -> dict[str, object]:
     """Return the status fields for the configuration, plugins, disk, network and client-facing ports."""
     config, node, api = components.config, started.node, started.api
-    network = node.network
+    network, pages = node.network, dashboards(node.network, node.driver)
     leases, disk = (node.leases, node.disk_monitor) if isinstance(node, RunningNode) else (None, None)
     return {
         "name": config.node_name,
         "cluster": config.cluster_name,
         "cluster_id": config.cluster_id,
+        "generation": config.generation,
+        "version": VERSION,
         "vms": list(config.vms),
         "leases": None if leases is None else leases.to_json(),
         "kv_stores": [kv.to_json() for kv in components.kv_managers],
@@ -28,7 +31,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "configuration_differs": network.difference,
         "stopped": network.stopped(),
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
-        "http": [{"node_id": peer, "address": address} for peer, (address, _) in network.pages().items() if address],
+        "http": [{"node_id": peer, "address": address} for peer, (address, _) in pages.items() if address],
         "plain_programs": [] if api is None else api.listeners.plain_programs(),
         "security": _security(components, network),
         "clients": {} if api is None else api.connection_counts(),

@@ -101,7 +101,7 @@ class Backups:
         members = tuple(member.id for member in config.members)
         origin = (config.cluster_name, config.cluster_id, config.node_id, members)
         level = self._driver.replica.journal.table.level
-        header = BackupHeader(seq, *origin, time.time(), snapshot.size, without_quorum, level)
+        header = BackupHeader(seq, *origin, time.time(), snapshot.size, without_quorum, level, config.generation)
         snapshot_chunks = read_verified(config.data_dir / DIRECTORY_NAME, snapshot, CHUNK_BYTES)
         parts = pack(header, snapshot_chunks, _log(config.data_dir, after, seq))
         backup = Backup(_split(parts), self._reactor)

@@ -24,7 +24,7 @@ from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, 
 class Survivor:
     """A summary of a stopped node's data.
 
-    :ivar cluster_id: the cluster that the data belongs to.
+    :ivar cluster_id: the cluster that the data belongs to, with its generation.
     :ivar seq: the seq of the last log entry.
     :ivar epoch: the epoch of the master whose log this node holds.
     """
@@ -73,7 +73,7 @@ def force_quorum(config: Config, reason: str) -> None:
         entries = (Entry(seq + 1, epoch, members=members),)
         database.replace_meta(connection, meta)
         with contextlib.closing(StoreMutator(connection, path)) as mutator:
-            batch = WriteBatch(values={"cluster_id": config.cluster_id})
+            batch = WriteBatch(values={"cluster_id": config.qualified_cluster_id})
             mutator.add(batch, Persist(0, entries=entries, promised_epoch=epoch, log_epoch=epoch, level=LEVEL))
             mutator.commit(batch)
 

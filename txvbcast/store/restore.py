@@ -100,12 +100,12 @@ def _move_into_place(staging: Path, data_dir: Path) -> None:
 def _write(contents: Iterator[Content], staging: Path, config: Config) -> BackupHeader:
     header = next(contents)
     assert isinstance(header, BackupHeader)
-    if header.cluster_id == config.cluster_id:
+    if header.cluster_id == config.cluster_id and config.generation <= header.generation:
         raise StoreError(
             f"the backup was taken from this same cluster, {config.cluster_name}; create a new cluster with "
             "'vbcast init' (a single node that has lost its disk needs no backup, only an empty data directory)"
         )
-    connection, _ = database_open.open_for_writing(staging, config.node_id, config.cluster_id, {})
+    connection, _ = database_open.open_for_writing(staging, config.node_id, config.qualified_cluster_id, {})
     path = staging / DATABASE_NAME
     with contextlib.closing(connection), database.store_errors(path):
         restorer = _Restorer(header, staging, config, connection)

@@ -22,6 +22,11 @@ def members_digest(lines: tuple[MemberLine, ...]) -> str:
     return hashlib.sha256(msgspec.msgpack.encode(rows)).hexdigest()
 
 
+def certified_cluster_id(hello: Hello) -> str:
+    """Return the cluster ID that the certificate of the sender of ``hello`` must name, which has no generation."""
+    return hello.cluster_id.removesuffix(f"/{hello.generation}") if hello.generation else hello.cluster_id
+
+
 def difference(
     ours: tuple[MemberLine, ...], theirs: tuple[MemberLine, ...], here: str = "here", there: str = "there"
 ) -> str | None:
@@ -54,6 +59,11 @@ def check_hello(ours: Hello, theirs: Hello) -> str | None:
 
 
 def _check_cluster(ours: Hello, theirs: Hello) -> str | None:
+    if ours.cluster_id != theirs.cluster_id and certified_cluster_id(ours) == certified_cluster_id(theirs):
+        return (
+            f"the cluster generation differs: {ours.generation or 0} at node {ours.node_id}, {theirs.generation or 0} "
+            f"at node {theirs.node_id}; stop the nodes that remain from before a restore or a forced quorum"
+        )
     for what, one, other in (
         ("id", ours.cluster_id, theirs.cluster_id),
         ("name", ours.cluster_name, theirs.cluster_name),

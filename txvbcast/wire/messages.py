@@ -216,6 +216,23 @@ class MemberLine(msgspec.Struct, frozen=True):
     peer: str
 
 
+class Addresses(msgspec.Struct, frozen=True):
+    """The addresses that a member's configuration advertises, each as ``host:port``, or empty if it has none.
+
+    A wildcard host in ``client``, ``http`` or ``etcd`` stands for the host of the member's current peer address.
+
+    :ivar peer: the peer address that the member's configuration gives for the member itself.
+    :ivar client: the address of the native client port.
+    :ivar http: the address of the HTTP API.
+    :ivar etcd: the address of the etcd API.
+    """
+
+    peer: str = ""
+    client: str = ""
+    http: str = ""
+    etcd: str = ""
+
+
 class MemberRow(msgspec.Struct, frozen=True):
     """A member's row in the membership table, as a :class:`MembersEntry` sets it.
 
@@ -229,6 +246,7 @@ class MemberRow(msgspec.Struct, frozen=True):
     :ivar name: the member's name; absent below feature level 4.
     :ivar peer: the member's peer address; absent below feature level 4.
     :ivar role: the member's role; absent if it is unchanged.
+    :ivar advertised: the addresses from the member's Hello; absent if they are unchanged, and below feature level 10.
     """
 
     node_id: NodeId
@@ -241,6 +259,7 @@ class MemberRow(msgspec.Struct, frozen=True):
     name: str | UnsetType = UNSET
     peer: str | UnsetType = UNSET
     role: Role | UnsetType = UNSET
+    advertised: Addresses | UnsetType = UNSET
 
 
 class MembersEntry(msgspec.Struct, frozen=True):
@@ -355,7 +374,7 @@ class Refusal(msgspec.Struct, frozen=True):
 class Hello(msgspec.Struct, frozen=True):
     """The first message from each side of a link, which identifies the sender.
 
-    :ivar cluster_id: the ID of the sender's cluster.
+    :ivar cluster_id: the ID of the sender's cluster, followed by ``/`` and ``generation`` if that is present.
     :ivar cluster_name: the name of the sender's cluster.
     :ivar node_id: the sender's node ID.
     :ivar incarnation: the sender's incarnation, which increases with each start.
@@ -365,7 +384,7 @@ class Hello(msgspec.Struct, frozen=True):
     :ivar members_digest: the SHA-256 digest of ``members``.
     :ivar members: all members of the cluster, from the sender's log or its configuration.
     :ivar vms: the virtual machines that the sender is configured to host.
-    :ivar client: the sender's configured client address as ``host:port``; the host may be a wildcard.
+    :ivar client: the sender's advertised client address as ``host:port``; the host may be a wildcard.
     :ivar start: a random number chosen at each start, which distinguishes two processes with the same disk ID; 0 if not
         reported.
     :ivar level: the highest feature level that the sender supports.
@@ -384,6 +403,9 @@ class Hello(msgspec.Struct, frozen=True):
     :ivar page_key: the key for viewer tokens, with which a browser on the receiver's dashboard can fail over to the
         sender's; empty if there is none.
     :ivar log: a summary of the sender's log; absent in versions below feature level 8.
+    :ivar peer: the peer address that the sender's configuration gives for the sender itself; absent if not reported.
+    :ivar software: the version of the sender's software, for display; absent if not reported.
+    :ivar generation: the number that distinguishes a restored cluster from others with the same ID; absent if it is 0.
     """
 
     cluster_id: str
@@ -412,6 +434,9 @@ class Hello(msgspec.Struct, frozen=True):
     http: str = ""
     page_key: str = ""
     log: LogSummary | UnsetType = UNSET
+    peer: str | UnsetType = UNSET
+    software: str | UnsetType = UNSET
+    generation: Positive | UnsetType = UNSET
 
 
 class HelloRefused(msgspec.Struct, frozen=True):
@@ -423,6 +448,7 @@ class HelloRefused(msgspec.Struct, frozen=True):
     :ivar node_id: the sender's node ID, because it may not have sent a Hello.
     :ivar tls: whether only plaintext links are rejected: the dialling side may respond with :class:`StartTls`.
     :ivar diverged: the sender's own Hello, if the reason is that the two logs have diverged.
+    :ivar removed: whether the reason is that the receiver was removed from the cluster.
     """
 
     reason: str
@@ -430,6 +456,7 @@ class HelloRefused(msgspec.Struct, frozen=True):
     node_id: NodeId | UnsetType = UNSET
     tls: bool = False
     diverged: Hello | UnsetType = UNSET
+    removed: bool | UnsetType = UNSET
 
 
 class StartTls(msgspec.Struct, frozen=True):
@@ -448,6 +475,16 @@ class StillThere(msgspec.Struct, frozen=True):
     """
 
     answer: bool
+
+
+class PeerAddresses(msgspec.Struct, frozen=True):
+    """Reports other addresses at which members may be reached, from feature level 10 on.
+
+    :ivar members: the sender's linked members whose Hello has another ``peer`` than the sender's member list, each with
+        the address from that Hello.
+    """
+
+    members: tuple[MemberLine, ...]
 
 
 # --- flights ---------------------------------------------------------------------------
@@ -1053,6 +1090,17 @@ class ChecksumGroup(msgspec.Struct, frozen=True):
     members: tuple[NodeId, ...]
 
 
+class Lag(msgspec.Struct, frozen=True, array_like=True):
+    """How far a member is behind the master.
+
+    :ivar node_id: the member's node ID.
+    :ivar entries: the number of committed entries that the member has not stored; nil if it has not reported.
+    """
+
+    node_id: NodeId
+    entries: Count | None
+
+
 class Heartbeat(msgspec.Struct, frozen=True):
     """The master's periodic heartbeat.
 
@@ -1069,6 +1117,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     :ivar state_sum: the latest snapshot checksum that most members agree on; absent if there is none, or it is unknown.
     :ivar check_sums: the members' checksums from the latest corruption check; absent if there are none.
     :ivar chain: the chain hash of entry ``committed``; absent if it has none.
+    :ivar lags: the members whose lag is not 0, or the 16 with the highest lag; absent below feature level 10.
     """
 
     epoch: Positive
@@ -1084,6 +1133,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     state_sum: SnapshotChecksum | UnsetType = UNSET
     check_sums: tuple[ChecksumGroup, ...] | UnsetType = UNSET
     chain: Positive | UnsetType = UNSET
+    lags: tuple[Lag, ...] | UnsetType = UNSET
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):
@@ -1247,7 +1297,7 @@ class Clients(msgspec.Struct, frozen=True):
 DrainMessage = Union[Draining, Clients]
 
 Message = Union[
-    Hello, HelloRefused, StillThere, StartTls,
+    Hello, HelloRefused, StillThere, StartTls, PeerAddresses,
     Propose, Vote, Decide, Order, Stored, Committed, Withdraw, AskFlight, Suspect,
     Forward, ForwardRefused, ForwardCommitted, ForwardFailed,
     Probe, ProbeReply, Claim, Grant, Refuse, Start, WantStart, Fetch, Entries, FetchRefused, Handoff,
@@ -1258,7 +1308,7 @@ Message = Union[
 
 #: Type numbers on the wire: never reused, never renumbered.
 OPCODES: dict[int, type[Message]] = {
-    1: Hello, 2: HelloRefused, 3: StillThere, 4: StartTls,
+    1: Hello, 2: HelloRefused, 3: StillThere, 4: StartTls, 5: PeerAddresses,
     10: Propose, 11: Vote, 12: Decide, 13: Order, 14: Stored, 15: Committed,
     16: Withdraw, 17: AskFlight, 18: Suspect,
     20: Forward, 21: ForwardRefused, 22: ForwardCommitted, 23: ForwardFailed,

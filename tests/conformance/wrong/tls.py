@@ -7,7 +7,7 @@ WRONG = (
         name="ignores_the_name_in_the_certificate",
         case="test_hello_is_rejected_unless_the_certificate_names_its_cluster_and_node",
         module="txvbcast.net.tls",
-        old="if shown != NodeIdentity(theirs.cluster_id, theirs.node_id):",
+        old="if shown != NodeIdentity(certified_cluster_id(theirs), theirs.node_id):",
         new="if False:",
     ),
     WrongNode(

@@ -81,15 +81,16 @@ class KeyRequests:
             raise Problem("not-found", detail)
         return self._kv
 
-    def store_with_revisions(self, what: str) -> KeyValueService:
+    async def store_with_revisions(self, what: str, query: dict[str, str]) -> KeyValueService:
         """Return the key-value store, for a feature that requires revisions.
 
         :param what: the name of the feature, for the error message.
+        :param query: the request's parameters, whose timeout limits the wait for a new cluster's bootstrap.
         :raises Problem: if this node has no store.
         :raises Aborted: if a member may still run a version without revisions.
         """
         kv = self.store()
-        kv.require_revisions(what)
+        await kv.wait_for_revisions(what, parsing.timeout_s(query))
         return kv
 
     def lease_keys(self, lease: int) -> Collection[str]:
@@ -120,7 +121,7 @@ class KeyRequests:
         if first is None:
             last = last_event_id(request)
             first = None if last is None else last + 1
-        kv = self.store_with_revisions("watches")
+        kv = await self.store_with_revisions("watches", query)
         if len(self._watches) >= self._limits.watches_max:
             raise Problem("overloaded", f"too many watches ({len(self._watches)}); use another node")
         if self._node.no_quorum_reason:
@@ -149,7 +150,7 @@ class KeyRequests:
         auth = auth_of(request)
         if not auth.has_all_permissions:
             check_operation(self._access, auth, command, self.lease_keys)
-        kv = self.store_with_revisions("transactions on several keys")
+        kv = await self.store_with_revisions("transactions on several keys", query)
         timeout_s = parsing.timeout_s(query)
         if command.changes_nothing:
             reader = await kv.read(timeout_s, is_range=True)
@@ -205,7 +206,7 @@ class KeyRequests:
         """
         lease = parsing.number(query, "lease", 1, NUMBER_MAX)
         wanted = parsing.number(query, "if_version", 0, NUMBER_MAX)
-        kv = self.store_with_revisions("leases")
+        kv = await self.store_with_revisions("leases", query)
         check_lease(self._access, auth_of(request), self.lease_keys(lease or 0))
         check_key(key)
         key_range = range_of(key.encode())

@@ -43,7 +43,7 @@ class LeaseRequests:
     async def list(self, request: Request) -> bytes:
         """List all leases, in order of expiry."""
         query = read_query(request.uri, "timeout_ms")
-        kv = self._keys.store_with_revisions("leases")
+        kv = await self._keys.store_with_revisions("leases", query)
         leases = await kv.leases(parsing.timeout_s(query))
         return respond(request, {"leases": [_lease_json(lease, time) for lease, time in leases]})
 
@@ -51,7 +51,7 @@ class LeaseRequests:
         """Grant a lease."""
         query = read_query(request.uri, "timeout_ms")
         body = read_body(body_of(request), GrantBody)
-        kv = self._keys.store_with_revisions("leases")
+        kv = await self._keys.store_with_revisions("leases", query)
         lease = body.lease or secrets.randbelow(GENERATED_ID_MAX) + 1
         await self._submitter.submit_to_store(kv.submit, encode_command(GrantLease(lease, body.ttl_s)), query, "lease")
         return respond(request, _lease_json(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
@@ -60,7 +60,7 @@ class LeaseRequests:
         """Return a lease's remaining time and its keys."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        kv, timeout_s = self._keys.store_with_revisions("leases"), parsing.timeout_s(query)
+        kv, timeout_s = await self._keys.store_with_revisions("leases", query), parsing.timeout_s(query)
         await kv.read(timeout_s)
         time = await kv.look_up(lease, timeout_s)
         names = (await kv.reader()).lease_keys(lease)
@@ -73,7 +73,8 @@ class LeaseRequests:
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
         check_renewal(self._access, auth_of(request), self._keys.lease_keys(lease))
-        time = await self._keys.store_with_revisions("leases").keep(lease, parsing.timeout_s(query))
+        kv = await self._keys.store_with_revisions("leases", query)
+        time = await kv.keep(lease, parsing.timeout_s(query))
         return respond(request, _existing(lease, time))
 
     async def revoke(self, request: Request, lease: int) -> bytes:
@@ -81,7 +82,7 @@ class LeaseRequests:
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
         check_lease(self._access, auth_of(request), self._keys.lease_keys(lease))
-        kv = self._keys.store_with_revisions("leases")
+        kv = await self._keys.store_with_revisions("leases", query)
         payload = encode_command(RevokeLease(lease))
         try:
             committed, result = await self._submitter.submit_to_store(kv.submit, payload, query, "lease")

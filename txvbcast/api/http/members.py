@@ -142,8 +142,9 @@ def _address(text: str) -> str:
 
 def listed(status: dict[str, Any]) -> dict[str, Any]:
     """Extract the member list and the settings for joining the cluster from a node's status."""
-    facts = ("node_id", "name", "peer", "role", "has_joined")
+    facts = ("node_id", "name", "peer", "role", "has_joined", "client", "http", "etcd", "version", "lag")
     members = [{name: member[name] for name in facts} for member in status["members"]]
     return {"cluster": status["cluster"], "cluster_id": status["cluster_id"], "members": members} | {
-        name: status[name] for name in ("removed", "level", "heartbeat_interval_ms", "heartbeat_timeout_ms")
+        name: status[name]
+        for name in ("generation", "removed", "level", "heartbeat_interval_ms", "heartbeat_timeout_ms")
     }

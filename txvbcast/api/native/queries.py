@@ -175,6 +175,9 @@ class QueryHandler:
             self._fail(query.query, errors.NoQuorum(self._node.no_quorum_reason))
         elif isinstance(query, _READS) and self._needs_quorum(query):
             self._wait(query, self._node.read_barrier(query.timeout_ms / 1000), self._passed)
+        elif isinstance(query, m.AskChanges | m.AskLease) and self._lacks_revisions(query.rm):
+            timeout_s = query.timeout_ms / 1000 if isinstance(query, m.AskLease) else FOLLOW_S
+            self._wait(query, self._node.read_barrier(timeout_s), self._passed)
         elif self._is_behind(query):
             self._wait(query, self._node.read_barrier(FOLLOW_S), self._passed)
         else:
@@ -254,9 +257,8 @@ class QueryHandler:
         if isinstance(query, m.Follow):
             self._ready(query)  # subscribe anyway: the events themselves report the loss of the quorum
             return
-        if isinstance(query, m.AskChanges) and not self.requires_quorum:  # the client repeats its query
-            assert query.first is not None
-            self._send_message(m.Changes(query.query, query.first, told=query.told))
+        if isinstance(query, m.AskChanges) and query.first is not None and not self.requires_quorum:
+            self._send_message(m.Changes(query.query, query.first, told=query.told))  # the client repeats its query
             return
         error = failure.value
         assert isinstance(error, errors.SubmissionError)
@@ -456,6 +458,10 @@ class QueryHandler:
         members = self._node.status()["members"]
         inactive = tuple(member["node_id"] for member in members if member["standing"] == "inactive")
         return m.Place(seq=self._node.applied + 1, epoch=next(epochs, 0), inactive=inactive)
+
+    def _lacks_revisions(self, name: str) -> bool:
+        """Return whether a store has no revisions yet, as on a new node that has not learned the feature level."""
+        return name in self._key_values and not self._key_values[name].revision
 
     def _is_behind(self, query: Any) -> bool:
         """Return whether the client has seen log entries on another node that this node has not applied yet."""

@@ -10,4 +10,4 @@ members:
   - {id: 3, name: node3, peer: 127.0.0.1:8430}
 data_dir: node1
 insecure: true
-quorum: {planned_floor: 4}
+advertise: {etcd: a:1}

@@ -1,0 +1,33 @@
+"""Write a new cluster generation into a node's configuration file."""
+
+from __future__ import annotations
+
+import codecs
+from pathlib import Path
+
+from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.config import Config
+from txvbcast.config.file import load, parse
+from txvbcast.config.generation import new_generation, with_generation
+from txvbcast.errors import ConfigError
+
+_UTF16 = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
+
+
+def begin_generation(path: Path, after: int = 0) -> Config:
+    """Set ``cluster.generation`` in the file ``path`` to a new value, and return the new configuration.
+
+    :param after: another generation that the new one must exceed, such as that of a backup.
+    :raises ConfigError: the file is invalid or cannot be replaced. It is unchanged in that case.
+    """
+    generation = new_generation(max(after, load(path).generation))
+    try:
+        content = path.read_bytes()
+        encoding = _UTF16.get(content[:2], "utf-8")
+        text = with_generation(content.decode(encoding), generation)
+        parse(text, str(path))
+        with atomic_write(str(path), keep_mode=True) as file:
+            file.write(text.encode(encoding))
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot write a new cluster.generation: {error.strerror}") from error
+    return load(path)

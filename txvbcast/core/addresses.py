@@ -1,0 +1,40 @@
+"""The addresses that members advertise: how the log records them, and what member lists show.
+
+Each node states its configured addresses in Hello. From feature level 10 on, the master copies them into the member's
+row, so that every node knows them while the member is down.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from txvbcast.config import ProtocolConfig
+from txvbcast.config.addresses import parse_address, reached_by
+from txvbcast.core.membership_table import Member
+from txvbcast.wire.messages import Addresses, MemberRow
+
+
+def own_addresses(config: ProtocolConfig) -> Addresses:
+    """Return the addresses that a node with this configuration advertises."""
+    peer = next((member.peer for member in config.members if member.id == config.node_id), None)
+    ports = config.advertised
+    return Addresses(*(str(address or "") for address in (peer, ports.client, ports.http, ports.etcd)))
+
+
+def with_addresses(row: MemberRow, member: Member, advertised: Addresses) -> MemberRow:
+    """Return ``row``, which changes ``member``, extended to record the addresses that the member now advertises.
+
+    The member's peer address follows its configuration only when that configuration changes. An operator's change of
+    the address therefore stays in effect while the member still has its old file.
+    """
+    before = member.advertised or Addresses()
+    if advertised == before:
+        return row
+    has_moved = before.peer and advertised.peer not in ("", before.peer)
+    return msgspec.structs.replace(row, advertised=advertised, peer=advertised.peer if has_moved else row.peer)
+
+
+def resolved(advertised: Addresses, peer: str) -> Addresses:
+    """Return the addresses at which a member whose peer address is ``peer`` is reached. None of them is a wildcard."""
+    host = parse_address(peer).host
+    return Addresses(peer, *(reached_by(each, host) for each in (advertised.client, advertised.http, advertised.etcd)))

@@ -1,0 +1,5 @@
+"""The version of this software, for layers that may not import the top-level package."""
+
+from typing import Final
+
+VERSION: Final = "0.2.0"
