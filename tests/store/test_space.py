@@ -35,6 +35,10 @@ class DiskUsageTests(unittest.SynchronousTestCase):
         self.assertEqual(self.filled(0.5).shortage, "512MiB free")
         self.assertEqual(self.filled(FREE_BYTES_MIN / GIB).shortage, "")
 
+    def test_predicted_time_is_rounded_to_a_readable_unit(self) -> None:
+        self.assertIn("full in 20m at", self.filled(21.3, 20.3).shortage)
+        self.assertIn("full in 5h at", self.filled(*(334 - minute for minute in range(21))).shortage)
+
     def test_prediction_horizon_is_proportional_to_measured_period(self) -> None:
         usage = self.filled(21, 20)
         self.assertAlmostEqual(usage.bytes_per_s, GIB / 60)

@@ -86,8 +86,14 @@ class DiskUsage:
             return ""
         left, left_s = format_approximate_size(self.space.free), self.full_in_s
         if left_s is not None:
-            return f"{left} free, full in {format_duration(round(left_s))} at the current rate"
+            return f"{left} free, full in {_approximate_duration(left_s)} at the current rate"
         return f"{left} free" if self.space.free < FREE_BYTES_MIN else ""
+
+
+def _approximate_duration(duration_s: float) -> str:
+    """Format a duration in whole seconds, minutes or hours, rounded as on the dashboard."""
+    unit_s = 1 if duration_s < 120 else 60 if duration_s < 7200 else 3600
+    return format_duration(round(duration_s / unit_s) * unit_s)
 
 
 def format_approximate_size(size_bytes: float) -> str:
