@@ -18,6 +18,7 @@ from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.errors import NoQuorum
 from txvbcast.kv import history, watch_cursor
+from txvbcast.wire.key_range import with_prefix
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, encode_command
 
@@ -175,6 +176,8 @@ class WatchRouteTests(Revisions, HttpCase):
     async def test_invalid_parameter_is_rejected(self) -> None:
         for query in ("watch=2", "watch=1&from=x", "watch=1&follow=yes", "watch=1&consistency=local", "from=3"):
             await self.refused(400, "bad-request", "GET", f"/v1/kv?{query}")
+        for query in ("watch=1&key=", "watch=1&key=a&prefix=a", "key=a", "watch=1&keys_only=1", "keys_only=yes"):
+            await self.refused(400, "bad-request", "GET", f"/v1/kv?{query}")
         await self.refused(400, "bad-request", "GET", "/v1/kv?watch=1", last_event_id="abc")
         self.assertEqual((await self.ask("HEAD", "/v1/kv?watch=1"))[:2], (200, b""))
 
@@ -207,7 +210,8 @@ class KeyWatchTests(unittest.TestCase):
     def watch(self, prefix: str, first: int | None = None) -> KeyWatch:
         request = ApiRequest(self.channel, parsePOSTFormSubmission=False)
         request.clientproto = b"HTTP/1.1"
-        watch = KeyWatch(request, self.node, self.node.service(self.clock).watches, prefix, first, 15.0, self.clock)
+        watches = self.node.service(self.clock).watches
+        watch = KeyWatch(request, self.node, watches, with_prefix(prefix.encode()), first, 15.0, self.clock)
         watch.start(follow=True)
         return watch
 

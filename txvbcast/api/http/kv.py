@@ -104,18 +104,22 @@ class KeyRequests:
 
     async def list_or_watch(self, request: Request) -> bytes | None:
         """List the keys that start with ``prefix``, or stream their changes if ``watch=1``."""
-        query = read_query(request.uri, "prefix", "consistency", "timeout_ms", "watch", "from", "follow")
+        query = read_query(
+            request.uri, "prefix", "consistency", "timeout_ms", "keys_only", "watch", "key", "from", "follow"
+        )
         if parsing.choice("watch", query.pop("watch", "0"), ("0", "1")) == "1":
             return await self._watch(request)
-        read_query(request.uri, "prefix", "consistency", "timeout_ms", "watch")
+        read_query(request.uri, "prefix", "consistency", "timeout_ms", "keys_only", "watch")
+        keys_only = parsing.choice("keys_only", query.get("keys_only", "0"), ("0", "1")) == "1"
         self._access.check(auth_of(request), Action.READ, with_prefix(query.get("prefix", "").encode()))
         reader = await self._read(query, is_range=True)
-        listing = ListingProducer(request, chunks(reader.items(query.get("prefix", "")), self._node.applied))
+        listing = ListingProducer(request, chunks(reader.items(query.get("prefix", "")), self._node.applied, keys_only))
         await listing.done
         return None
 
     async def _watch(self, request: Request) -> bytes | None:
-        query = read_query(request.uri, "watch", "prefix", "from", "follow")
+        query = read_query(request.uri, "watch", "prefix", "key", "from", "follow")
+        key_range = _watched(query)
         follow = parsing.choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
         first = parsing.number(query, "from", 0, U64_MAX)
         if first is None:
@@ -129,10 +133,7 @@ class KeyRequests:
         if request.method == b"HEAD":
             request.setHeader(b"Content-Type", CONTENT_TYPE)
             return b""
-        watch = KeyWatch(
-            request, self._node, kv.watches, query.get("prefix", ""), first, self._limits.keep_alive_s, self._clock
-        )
-        key_range = with_prefix(query.get("prefix", "").encode())
+        watch = KeyWatch(request, self._node, kv.watches, key_range, first, self._limits.keep_alive_s, self._clock)
         release = self._access.hold(auth_of(request), Action.READ, key_range, lambda error: watch.close())
         self._watches.add(watch)
         try:
@@ -263,6 +264,15 @@ def check_key(key: str) -> None:
         delete_payload(key)
     except ValueError as error:
         raise bad_field("key", str(error)) from error
+
+
+def _watched(query: dict[str, str]) -> KeyRange:
+    if "key" not in query:
+        return with_prefix(query.get("prefix", "").encode())
+    if "prefix" in query:
+        raise bad_field("key", "expected either key or prefix, not both")
+    check_key(query["key"])
+    return KeyRange(*range_of(query["key"].encode()))
 
 
 def _if_version(query: dict[str, str]) -> int | None:

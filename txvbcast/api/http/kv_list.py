@@ -16,12 +16,14 @@ from txvbcast.api.http.parsing import bytes_field
 CHUNK_BYTES = 1 << 16
 
 
-def chunks(items: Iterable[tuple[str, bytes, int]], applied: int) -> Iterator[bytes]:
+def chunks(items: Iterable[tuple[str, bytes, int]], applied: int, keys_only: bool = False) -> Iterator[bytes]:
     """Yield the JSON object ``{"items": [...], "applied": N}`` in chunks."""
     chunk = bytearray(b'{"items":[')
     for number, (key, value, version) in enumerate(items):
         chunk += b",\n" if number else b"\n"
-        chunk += msgspec.json.encode({"key": key, **bytes_field("value", value), "version": version})
+        chunk += msgspec.json.encode(
+            {"key": key, **({} if keys_only else bytes_field("value", value)), "version": version}
+        )
         if len(chunk) >= CHUNK_BYTES:
             yield bytes(chunk)
             chunk.clear()

@@ -18,7 +18,7 @@ from txvbcast.api.interfaces import ApiHost, Event
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
 from txvbcast.kv.watches import Watch, Watches
-from txvbcast.wire.key_range import with_prefix
+from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
 
 #: The delay before a failed read barrier is retried.
@@ -38,7 +38,7 @@ def frame(seq: int, changes: Sequence[KeyEvent], is_last: bool) -> bytes:
 
 
 class KeyWatch(ServerSentEvents):
-    """A stream of the changes to the keys that start with ``prefix``.
+    """A stream of the changes to the keys in ``key_range``.
 
     Changes are read from the key history, so a slow client misses nothing while the history still covers its position.
     Otherwise it receives a gap event, and continues from the oldest available entry.  A client that starts beyond the
@@ -53,7 +53,7 @@ class KeyWatch(ServerSentEvents):
         request: Request,
         node: ApiHost,
         watches: Watches,
-        prefix: str,
+        key_range: KeyRange,
         first: int | None,
         keep_alive_s: float,
         clock: IReactorTime,
@@ -61,7 +61,7 @@ class KeyWatch(ServerSentEvents):
         super().__init__(request, keep_alive_s, clock)
         self._node = node
         self._watches = watches
-        self._key_range = with_prefix(prefix.encode())
+        self._key_range = key_range
         self._clock = clock
         self._first = watches.upcoming(ENTRY) if first is None else first or watches.oldest(ENTRY)
         self._watch: Watch  # from the start of the stream
