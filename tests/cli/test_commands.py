@@ -422,7 +422,7 @@ class UsageTests(CliCase):
 
         for bare, message in [
             (",", "expected HOST:PORT, got ','"),
-            ("192.0.2.1", "expected HOST:PORT, got '192.0.2.1'"),
+            ("192.0.2", "not a valid IP address"),
             ("8412", "expected HOST:PORT, got '8412'"),
             ("tcp:192.0.2.1:8412", "write 192.0.2.1:8412"),
             ("::1:8412", "an IPv6 address must be in brackets"),

@@ -176,8 +176,11 @@ class TxnTests(KeyCase):
         self.assertEqual((code, json.loads(printed)["results"][0]["value"]), (1, "n1"))
 
     async def test_invalid_input_and_unknown_outcome_are_reported(self) -> None:
-        await self.fails(2, "kv", "txn", "-", says="then[0]: Expected `str`", stdin=b'{"then": [{"put": 5}]}')
-        await self.fails(2, "kv", "txn", "-", says="not JSON", stdin=b"put a 5")
+        await self.fails(2, "kv", "txn", "-", says="stdin: then[0]: Expected `str`", stdin=b'{"then": [{"put": 5}]}')
+        await self.fails(2, "kv", "txn", "-", says="stdin is not JSON", stdin=b"put a 5")
+        path = Path(self.mktemp())
+        path.write_text('{"if": [{"key": "a", "version": "0"}]}')
+        await self.fails(2, "kv", "txn", str(path), says=f"vbcast: {path}: Expected `int | null`, got `str`")
         await self.fails(2, "kv", "txn", "/no/such/file", says="cannot read '/no/such/file'")
         self.node.failure = OutcomeUnknown("node 2 is silent", (2,))
         _, _, error = await self.run_here("kv", "txn", "-", stdin=b'{"then": [{"delete": "a"}]}')

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import click
 from twisted.internet import reactor
 
 from tests.cli.test_commands import CliCase
-from tests.security.certified import TOKEN, Users, directory, program, shown
+from tests.security.certified import PASSWORD, TOKEN, Users, directory, program, shown
 from tests.security.samples import CLUSTER
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
 from txvbcast.cli.http_client import Api
+from txvbcast.cli.terminal import Terminal
 from txvbcast.config import Address
 
 
@@ -50,11 +54,29 @@ class TlsTests(CliCase):
         await child.done
         self.assertIn(f"VBCAST_CERT={self.admin}", child.out.decode())
 
+    async def test_password_comes_from_the_option_or_the_environment(self) -> None:
+        ca = ("--ca", str(self.certs.ca))
+        await self.text("status", *ca, "--user", f"bob:{PASSWORD}", node=self.tls_only)
+        await self.fails(1, "status", *ca, "--user", "bob:guess", says="password is wrong", node=self.tls_only)
+        with mock.patch.dict(os.environ, VBCAST_USER="bob", VBCAST_PASSWORD=PASSWORD):
+            await self.text("status", *ca, node=self.tls_only)
+            await self.text("kv", "import", "-", *ca, stdin=b'{"key": "k", "value": "v"}', node=self.tls_only)
+            await self.fails(2, "status", says="a password can only be sent over TLS", node=self.plain)
+
+    async def test_password_is_prompted_for_only_on_a_terminal(self) -> None:
+        words = ("status", "--ca", str(self.certs.ca), "--user", "bob")
+        self.patch(click, "prompt", lambda *args, **options: PASSWORD)
+        with mock.patch.object(Terminal, "close"):
+            self.patch(Terminal, "exists", True)
+            await self.text(*words, node=self.tls_only)
+            self.patch(Terminal, "exists", False)
+            await self.fails(2, *words, says="set $VBCAST_PASSWORD", node=self.tls_only)
+
     async def test_each_tls_mistake_gets_a_one_line_error(self) -> None:
         other = str(directory(Path(self.mktemp()).absolute(), CLUSTER).files("admin").certificate)
         https = f"https://{self.tls_only}"
         for code, node, words, says in (
-            (2, f"http://{self.tls_only}", (), f"this port requires TLS; use {https}"),
+            (2, f"http://{self.tls_only}", (), "requires TLS; pass your certificate with --cert FILE, or use sudo"),
             (3, https, (), "pass it with --ca FILE or $VBCAST_CA"),
             (3, https, ("--cert", other), "not issued by a trusted CA"),
             (2, https, ("--cert", other, "--ca", str(self.certs.ca)), "cannot be verified by any CA in"),

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import socket
-import subprocess
-import sys
 import threading
 from typing import Any
 
@@ -48,14 +46,6 @@ class CommandTests(CliCase):
         self.assertLessEqual(http_client.GRACE_S, 0.25)
         url = self.canned(None, closes=False)
         await self.fails(4, "kv", "put", "k", "v", "--timeout", "500ms", says="did not respond in time", node=url)
-
-    def test_kv_and_submit_import_neither_twisted_nor_rich(self) -> None:
-        """Import time counts against a user's deadline."""
-        program = (
-            "import sys, txvbcast.cli.kv.command, txvbcast.cli.submit; print({'twisted', 'rich'} & sys.modules.keys())"
-        )
-        ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50)
-        self.assertEqual((ran.stdout, ran.stderr), ("set()\n", ""))
 
     async def test_dns_lookup_is_limited_by_the_timeout(self) -> None:
         answer, resolve = threading.Event(), socket.getaddrinfo

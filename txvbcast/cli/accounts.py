@@ -9,7 +9,8 @@ from urllib.parse import quote
 import attrs
 import click
 
-from txvbcast.cli.http_client import Api, ApiResponse
+from txvbcast.cli.failover import Failover
+from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.session import CommandSession, printable, text_argument, to_ms
 
 name_argument: Final = click.argument("name", metavar="NAME")
@@ -40,7 +41,7 @@ class Accounts:
         timeout_s: float,
     ) -> None:
         """Print a table of all users or roles."""
-        response = session.api.get(self._path, {"timeout_ms": to_ms(timeout_s)}, timeout_s)
+        response = session.nodes.get(self._path, {"timeout_ms": to_ms(timeout_s)}, timeout_s)
         found = response.objects(f"{self.kind}s")
         if session.json:
             session.emit(response.to_json(), "")
@@ -51,21 +52,21 @@ class Accounts:
 
     def add(self, session: CommandSession, body: Document, timeout_s: float) -> None:
         """Add a user or role, and print it."""
-        self._print(session, session.api.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s))
+        self._print(session, session.nodes.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s))
 
     def change(
-        self, session: CommandSession, name: str, body: Document, timeout_s: float, api: Api | None = None
+        self, session: CommandSession, name: str, body: Document, timeout_s: float, nodes: Failover | None = None
     ) -> None:
         """Modify a user or role, and print it.
 
-        :param api: the client that sends the request. Defaults to the session's.
+        :param nodes: the clients that send the request. Default: the session's.
         """
         query = {"timeout_ms": to_ms(timeout_s)}
-        self._print(session, (api or session.api).send("PUT", self._path_of(name), query, body, timeout_s))
+        self._print(session, (nodes or session.nodes).send("PUT", self._path_of(name), query, body, timeout_s))
 
     def remove(self, session: CommandSession, name: str, timeout_s: float) -> None:
         """Remove a user or role."""
-        response = session.api.send("DELETE", self._path_of(name), {"timeout_ms": to_ms(timeout_s)}, wait_s=timeout_s)
+        response = session.nodes.send("DELETE", self._path_of(name), {"timeout_ms": to_ms(timeout_s)}, wait_s=timeout_s)
         session.emit(response.to_json(), f"{self.kind} {printable(name)} removed")
 
     def _path_of(self, name: str) -> str:

@@ -37,7 +37,7 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
     with 4 if no difference was found but not every node could be compared.
     """
     query = {"timeout_ms": str(round(timeout * 1000))}
-    response = session.api.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
+    response = session.nodes.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
     result = response.field("result", str)
     lines = [_line(node) for node in response.objects("nodes")]
     session.emit(

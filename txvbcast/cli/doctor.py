@@ -16,7 +16,7 @@ import msgspec
 from txvbcast.adapters.pause import Clocks
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.session import CommandSession, node_command, printable
+from txvbcast.cli.session import CommandSession, printable, single_node_command
 from txvbcast.cli.status_text import (
     absence_text,
     alarms,
@@ -84,7 +84,7 @@ class Finding:
 
 
 @click.command()
-@node_command
+@single_node_command
 def doctor(session: CommandSession) -> int:
     """Diagnose a node and its environment, and suggest fixes.
 

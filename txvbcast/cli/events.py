@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
 from datetime import datetime
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 
 from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.failover import RETRY_S
+from txvbcast.cli.http_client import STREAM_SILENCE_S, Api
 from txvbcast.cli.session import CommandSession, node_command, printable
+
+#: Time that the other nodes get to elect a master, after the followed node has lost its quorum.
+ELECTION_S = 5.0
 
 _NAMED = ("id", "kind", "node_id", "reason", "time_s")
 
@@ -21,18 +28,52 @@ def events(session: CommandSession, follow: bool, first: int | None) -> None:
     """Show the cluster's events, as one node saw them.
 
     Without --follow, prints the events that the node has retained. With --json, prints one event per line.
+
+    If --node lists several nodes and the current one fails or loses its quorum, --follow continues with the new events
+    of another. Each node numbers its events separately.
     """
-    if follow:
-        query: dict[str, Any] = {"from": first}
-    else:
-        query = {"from": first or 0, "follow": 0}
-    try:
-        for event in session.api.events(query):
+    with suppress(KeyboardInterrupt):
+        if follow:
+            _follow(session, first)
+        for event in session.nodes.call(lambda api: list(api.events({"from": first or 0, "follow": 0}))):
             session.emit(event, line(event))
-    except KeyboardInterrupt:
-        return
-    if follow:
-        raise CommandError("unreachable", f"{session.api.url} ended the event stream: the node is shutting down")
+
+
+def _follow(session: CommandSession, first: int | None) -> NoReturn:
+    """Print new events, changing nodes whenever another is better.
+
+    :raises CommandError: if a node rejects the request, or no other node is left.
+    """
+    nodes = session.nodes
+    while True:
+        api = nodes.api
+        try:
+            _print_while_selected(session, api, first)
+        except CommandError as failed:
+            if failed.kind != "unreachable":
+                raise
+            nodes.skip(api)
+            nodes.select()
+            if nodes.api is api:
+                raise
+            time.sleep(RETRY_S)
+        click.echo(f"vbcast: continuing with the events of {nodes.api.url}", err=True)
+        first = None
+
+
+def _print_while_selected(session: CommandSession, api: Api, first: int | None) -> None:
+    """Print the events of ``api`` until it is not ready and another node is.
+
+    That is checked at each keep-alive, and for the length of an election after the node has lost its quorum.
+    """
+    for _, event in api.messages("/v1/events", {"from": first}, STREAM_SILENCE_S):
+        if event is not None:
+            session.emit(event, line(event))
+        if session.nodes.has_others and (event is None or event.get("kind") == "quorum_lost"):
+            session.nodes.select(ELECTION_S if event else 0.0)
+            if session.nodes.api is not api:
+                return
+    raise CommandError("unreachable", f"{api.url} ended the event stream: the node is shutting down")
 
 
 def line(event: dict[str, Any]) -> str:

@@ -1,18 +1,26 @@
-"""Failover between the nodes given with ``--node``: a command uses the first one that can serve it."""
+"""The nodes that a command uses, and failover between them: a command uses the first one that can serve it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from http import HTTPStatus
 from typing import Any, TypeVar
 
-from txvbcast.cli.credentials import given_credentials
+from txvbcast.cli.credentials import given_credentials, given_login
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api, ApiResponse
-from txvbcast.config.addresses import parse_address
+from txvbcast.cli.local_node import only_node
+from txvbcast.config.addresses import split_address
 
+#: The port of an address that has none.
+NODE_PORT = 8412
+DEFAULT_NODE = f"127.0.0.1:{NODE_PORT}"
 #: Time that a node gets to respond to a health check when there are other nodes to try.
 HEALTH_TIMEOUT_S = 1.0
+#: Delay before trying the nodes again.
+RETRY_S = 0.5
 
 Result = TypeVar("Result")
 
@@ -57,7 +65,14 @@ class Failover:
         """Try the node after ``api`` first from now on."""
         self.api = self._nodes[(self._nodes.index(api) + 1) % len(self._nodes)]
 
-    def get(self, path: str, query: Mapping[str, Any], wait_s: float) -> ApiResponse:
+    def select(self, wait_s: float = 0.0) -> None:
+        """Ask the nodes again which of them is ready, and try that one first from now on. See :func:`first_ready`.
+
+        :param wait_s: time to keep asking while no node is ready.
+        """
+        self.api = first_ready(self._in_order(), wait_s)
+
+    def get(self, path: str, query: Mapping[str, Any] | None = None, wait_s: float | None = None) -> ApiResponse:
         """Send a GET request to the first node that can serve it. See :meth:`Api.get`."""
         return self.call(lambda api: api.get(path, query, wait_s))
 
@@ -95,35 +110,77 @@ class Failover:
         raise max(reversed(failures), key=lambda each: (each.code is ExitCode.UNKNOWN, each.kind == "no-quorum"))
 
 
-def apis(given: str) -> list[Api]:
-    """Parse a list of ``HOST:PORT`` addresses or URLs, separated by commas or spaces, into a client for each.
+def apis(given: str | None) -> list[Api]:
+    """Parse a list of ``HOST[:PORT]`` addresses or URLs, separated by commas or spaces, into a client for each.
 
-    An address without a scheme uses HTTPS if the user gave credentials, and HTTP otherwise.
+    An address without a scheme uses HTTPS if the user gave credentials. Otherwise it uses HTTP, and on this machine
+    only if a trusted user listens there.
 
+    :param given: the list, or None for the default node.
     :raises ValueError: if an address is malformed or the list is empty.
     :raises CommandError: if the credentials are unusable.
     """
+    credentials, login = given_credentials(), given_login()
+    if given is None:
+        given = default_node(over_tcp=login is not None or credentials is not None and credentials.names_somebody)
     addresses = given.replace(",", " ").split()
     if not addresses:
         raise ValueError(f"expected HOST:PORT, got {given!r}")
-    credentials = given_credentials()
     scheme = "http" if credentials is None else "https"
-    return [Api(address if "://" in address else _url(scheme, address), credentials) for address in addresses]
+    found = [
+        Api(address, credentials) if "://" in address else Api(_url(scheme, address), credentials, checks_owner=True)
+        for address in addresses
+    ]
+    return found if login is None else [api.logged_in(*login) for api in found]
+
+
+def default_node(over_tcp: bool = False) -> str:
+    """Return the address of this machine's only node, or :data:`DEFAULT_NODE`. See :func:`only_node`."""
+    return only_node(over_tcp) or DEFAULT_NODE
 
 
 def _url(scheme: str, address: str) -> str:
-    if ":" not in address:
+    address = address.rstrip("/")
+    if address.isdecimal():
         raise ValueError(f"expected HOST:PORT, got {address!r}")
-    return f"{scheme}://{parse_address(address.rstrip('/'))}"
+    if ":" not in address or address.endswith("]"):
+        address = f"{address}:{NODE_PORT}"
+    split_address(address)
+    return f"{scheme}://{address}"
 
 
-def first_responsive(found: Iterable[Api]) -> Api:
+def first_responsive(nodes: Sequence[Api]) -> Api:
     """Return the first node that responds to a health check. A single node is returned without a check.
 
     :raises CommandError: if none responds.
     """
-    known = list(found)
-    chosen = known[0] if len(known) == 1 else next((api for api in known if api.is_responsive(HEALTH_TIMEOUT_S)), None)
-    if chosen is None:
-        raise CommandError("unreachable", f"none of these nodes responded: {', '.join(api.url for api in known)}")
-    return chosen
+    return next(_responding(nodes))[0]
+
+
+def first_ready(nodes: Sequence[Api], wait_s: float = 0.0) -> Api:
+    """Return the first node that has a quorum and is normal, or if there is none, as :func:`first_responsive` does.
+
+    :param wait_s: time to keep asking while no node is ready.
+    """
+    until_s = time.monotonic() + wait_s
+    while True:
+        not_ready = []
+        for api, is_ready in _responding(nodes):
+            if is_ready:
+                return api
+            not_ready.append(api)
+        if time.monotonic() >= until_s:
+            return not_ready[0]
+        time.sleep(RETRY_S)
+
+
+def _responding(nodes: Sequence[Api]) -> Iterator[tuple[Api, bool]]:
+    """Yield each node that responds, and whether it is ready. Raise :class:`CommandError` if there is none."""
+    silent = []
+    for api in nodes:
+        try:
+            yield api, len(nodes) == 1 or api.readiness(HEALTH_TIMEOUT_S) != HTTPStatus.SERVICE_UNAVAILABLE
+        except CommandError:
+            silent.append(api.url)
+    if len(silent) == len(nodes):
+        raise CommandError("unreachable", f"none of these nodes responded: {', '.join(silent)}")

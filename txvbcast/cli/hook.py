@@ -21,7 +21,7 @@ import attrs
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, to_ms
+from txvbcast.cli.session import DURATION, CommandSession, printable, single_node_command, to_ms
 from txvbcast.cli.subprocesses import end_change
 from txvbcast.config.units import format_duration
 
@@ -75,7 +75,7 @@ def hook() -> None:
     "--path", type=click.Path(path_type=Path), default=INSTALL_AT, show_default=True, help="Script path for --install."
 )
 @click.argument("arguments", nargs=-1, metavar="[GUEST OPERATION SUBOPERATION EXTRA]")
-@node_command
+@single_node_command
 def libvirt(
     session: CommandSession,
     bound: float,
@@ -113,7 +113,7 @@ def libvirt(
 @hook.command(name="hand-over", hidden=True)
 @click.option("--state", type=click.Path(path_type=Path), required=True)
 @click.argument("guest")
-@node_command
+@single_node_command
 def hand_over(session: CommandSession, state: Path, guest: str) -> None:
     """Wait until the node's libvirt adapter has also announced the guest, then end the hook's announcement."""
     LibvirtHook(session, END_S, None, None, state).hand_over(guest)
@@ -284,7 +284,7 @@ class LibvirtHook:
             return
         # libvirt calls no hook when a migration succeeds. If the node has a libvirt adapter, that adapter's
         # announcement takes over. Wait for it in a detached process, so that libvirt is not blocked.
-        arguments = [_executable(), "hook", "hand-over", "--node", self.session.api.url, "--state", str(self.state)]
+        arguments = [_executable(), "hook", "hand-over", "--node", self.session.api.address, "--state", str(self.state)]
         nothing = subprocess.DEVNULL
         subprocess.Popen(
             [*arguments, "--", guest], stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
@@ -406,7 +406,7 @@ def _executable() -> str:
 
 
 def _install(hook: LibvirtHook, path: Path) -> int:
-    options = ["--node", hook.session.api.url, "--bound", format_duration(hook.bound_s)]
+    options = ["--node", hook.session.api.address, "--bound", format_duration(hook.bound_s)]
     options += ["--state", str(hook.state)]
     if hook.expect_s is not None:
         options += ["--expect", format_duration(hook.expect_s)]

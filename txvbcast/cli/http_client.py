@@ -12,19 +12,17 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
-import attrs
-
-from txvbcast.api.listeners.local_socket import dial
 from txvbcast.cli.exit_codes import CODES, TYPE_PREFIX, CommandError, ExitCode, Interrupted
-from txvbcast.wire.bodies import CLIENTS, PEERS
+from txvbcast.cli.local_node import dial
+from txvbcast.cli.local_tcp import connect_verified
+from txvbcast.cli.local_trust import UntrustedListener, is_trusted, is_trusted_or_system
 
 if TYPE_CHECKING:
     from txvbcast.security.client_credentials import ClientCredentials
 
-DEFAULT_NODE = "http://127.0.0.1:8412"
 #: Timeout for connecting, and for requests that a node can serve without other nodes.
 SHORT_S = 5.0
 #: Extra time allowed for a response, beyond the timeout that the node was given.
@@ -39,14 +37,14 @@ DEFAULT_PORT = 80
 _DEFAULT_PORTS = {"http": DEFAULT_PORT, "https": 443}
 
 _RIGHT_PORT = "--node needs a node's HTTP address (listen.http)"
+_HOW_TO_AUTHENTICATE = "pass your certificate with --cert FILE, or use sudo on the node's machine"
 _QUOTED_CHARS_MAX = 60
 _CUT_SHORT = (http.client.RemoteDisconnected, http.client.IncompleteRead)
 
 Value = TypeVar("Value")
 
 
-@attrs.frozen
-class ApiResponse:
+class ApiResponse(NamedTuple):
     """A successful HTTP response.
 
     :ivar headers: the response headers, with names in lower case.
@@ -116,10 +114,12 @@ class Api:
     A node on this machine is reached through its local socket, unless the user gave a certificate, token or password.
 
     :param credentials: the trusted CAs and the client's identity, for HTTPS.
+    :param checks_owner: whether an ``http://`` URL of this machine may be used only if a trusted user listens there.
+        This is false only for a URL whose scheme the user has typed.
     :raises ValueError: if ``url`` is not of the form http://HOST[:PORT] or https://HOST[:PORT].
     """
 
-    def __init__(self, url: str, credentials: ClientCredentials | None = None) -> None:
+    def __init__(self, url: str, credentials: ClientCredentials | None = None, checks_owner: bool = False) -> None:
         try:
             parts = urlsplit(url)
             host, port = parts.hostname, parts.port
@@ -131,11 +131,17 @@ class Api:
         self.url = f"{parts.scheme}://{parts.netloc}"
         self._has_tls = parts.scheme == "https"
         self._credentials = credentials if self._has_tls else None
+        self._checks_owner = checks_owner or self._has_tls
         self._host = host
         self._port = _DEFAULT_PORTS[parts.scheme] if port is None else port
         self._is_persistent = False
         self._connection: http.client.HTTPConnection | None = None
         self._login = ""
+
+    @property
+    def address(self) -> str:
+        """The value of ``--node`` that makes another command reach this node in the same way."""
+        return self.url.removeprefix("http://") if self._checks_owner else self.url
 
     def logged_in(self, name: str, password: str) -> Api:
         """Return a client for the same node that authenticates each request with a user name and password.
@@ -147,8 +153,8 @@ class Api:
                 "bad-request",
                 "a password can only be sent over TLS: pass the cluster's CA certificate with --ca FILE or $VBCAST_CA",
             )
-        api = Api(self.url, self._credentials)
-        api._login = f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}"
+        api = self._at(self.url)
+        api._login = "Basic " + base64.b64encode(f"{name}:{password}".encode(errors="surrogateescape")).decode()
         return api
 
     def for_address(self, address: str) -> Api:
@@ -156,7 +162,12 @@ class Api:
 
         :raises ValueError: if ``address`` is not HOST:PORT.
         """
-        return Api(f"http{'s' * self._has_tls}://{address}", self._credentials)
+        return self._at(f"http{'s' * self._has_tls}://{address}")
+
+    def _at(self, url: str) -> Api:
+        api = Api(url, self._credentials, self._checks_owner)
+        api._login = self._login
+        return api
 
     @contextmanager
     def persistent(self) -> Iterator[Api]:
@@ -164,7 +175,7 @@ class Api:
 
         Use it for many requests, where a connection for each would exhaust this machine's ephemeral ports.
         """
-        api = Api(self.url, self._credentials)
+        api = self._at(self.url)
         api._is_persistent = True
         try:
             yield api
@@ -172,20 +183,19 @@ class Api:
             if api._connection is not None:
                 api._connection.close()
 
-    def is_responsive(self, wait_s: float) -> bool:
-        """Return whether the node responds to a health check within ``wait_s`` seconds, with any status."""
+    def readiness(self, wait_s: float) -> int:
+        """Return the HTTP status of the node's readiness check, which is 503 if it has no quorum or is not normal.
+
+        :raises CommandError: if the node does not respond within ``wait_s`` seconds.
+        """
+        connection = self.connect(wait_s)
         try:
-            connection = self.connect(wait_s)
-        except CommandError:
-            return False
-        try:
-            connection.request("GET", "/healthz")
-            connection.getresponse()
-        except (OSError, http.client.HTTPException):
-            return False
+            connection.request("GET", "/readyz")
+            return connection.getresponse().status
+        except (OSError, http.client.HTTPException) as error:
+            raise self._lost(error, changes=False) from error
         finally:
             connection.close()
-        return True
 
     def get(self, path: str, query: Mapping[str, Any] | None = None, wait_s: float | None = None) -> ApiResponse:
         """Send a GET request and return the response.
@@ -313,17 +323,24 @@ class Api:
         return {"Authorization": f"Bearer {token}"} if token else {}
 
     def connect(self, timeout_s: float) -> http.client.HTTPConnection:
-        """Open a new connection. Over TLS, verify that the server is a node.
+        """Open a new connection, and verify the server: by its certificate or, on this machine, by its user.
 
         :raises CommandError: if the connection or the verification fails.
         """
-        if not self._login and (self._credentials is None or not self._credentials.names_somebody):
-            own = dial(self._host, self._port, timeout_s)
-            if own is not None:
-                connection = http.client.HTTPConnection(self._host, self._port, timeout=timeout_s)
-                connection.sock = own
-                return connection
-        return self._connect_by_tcp(timeout_s)
+        if self._login or self._credentials is not None and self._credentials.names_somebody:
+            return self._connect_by_tcp(timeout_s)
+        try:
+            local = dial(self._host, self._port, timeout_s, is_trusted if self._checks_owner else is_trusted_or_system)
+        except UntrustedListener as stranger:
+            try:
+                return self._connect_by_tcp(timeout_s)
+            except CommandError:
+                raise self._unreachable(stranger) from stranger
+        if local is None:
+            return self._connect_by_tcp(timeout_s)
+        connection = http.client.HTTPConnection(self._host, self._port, timeout=timeout_s)
+        connection.sock = local
+        return connection
 
     def _connect_by_tcp(self, timeout_s: float) -> http.client.HTTPConnection:
         credentials = self._credentials
@@ -340,16 +357,23 @@ class Api:
             )
         try:
             _look_up(self._host, timeout_s)
-            connection.connect()
+            if self._checks_owner and not self._has_tls:
+                connection.sock = connect_verified(self._host, self._port, timeout_s)
+            else:
+                connection.connect()
             if isinstance(connection.sock, ssl.SSLSocket) and credentials is not None:
                 credentials.check(connection.sock)
         except (OSError, UnicodeError) as error:
             connection.close()
-            raise CommandError(
-                "unreachable",
-                f"cannot reach {self.url}: {_reason(error)}; is the node running, and is this its HTTP address?",
-            ) from error
+            raise self._unreachable(error) from error
         return connection
+
+    def _unreachable(self, error: Exception) -> CommandError:
+        """Return the error for a connection that could not be established."""
+        if isinstance(error, UntrustedListener):
+            return CommandError("unreachable", f"nothing was sent to {self.url}: {error}")
+        advice = "is the node running, and is this its HTTP address?"
+        return CommandError("unreachable", f"cannot reach {self.url}: {_reason(error)}; {advice}")
 
     def _lost(self, error: Exception, changes: bool) -> CommandError:
         """Return the error for a connection that was established but delivered no valid response."""
@@ -376,11 +400,13 @@ class Api:
             kind = str(document["type"]).removeprefix(TYPE_PREFIX)
             detail = str(document["detail"])
         except (ValueError, TypeError, KeyError, RecursionError):
-            if CLIENTS.port.encode() in content:
-                return CommandError("not-understood", f"{self.url} is {CLIENTS.port}; {_RIGHT_PORT}")
+            if port := _other_port(status, content):
+                return CommandError("not-understood", f"{self.url} is {port}; {_RIGHT_PORT}")
             return CommandError(
                 "not-understood", f"{self.url} responded with unexpected HTTP status {status}; is it a txvbcast node?"
             )
+        if not self._has_tls and "use https://" in detail:
+            detail = f"{self.url} requires TLS; {_HOW_TO_AUTHENTICATE}"
         code = CODES.get(kind, _code_of(status, changes))
         fields = {name: value for name, value in document.items() if name != "detail"}
         return CommandError(kind, detail, fields, code)
@@ -406,11 +432,23 @@ def _look_up(host: str, timeout_s: float) -> None:
         raise TimeoutError(f"DNS lookup of {host} timed out")
 
 
+def _other_port(status: int, content: bytes) -> str:
+    """Name the port of a node that sends this response to a request for the HTTP API, or return an empty string."""
+    from txvbcast.wire.bodies import CLIENTS  # imported late: slow to load
+
+    if CLIENTS.port.encode() in content:
+        return CLIENTS.port
+    is_etcd = (status, content) == (404, b"Not Found\n") or status == 412 and b"etcdctl" in content
+    return "the etcd port (listen.etcd)" if is_etcd else ""
+
+
 def _describe_server(beginning: str) -> str:
     """Describe a server whose response is not HTTP, for an error message.
 
     :param beginning: the first bytes of the response, decoded as Latin-1.
     """
+    from txvbcast.wire.bodies import PEERS  # imported late: slow to load
+
     if beginning.startswith("\0"):  # a frame's length prefix: the peer port sends Hello on every connection
         return f"it is {PEERS.port}; {_RIGHT_PORT}"
     return f"it sent {ascii(beginning[:_QUOTED_CHARS_MAX])}; {_RIGHT_PORT}"

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, node_command, to_ms
+from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, single_node_command, to_ms
 from txvbcast.cli.subprocesses import end_change, run_command
 from txvbcast.cli.tables import console, percent, short_duration, table
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
@@ -46,7 +46,7 @@ def inactive() -> None:
 @click.option("--member", type=NODE_ID, help="Announce on behalf of another member (a proxy announcement).")
 @click.option("--force", is_flag=True, help="Keep the announcement even if it is unsafe or not confirmed.")
 @click.option("--dry-run", is_flag=True, help="Only check whether the absence would be safe now.")
-@node_command
+@single_node_command
 def begin(
     session: CommandSession,
     kind: str,
@@ -77,7 +77,7 @@ def begin(
 @click.option(
     "--outcome", type=click.Choice(CHANGE_OUTCOMES), default="done", show_default=True, help="How the change ended."
 )
-@node_command
+@single_node_command
 def end(session: CommandSession, change_id: int, outcome: str) -> None:
     """End an absence, so that the node catches up and rejoins."""
     session.emit(end_change(session, change_id, outcome), f"change {change_id} ended: {outcome}")
@@ -86,7 +86,7 @@ def end(session: CommandSession, change_id: int, outcome: str) -> None:
 @inactive.command()
 @click.argument("change_id", type=click.IntRange(1))
 @click.option("--expect", type=DURATION, metavar="DURATION", required=True, help="Expected remaining time.")
-@node_command
+@single_node_command
 def update(session: CommandSession, change_id: int, expect: float) -> None:
     """Update the expected duration of an absence."""
     response = session.api.send("PATCH", f"/v1/inactive/{change_id}", body={"expected_ms": to_ms(expect)})
@@ -95,7 +95,7 @@ def update(session: CommandSession, change_id: int, expect: float) -> None:
 
 
 @inactive.command(name="list")
-@node_command
+@single_node_command
 def list_changes(session: CommandSession) -> None:
     """List the absences announced on the node, newest last.
 
@@ -114,7 +114,7 @@ def list_changes(session: CommandSession) -> None:
 @click.option(
     "--last", type=click.IntRange(0), default=20, show_default=True, help="Number of absences to list; 0 for all."
 )
-@node_command
+@single_node_command
 def history(session: CommandSession, last: int) -> None:
     """Compare the announced and actual durations of past absences.
 
@@ -142,7 +142,7 @@ def history(session: CommandSession, last: int) -> None:
 @wait_option
 @click.option("--force", is_flag=True, help="Run the command even if the absence is unsafe or not confirmed.")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
-@node_command
+@single_node_command
 def run(
     session: CommandSession,
     kind: str,

@@ -257,7 +257,8 @@ class LocalCluster:
 
         The client uses the node's local socket where available, to avoid a TLS handshake for every status poll.
         """
-        return Api(f"http{'s' if self.credentials else ''}://{http}", None if IS_SUPPORTED else self.credentials)
+        url = f"http{'s' if self.credentials else ''}://{http}"
+        return Api(url, checks_owner=True) if IS_SUPPORTED else Api(url, self.credentials)
 
     def __getitem__(self, node_id: int) -> LocalNode:
         return self.nodes[node_id]

@@ -5,18 +5,20 @@ Subcommands are imported on demand, so that none adds to the startup time of the
 
 from __future__ import annotations
 
-import difflib
 import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from click.shell_completion import CompletionItem
 
+from txvbcast import __version__
 from txvbcast.cli.exit_codes import CommandError, ExitCode, OutputClosed
 from txvbcast.cli.session import root_options
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 #: The module and attribute of each command, in the order in which the help lists them.
 COMMANDS: dict[str, tuple[str, str]] = {
@@ -44,6 +46,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "support": ("txvbcast.cli.support", "support"),
     "conformance": ("txvbcast.cli.conformance", "conformance"),
     "bench": ("txvbcast.bench.command", "bench"),
+    "version": ("txvbcast.cli.about", "version"),
+    "completion": ("txvbcast.cli.about", "completion"),
 }
 
 
@@ -74,13 +78,17 @@ class LazyGroup(click.Group):
 
         :raises click.UsageError: if there is no such command.
         """
-        near = difflib.get_close_matches(args[0], COMMANDS, n=1)
-        if near and args[0] not in COMMANDS:
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {near[0]!r}?")
+        if args[0] not in COMMANDS:
+            from difflib import get_close_matches
+
+            if near := get_close_matches(args[0], COMMANDS, n=1):
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {near[0]!r}?")
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Return shell completions for ``incomplete``. Commands are completed by name only, so none is imported."""
+        from click.shell_completion import CompletionItem
+
         names = [CompletionItem(name) for name in COMMANDS if name.startswith(incomplete)]
         return [*names, *click.Command.shell_complete(self, ctx, incomplete)]
 
@@ -96,7 +104,7 @@ class LazyGroup(click.Group):
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
-@click.version_option(package_name="txvbcast", prog_name="vbcast")
+@click.version_option(__version__, prog_name="vbcast")
 @root_options
 def root() -> None:
     """Manage and use a txvbcast cluster through any of its nodes.

@@ -33,5 +33,5 @@ def show(session: CommandSession) -> int:
 @node_command
 def move(session: CommandSession, to: int) -> None:
     """Hand over to a new master without interrupting clients."""
-    response = session.api.send("POST", "/v1/master", body={"to": to}, wait_s=HANDOVER_S)
+    response = session.nodes.send("POST", "/v1/master", body={"to": to}, wait_s=HANDOVER_S)
     session.emit(response.to_json(), f"node {response.field('master', int)} is master")

@@ -9,7 +9,7 @@ import click
 from txvbcast.cli.force_quorum import force_quorum
 from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.init_join import CHANGE_S
-from txvbcast.cli.session import NODE_ID, CommandSession, node_command, printable
+from txvbcast.cli.session import NODE_ID, CommandSession, node_command, printable, single_node_command
 from txvbcast.cli.status_text import absence_text, fetch, master_of, standing
 from txvbcast.cli.tables import console, table
 
@@ -72,7 +72,7 @@ def add(session: CommandSession, node_id: int, address: str, name: str | None, l
     Only one node can join at a time. The id of a removed node cannot be reused.
     """
     body = {"node_id": node_id, "peer": address, "role": "learner" if learner else "member"}
-    response = session.api.send("POST", "/v1/members", body=body | ({"name": name} if name else {}), wait_s=CHANGE_S)
+    response = session.nodes.send("POST", "/v1/members", body=body | ({"name": name} if name else {}), wait_s=CHANGE_S)
     _print(session, response, f"node {node_id} is now a member; start it, and it will catch up")
 
 
@@ -85,7 +85,7 @@ def remove(session: CommandSession, node_id: int) -> None:
     The node's process exits, either now or when it is next started, and its id cannot be reused. The removal is
     rejected if the remaining members would have no quorum.
     """
-    response = session.api.send("DELETE", f"/v1/members/{node_id}", wait_s=CHANGE_S)
+    response = session.nodes.send("DELETE", f"/v1/members/{node_id}", wait_s=CHANGE_S)
     _print(session, response, f"node {node_id} is no longer a member; its data directory can be deleted")
 
 
@@ -94,7 +94,7 @@ def remove(session: CommandSession, node_id: int) -> None:
 @node_command
 def promote(session: CommandSession, node_id: int) -> None:
     """Promote a learner to a voter."""
-    response = session.api.send("POST", f"/v1/members/{node_id}/promote", wait_s=CHANGE_S)
+    response = session.nodes.send("POST", f"/v1/members/{node_id}/promote", wait_s=CHANGE_S)
     _print(session, response, f"node {node_id} was promoted; it becomes a voter as soon as it has caught up")
 
 
@@ -108,7 +108,7 @@ def set_address(session: CommandSession, node_id: int, address: str) -> None:
     Established links stay up. Afterwards stop the node, change listen.peer in its configuration, and start it at the
     new address.
     """
-    response = session.api.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
+    response = session.nodes.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
     _print(session, response, f"the peer address of node {node_id} is now {address}")
 
 
@@ -118,7 +118,7 @@ def _print(session: CommandSession, response: ApiResponse, text: str) -> None:
 
 @members.command()
 @click.argument("node_id", metavar="ID", type=NODE_ID)
-@node_command
+@single_node_command
 def replace(session: CommandSession, node_id: int) -> None:
     """Declare a node's disk lost, so that the cluster continues without it.
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from txvbcast.cli.session import CommandSession, node_command
+from txvbcast.cli.session import CommandSession, single_node_command
 
 
 @click.command(short_help="Reload a node's configuration.")
-@node_command
+@single_node_command
 def reload(session: CommandSession) -> None:
     """Reload a node's configuration and certificates.
 

@@ -7,16 +7,15 @@ import functools
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
 
 import click
 
 from txvbcast.cli.credentials import credential_options
 from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import Failover, apis, first_responsive
-from txvbcast.cli.http_client import DEFAULT_NODE, Api
+from txvbcast.cli.failover import DEFAULT_NODE, Failover, apis, first_ready, first_responsive
+from txvbcast.cli.http_client import Api
 from txvbcast.config.units import format_duration, parse_duration
 
 NODE_VARIABLE = "VBCAST_NODE"
@@ -27,9 +26,9 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 class CommandSession:
     """The context of one command run: the node to use and the output format.
 
-    :ivar api: the client for the selected node.
+    :ivar api: the client for the selected node, for requests that concern that particular node.
     :ivar json: whether to print only JSON on stdout.
-    :ivar nodes: all given nodes, the selected one first, so that long-running commands can fail over.
+    :ivar nodes: all given nodes, the selected one first, for requests that any node with a quorum can serve.
     """
 
     def __init__(self, api: Api, as_json: bool, nodes: Iterable[Api] = ()) -> None:
@@ -75,14 +74,14 @@ def json_command(command: Command) -> Command:
 
 
 def _shared(command: Command, is_root: bool) -> Command:
-    """Add ``--node``, ``--json`` and the TLS options. The TLS options appear only in the root command's help."""
+    """Add ``--node``, ``--json`` and the credential options. The latter appear only in the root command's help."""
     command = credential_options(command, hidden=not is_root)
     node = click.option(
         "--node",
         "node",
         metavar="HOST:PORT",
-        help="HTTP address of a node. With several (A,B), the first that responds is used. "
-        f"Default: ${NODE_VARIABLE}, or {urlsplit(DEFAULT_NODE).netloc}.",
+        help="HTTP address of a node, or several (A,B) to try in order. "
+        f"Default: ${NODE_VARIABLE}, this machine's only node, or {DEFAULT_NODE}.",
     )
     return node(json_option(command))
 
@@ -100,13 +99,24 @@ def root_options(command: Command) -> Command:
 
 
 def node_command(command: Command) -> Command:
-    """Add the shared options to a command and give it a :class:`CommandSession` as its first argument."""
+    """Add the shared options to a command and give it a :class:`CommandSession` as its first argument.
 
+    Of several nodes, the session selects the first that has a quorum.
+    """
+    return _with_session(command, first_ready)
+
+
+def single_node_command(command: Command) -> Command:
+    """Like :func:`node_command`, for a command about a particular node: it selects the first that responds."""
+    return _with_session(command, first_responsive)
+
+
+def _with_session(command: Command, select: Callable[[Sequence[Api]], Api]) -> Command:
     @functools.wraps(command)
     @click.pass_context
     def with_session(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:
         root_node, _ = context.find_object(tuple) or (None, False)
-        given = node or root_node or os.environ.get(NODE_VARIABLE) or urlsplit(DEFAULT_NODE).netloc
+        given = node or root_node or os.environ.get(NODE_VARIABLE) or None
         as_json = wants_json(context, as_json)
         with failing_in_json(as_json):
             try:
@@ -114,7 +124,7 @@ def node_command(command: Command) -> Command:
             except ValueError as error:
                 source = "--node" if node or root_node else f"${NODE_VARIABLE}"
                 raise click.BadParameter(str(error), param_hint=source) from error
-            return command(CommandSession(first_responsive(known), as_json, known), *args, **kwargs)
+            return command(CommandSession(select(known), as_json, known), *args, **kwargs)
 
     return _shared(with_session, is_root=False)  # type: ignore[return-value]
 

@@ -9,8 +9,7 @@ import click
 
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.session import DURATION, CommandSession, node_command
-from txvbcast.cli.status_text import fetch, view
-from txvbcast.cli.status_watch import show
+from txvbcast.cli.status_text import fetch, fetch_from, view
 from txvbcast.cli.tables import console
 
 
@@ -43,6 +42,8 @@ def status(session: CommandSession, watch: bool, interval: float) -> None:
 def _watch(session: CommandSession, interval_s: float) -> None:
     out = console()
     if out.is_terminal and not out.is_dumb_terminal and not session.json:
+        from txvbcast.cli.status_watch import show  # imported late: slow to load
+
         show(session.nodes, interval_s, out)
         return
     try:
@@ -60,6 +61,6 @@ def _watch(session: CommandSession, interval_s: float) -> None:
 def _document(session: CommandSession) -> dict[str, Any]:
     """Return the node's status, or the error as a JSON object if the request fails, so that ``--watch`` can show it."""
     try:
-        return fetch(session).to_json()
+        return session.nodes.call(fetch_from).to_json()
     except CommandError as failed:
         return failed.document

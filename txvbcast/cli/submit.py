@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-import uuid
+import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,7 +11,6 @@ import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import TIMEOUT, CommandSession, node_command, printable, read_input, text_argument, to_ms
-from txvbcast.wire.kv import decode_result
 
 MODES = ("broadcast", "2pc", "3pc")
 
@@ -77,6 +76,8 @@ def submit(
 
 def _refusal(document: Mapping[str, Any]) -> str:
     """Return the reason why the key-value store rejected a committed transaction, or an empty string if it did not."""
+    from txvbcast.wire.kv import decode_result  # imported late: slow to load
+
     try:
         result = decode_result(base64.b64decode(document["result_b64"]))
     except (KeyError, ValueError):
@@ -86,7 +87,7 @@ def _refusal(document: Mapping[str, Any]) -> str:
 
 def new_request_id() -> str:
     """Generate a random request ID, for a transaction that was submitted without one."""
-    return uuid.uuid4().hex
+    return os.urandom(16).hex()
 
 
 def with_request_id(failed: CommandError, request_id: str) -> CommandError:
@@ -103,3 +104,8 @@ def as_json(name: str, content: bytes) -> dict[str, str]:
         return {name: content.decode()}
     except UnicodeDecodeError:
         return {f"{name}_b64": base64.b64encode(content).decode()}
+
+
+def field_bytes(document: Mapping[str, Any], name: str) -> bytes:
+    """Decode a field that was encoded as by :func:`as_json`. A missing field is empty."""
+    return str(document[name]).encode() if name in document else base64.b64decode(document.get(f"{name}_b64", ""))

@@ -10,6 +10,7 @@ from urllib.parse import quote
 import click
 
 from txvbcast.cli.accounts import Accounts, name_argument
+from txvbcast.cli.failover import Failover
 from txvbcast.cli.session import CommandSession, node_command, printable, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 
@@ -94,8 +95,11 @@ def password(session: CommandSession, name: str, without: bool, own: bool, timeo
     With --own, no permission is required. You are prompted for the current password first; on stdin it is the first
     line.
     """
-    api = session.api.logged_in(text_argument(name, "name"), read_current_password()) if own else None
-    _USERS.change(session, name, {"password": "" if without else read_password()}, timeout, api)
+    nodes = session.nodes
+    if own:
+        login = text_argument(name, "name"), read_current_password()
+        nodes = Failover([api.logged_in(*login) for api in nodes.all])
+    _USERS.change(session, name, {"password": "" if without else read_password()}, timeout, nodes)
 
 
 @user.command()
@@ -111,11 +115,11 @@ def token(session: CommandSession, name: str, note: str, token_id: str | None, t
     """
     query = {"timeout_ms": to_ms(timeout)}
     if token_id is not None:
-        response = session.api.send("DELETE", f"/v1/tokens/{quote(token_id, safe='')}", query, wait_s=timeout)
+        response = session.nodes.send("DELETE", f"/v1/tokens/{quote(token_id, safe='')}", query, wait_s=timeout)
         session.emit(response.to_json(), f"token {printable(token_id)} removed")
         return
     body = {"user": text_argument(name, "name"), "note": text_argument(note, "note")}
-    response = session.api.send("POST", "/v1/tokens", query, body, timeout)
+    response = session.nodes.send("POST", "/v1/tokens", query, body, timeout)
     session.emit(response.to_json(), response.field("token", str))
 
 

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from typing import Final
 
-from txvbcast.config import Address
+from txvbcast import config  # not its Address class, which a command that only splits addresses need not load
 
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?", re.ASCII)
 _BRACKETED: Final = re.compile(r"\[(?P<host>[^\[\]]*)\]:(?P<port>.*)", re.ASCII)
@@ -16,11 +16,16 @@ _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*://|(tcp|tcp4|tcp6|udp|htt
 _PORT: Final = re.compile(r"[0-9]{1,5}", re.ASCII)
 
 
-def parse_address(text: str) -> Address:
+def parse_address(text: str) -> config.Address:
     """Parse ``HOST:PORT``. An IPv6 host must be in brackets, as in ``[::1]:8410``.
 
     :raises ValueError: the address is invalid. The message says why.
     """
+    return config.Address(*split_address(text))
+
+
+def split_address(text: str) -> tuple[str, int]:
+    """Return the host and the port of an address, which is checked as by :func:`parse_address`."""
     scheme = _SCHEME.match(text)
     if scheme:
         raise ValueError(f"expected HOST:PORT without a scheme, got {text!r}{_address_hint(text[scheme.end() :])}")
@@ -37,9 +42,9 @@ def parse_address(text: str) -> Address:
             raise ValueError(f"expected HOST:PORT, such as 192.0.2.1:8410, got {text!r}")
     if not _PORT.fullmatch(port):
         raise ValueError(f"the port in {text!r} is not a number")
-    address = Address(host, int(port))
-    check_address(address)
-    return address
+    check_host(host)
+    _check_port(int(port))
+    return host, int(port)
 
 
 def _address_hint(text: str) -> str:
@@ -50,14 +55,18 @@ def _address_hint(text: str) -> str:
         return ""
 
 
-def check_address(address: Address) -> None:
+def check_address(address: config.Address) -> None:
     """Check that a node could listen on ``address`` or be reached there.
 
     :raises ValueError: the host or port is invalid. The message says why.
     """
     check_host(address.host)
-    if not 1 <= address.port <= 65535:
-        raise ValueError(f"expected a port from 1 to 65535, got {address.port}")
+    _check_port(address.port)
+
+
+def _check_port(port: int) -> None:
+    if not 1 <= port <= 65535:
+        raise ValueError(f"expected a port from 1 to 65535, got {port}")
 
 
 def check_host(host: str) -> None:
@@ -115,7 +124,7 @@ def reached_by(advertised: str, host: str) -> str:
         address = parse_address(advertised)
     except ValueError:
         return ""
-    return str(Address(_unmapped(host), address.port) if is_wildcard(address.host) else address)
+    return str(config.Address(_unmapped(host), address.port) if is_wildcard(address.host) else address)
 
 
 def _unmapped(host: str) -> str:
@@ -124,7 +133,7 @@ def _unmapped(host: str) -> str:
     return str(ip.ipv4_mapped) if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped else host
 
 
-def address_key(address: Address) -> tuple[str, int]:
+def address_key(address: config.Address) -> tuple[str, int]:
     """Return a normalized form of an address, so that equivalent addresses compare equal."""
     ip = _ip_address(address.host)
     return (str(ip) if ip else address.host.removesuffix(".").lower(), address.port)

@@ -8,7 +8,8 @@ from typing import Any
 from tests.api.listeners.http_listener import ListenerCase, in_thread, reactor
 from tests.net.samples import free_port
 from txvbcast.api.listeners import listener_set, local_socket
-from txvbcast.api.listeners.local_socket import dial
+from txvbcast.cli.local_node import dial
+from txvbcast.cli.local_trust import UntrustedListener
 from txvbcast.config import Address
 
 
@@ -62,18 +63,8 @@ class LocalSocketTests(ListenerCase):
         port = free_port()
         self.open("127.0.0.1", port)
         self.patch(local_socket, "is_own", lambda uid: False)
-        self.patch(local_socket, "_may_serve", lambda uid: True)
         self.assertIn("use https://127.0.0.1", await self.response("127.0.0.1", port))
-        self.patch(local_socket, "_may_serve", lambda uid: False)
-        self.assertEqual(await self.response("127.0.0.1", port), "")
-
-    def test_command_trusts_root_and_its_own_user_and_root_also_system_and_sudo_users(self) -> None:
-        self.patch(os, "geteuid", lambda: 1000)
-        self.assertEqual([local_socket._may_serve(uid) for uid in (0, 1000, 1001, 105)], [True, True, False, False])
-        self.patch(os, "geteuid", lambda: 0)
-        self.patch(os, "environ", {"SUDO_UID": "1000"})
-        uids = (0, 1000, 1001, 105, 62000, 65534)
-        self.assertEqual([local_socket._may_serve(uid) for uid in uids], [True, True, False, True, True, False])
+        self.assertRaises(UntrustedListener, dial, "127.0.0.1", port, 20, lambda uid: False)
 
     def test_node_running_as_the_overflow_uid_trusts_only_root(self) -> None:
         """The kernel reports the users of other namespaces as this UID."""

@@ -50,7 +50,7 @@ class TlsOnlyNodeTests(TlsCase):
         node = str(self.configs[0].listen.http)
         code, response = await self.vbcast("status", "--node", node)
         self.assertEqual(code, 2)
-        self.assertIn(f"use https://{node}", response)
+        self.assertIn(f"{node} requires TLS; pass your certificate with --cert FILE", response)
         admin = str(self.there.files("admin").certificate.absolute())
         code, response = await self.vbcast("status", "--node", node, "--cert", admin)
         self.assertEqual(code, 0, response)

@@ -177,7 +177,7 @@ def listen_on_local_socket(reactor: Any, listen: Address, listener: TlsSniffer, 
     if not local_socket.IS_SUPPORTED:
         raise OSError(errno.ENOSYS, "abstract Unix sockets require Linux")
     try:
-        return reactor.listenUNIX(local_socket.name_of(listen), listener, backlog)
+        return reactor.listenUNIX(local_socket.socket_name(listen.host, listen.port), listener, backlog)
     except CannotListenError as error:
         listener.doStop()  # type: ignore[no-untyped-call]  # Twisted has started it
         raise error.socketError from error

@@ -9,13 +9,11 @@ from urllib.parse import quote
 
 import click
 
-from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import GRACE_S, ApiResponse
-from txvbcast.cli.kv.jsonl import listed
 from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
-from txvbcast.cli.kv.txn import txn
+from txvbcast.cli.kv.txn import transact, txn
 from txvbcast.cli.kv.watch import watch
 from txvbcast.cli.session import (
     LEASE_ID,
@@ -27,7 +25,15 @@ from txvbcast.cli.session import (
     text_argument,
     to_ms,
 )
-from txvbcast.cli.submit import as_json, mode_option, new_request_id, request_id_option, timeout_option, with_request_id
+from txvbcast.cli.submit import (
+    as_json,
+    field_bytes,
+    mode_option,
+    new_request_id,
+    request_id_option,
+    timeout_option,
+    with_request_id,
+)
 
 #: Maximum number of characters of a value shown in a listing.
 SHOWN_CHARS = 60
@@ -45,6 +51,9 @@ consistency_option = click.option(
     show_default=True,
     help="linearizable sees every acknowledged write; local reads the node's own data, which may be stale.",
 )
+
+as_prefix_option = click.option("--prefix", "is_prefix", is_flag=True, help="Select all keys that start with KEY.")
+keys_only_option = click.option("--keys-only", is_flag=True, help="Print only the keys, one per line.")
 
 
 @click.group()
@@ -84,51 +93,95 @@ def put(
 
 @kv.command()
 @click.argument("key")
+@as_prefix_option
 @if_version_option
 @mode_option
 @timeout_option
 @request_id_option
 @node_command
-def delete(session: CommandSession, key: str, **options: Any) -> None:
-    """Delete KEY. Exits with 1 if it does not exist."""
-    response = _write(session, "DELETE", key, None, **options)
-    session.emit(
-        response.to_json(), f"{printable(key)}: deleted, it had version {response.field('found_version', int)}"
-    )
+def delete(session: CommandSession, key: str, is_prefix: bool, if_version: int | None, **options: Any) -> None:
+    """Delete KEY. Exits with 1 if it does not exist.
+
+    With --prefix, all keys that start with KEY are deleted atomically, and it is no error if there are none.
+    """
+    if not is_prefix:
+        response = _write(session, "DELETE", key, None, if_version=if_version, **options)
+        version = response.field("found_version", int)
+        session.emit(response.to_json(), f"{printable(key)}: deleted, it had version {version}")
+        return
+    if if_version is not None:
+        raise click.UsageError("cannot combine --prefix and --if-version: for conditions, use vbcast kv txn")
+    prefix = text_argument(key, "prefix")
+    response = transact(session, {"then": [{"delete_prefix": prefix}]}, **options)
+    deleted = sum(result.get("deleted", 0) for result in response.objects("results"))
+    session.emit({"prefix": prefix, "deleted": deleted, "seq": response.field("seq", int)}, f"keys deleted: {deleted}")
+
+
+kv.add_command(click.Command("del", callback=delete.callback, params=delete.params, help="Alias for delete."))
 
 
 @kv.command()
 @click.argument("key")
+@as_prefix_option
+@keys_only_option
+@click.option("--print-value-only", "values_only", is_flag=True, help="With --prefix, omit the keys.")
 @consistency_option
 @timeout_option
 @node_command
-def get(session: CommandSession, key: str, consistency: str, timeout: float) -> None:
-    """Print the raw value of KEY. Exits with 1 if it does not exist."""
+def get(
+    session: CommandSession,
+    key: str,
+    is_prefix: bool,
+    keys_only: bool,
+    values_only: bool,
+    consistency: str,
+    timeout: float,
+) -> None:
+    """Print the raw value of KEY. Exits with 1 if it does not exist.
+
+    A newline is added only on a terminal. With --prefix, each key and each value is followed by a newline, and it is
+    no error if there are none.
+    """
+    if keys_only and values_only:
+        raise click.UsageError("cannot combine --keys-only and --print-value-only")
+    if is_prefix:
+        _print_items(session, _list(session, key, keys_only, consistency, timeout), not values_only, not keys_only)
+        return
     query = {"consistency": consistency, "timeout_ms": to_ms(timeout)}
     response = session.nodes.get(_path(key), query, timeout)
     version, applied = response.header_number("Vbcast-Version"), response.header_number("Vbcast-Applied")
-    if session.json:
-        value = as_json("value", response.content)
-        session.emit({"key": text_argument(key, "key"), **value, "version": version, "applied": applied}, "")
+    if session.json or keys_only:
+        value = {} if keys_only else as_json("value", response.content)
+        document = {"key": text_argument(key, "key"), **value, "version": version, "applied": applied}
+        session.emit(document, printable(key))
         return
-    click.echo(response.content, nl=sys.stdout is not None and sys.stdout.isatty())
+    is_terminal = sys.stdout is not None and sys.stdout.isatty()
+    click.echo(response.content, nl=is_terminal and not response.content.endswith(b"\n"))
 
 
 @kv.command(name="list")
+@click.argument("start", metavar="[PREFIX]", required=False)
 @prefix_option
+@keys_only_option
 @consistency_option
 @timeout_option
 @node_command
-def list_keys(session: CommandSession, prefix: str, consistency: str, timeout: float) -> None:
-    """List keys with their versions and abbreviated values."""
-    response = session.nodes.get("/v1/kv", _listing_query(prefix, consistency, timeout), timeout)
-    items = response.field("items", list)
-    if session.json:
-        session.emit(response.to_json(), "")
+def list_keys(
+    session: CommandSession, start: str | None, prefix: str, keys_only: bool, consistency: str, timeout: float
+) -> None:
+    """List keys with their versions and abbreviated values.
+
+    With PREFIX, only the keys that start with it are listed.
+    """
+    if start is not None and prefix:
+        raise click.UsageError("specify either PREFIX or --prefix")
+    response = _list(session, start or prefix, keys_only, consistency, timeout)
+    if session.json or keys_only:
+        _print_items(session, response, keys=True, values=False)
         return
     from txvbcast.cli.tables import console, table  # imported late: slow to load, and only listings need it
 
-    console().print(table((">version", "key", "value"), [_row(response, item) for item in items]))
+    console().print(table((">version", "key", "value"), [_row(item) for item in response.objects("items")]))
 
 
 @kv.command()
@@ -144,6 +197,9 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
     in "value_b64". The export is a consistent view of one point in time, and is streamed, so its size is not limited.
     FILE is replaced only when the export is complete. FILE gets mode 0600.
     """
+    from txvbcast.cli.atomic_file import atomic_write  # imported late: these are slow to load
+    from txvbcast.cli.kv.jsonl import listed
+
     lines = listed(session.nodes, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
     if file == "-":
         _write_out(lines)
@@ -214,6 +270,24 @@ def _write_out(lines: Iterable[bytes]) -> None:
         sys.stdout.buffer.flush()
 
 
+def _list(session: CommandSession, prefix: str, keys_only: bool, consistency: str, timeout: float) -> ApiResponse:
+    query = {**_listing_query(prefix, consistency, timeout), "keys_only": 1 if keys_only else None}
+    return session.nodes.get("/v1/kv", query, timeout)
+
+
+def _print_items(session: CommandSession, response: ApiResponse, keys: bool, values: bool) -> None:
+    """Print a listing as etcdctl does: each key and each raw value is followed by a newline."""
+    items = response.objects("items")
+    if session.json:
+        session.emit(response.to_json(), "")
+        return
+    for item in items:
+        if keys:
+            click.echo(printable(str(item.get("key"))))
+        if values:
+            click.echo(field_bytes(item, "value"))
+
+
 def _listing_query(prefix: str, consistency: str, timeout: float) -> dict[str, Any]:
     return {"prefix": text_argument(prefix, "prefix"), "consistency": consistency, "timeout_ms": to_ms(timeout)}
 
@@ -250,9 +324,7 @@ def _path(key: str) -> str:
     return "/v1/kv/" + quote(text_argument(key, "key"), safe="")
 
 
-def _row(response: ApiResponse, item: object) -> tuple[object, ...]:
-    if not isinstance(item, dict):
-        raise response.not_understood("an item is not a JSON object")
+def _row(item: dict[str, Any]) -> tuple[object, ...]:
     value = item.get("value")
     shown = "(bytes)" if value is None else str(value)
     if len(shown) > SHOWN_CHARS:

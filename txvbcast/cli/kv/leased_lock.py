@@ -12,9 +12,9 @@ from typing import Any, Final
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.failover import Failover
+from txvbcast.cli.failover import RETRY_S, Failover
 from txvbcast.cli.http_client import SHORT_S
-from txvbcast.cli.kv.watch import RETRY_S, KeyEvents
+from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
 from txvbcast.client import recipes

@@ -9,7 +9,6 @@ from typing import NoReturn
 
 import click
 
-from txvbcast.cli.command_run import CommandRun, terminating_signals
 from txvbcast.cli.kv.lease import TTL
 from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, text_argument
 
@@ -39,7 +38,8 @@ def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: floa
     name, command = text_argument(name, "name of the lock"), _without_dashes(command)
     if not name:
         raise click.UsageError("the name of the lock is empty")
-    from txvbcast.cli.kv.leased_lock import LeasedLock  # imported late: it loads Twisted, which no other command needs
+    from txvbcast.cli.command_run import CommandRun, terminating_signals  # imported late: these are slow to load
+    from txvbcast.cli.kv.leased_lock import LeasedLock
 
     with LeasedLock(session.nodes, name, ttl) as held:
         for number in terminating_signals() - {signal.SIGINT}:

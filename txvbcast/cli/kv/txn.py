@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.session import CommandSession, node_command, printable, read_input, to_ms
 from txvbcast.cli.submit import mode_option, new_request_id, request_id_option, timeout_option, with_request_id
+
+#: The start of a node's error about a transaction's body: either the words for the whole body, or the path of a part.
+_ABOUT_BODY: Final = re.compile(r"(the|invalid) body|(?=(if|then|else)\b)")
 
 
 @click.command()
@@ -34,17 +39,35 @@ def txn(session: CommandSession, file: str, mode: str, timeout: float, request_i
     Exits with 1 if the conditions did not hold, in which case "else" was run.
     """
     content = read_input(None, file, "transaction")
-    effective_id = request_id or new_request_id()
-    query = {"mode": mode, "timeout_ms": to_ms(timeout), "request_id": effective_id}
     try:
-        response = session.nodes.send("POST", "/v1/kv", query, content, timeout)
+        response = transact(session, content, mode, timeout, request_id)
     except CommandError as failed:
-        raise with_request_id(failed, effective_id) from failed
+        raise _about_file(failed, "stdin" if file == "-" else printable(file)) from failed
     succeeded, results = response.field("succeeded", bool), response.objects("results")
     verdict = "the conditions hold" if succeeded else "the conditions do not hold"
     lines = [verdict, *(line for result in results for line in _lines(result))]
     session.emit(response.to_json(), "\n".join(lines))
     return ExitCode.DONE if succeeded else ExitCode.REFUSED
+
+
+def transact(
+    session: CommandSession, body: Mapping[str, Any] | bytes, mode: str, timeout: float, request_id: str | None
+) -> ApiResponse:
+    """Send a transaction. If its outcome is unknown, the error says how to retry it."""
+    effective_id = request_id or new_request_id()
+    query = {"mode": mode, "timeout_ms": to_ms(timeout), "request_id": effective_id}
+    try:
+        return session.nodes.send("POST", "/v1/kv", query, body, timeout)
+    except CommandError as failed:
+        raise with_request_id(failed, effective_id) from failed
+
+
+def _about_file(failed: CommandError, name: str) -> CommandError:
+    """Return ``failed``, naming the file if the node has rejected the request's body."""
+    about_body = _ABOUT_BODY.match(failed.message)
+    if failed.code is not ExitCode.USAGE or not about_body:
+        return failed
+    return failed.with_detail(f"{name}{'' if about_body[0] else ': '}{failed.message[about_body.end() :]}")
 
 
 def _lines(result: dict[str, Any]) -> Iterator[str]:

@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
-import attrs
 import click
 
 from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.failover import RETRY_S
 from txvbcast.cli.http_client import STREAM_SILENCE_S, Api
-from txvbcast.cli.session import CommandSession, Number, node_command, prefix_option, printable, text_argument
+from txvbcast.cli.session import CommandSession, Number, node_command, printable, text_argument
 
-#: Delay before retrying after a watch has ended on all nodes.
-RETRY_S: Final = 0.5
 SEQ = Number("a log position (seq) as printed by a watch, or 0", least=0)
 
 
-@attrs.define
+@dataclass
 class KeyEvents:
     """An iterable over the events for keys that start with ``prefix``, streamed from one node.
 
     :ivar first: the seq at which to start or resume, or None to start with new events.
     :ivar has_begun: whether a node has sent anything, even if only its starting position.
     :ivar silence_s: the longest time for which the node may send nothing.
+    :ivar is_exact: whether to watch only the key that equals ``prefix``.
     """
 
     api: Api
@@ -34,6 +34,7 @@ class KeyEvents:
     first: int | None = None
     has_begun: bool = False
     silence_s: float = STREAM_SILENCE_S
+    is_exact: bool = False
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Yield events until the node ends the stream. The changes of one log entry are yielded as one event, even if
@@ -41,7 +42,7 @@ class KeyEvents:
 
         :raises CommandError: if the node is unreachable, rejects or fails the watch, or stops sending keep-alives.
         """
-        query = {"watch": 1, "prefix": self.prefix, "from": self.first}
+        query = {"watch": 1, "key" if self.is_exact else "prefix": self.prefix, "from": self.first}
         begun: list[Any] = []
         for seen, event in self.api.messages("/v1/kv", query, self.silence_s):
             if event is not None:
@@ -56,38 +57,74 @@ class KeyEvents:
                 self.first, self.has_begun = seen + 1, True
 
 
-@click.command()
-@prefix_option
+class _WatchCommand(click.Command):
+    """A command that takes everything after ``--`` as its ``command``, and a ``--prefix`` whose value is optional."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        at = args.index("--") if "--" in args else len(args)
+        if at == len(args) - 1:
+            ctx.fail("the command is missing after --")
+        words = [
+            "--prefix=" if word == "--prefix" and following.startswith("--") else word
+            for word, following in zip(args[:at], [*args[1:], "--"], strict=False)
+        ]
+        rest = super().parse_args(ctx, words)
+        ctx.params["command"] = args[at + 1 :]
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- CMD...]"]
+
+
+@click.command(cls=_WatchCommand)
+@click.argument("key", required=False)
+@click.option("--prefix", metavar="[PREFIX]", help="Watch the keys that start with PREFIX, or with KEY.")
 @click.option("--from", "first", type=SEQ, metavar="SEQ", help="Start at this log position.")
 @node_command
-def watch(session: CommandSession, prefix: str, first: int | None) -> None:
-    """Print changes to keys as they happen, until Ctrl-C.
+def watch(
+    session: CommandSession, key: str | None, prefix: str | None, first: int | None, command: Sequence[str]
+) -> None:
+    """Print changes to KEY, or to all keys, until Ctrl-C.
 
     Each line starts with the seq of the log entry that changed the key, which is also the key's version. Without
     --from, only new changes are shown. With --from 0, the watch starts at the oldest retained change. With --json, each
     log entry is one line. If --node lists several nodes and the current one fails or has no quorum, the watch resumes
     on another. If no node has a quorum, it waits.
+
+    CMD runs once for each change, with $VBCAST_WATCH_EVENT (put or delete), $VBCAST_WATCH_KEY and $VBCAST_WATCH_SEQ,
+    and with the value on stdin. The value is also in $VBCAST_WATCH_VALUE, unless it exceeds 32 KiB or contains NUL. If
+    changes were missed, CMD runs once with the event gap. If CMD fails, the watch ends with CMD's exit code. With
+    --json, CMD's output goes to stderr.
     """
-    events = KeyEvents(session.api, text_argument(prefix, "prefix"), first)
+    if key is not None and prefix:
+        raise click.UsageError("specify either KEY or --prefix PREFIX")
+    is_exact = key is not None and prefix is None
+    if is_exact and not key:
+        raise click.UsageError("the key is empty")
+    events = KeyEvents(session.api, text_argument(key or prefix or "", "key"), first, is_exact=is_exact)
     with suppress(KeyboardInterrupt):
         while True:
             events.has_begun = False
             try:
-                session.nodes.call(partial(_print_events, session, events))
+                session.nodes.call(partial(_print_events, session, events, command))
             except CommandError as failed:
                 if failed.kind != "no-quorum" and not (events.has_begun and session.nodes.has_others):
                     raise failed.with_detail(f"{failed.message}{_resume_hint(events)}") from failed
             time.sleep(RETRY_S)
 
 
-def _print_events(session: CommandSession, events: KeyEvents, api: Api) -> NoReturn:
-    """Print the events from one node until its stream ends.
+def _print_events(session: CommandSession, events: KeyEvents, command: Sequence[str], api: Api) -> NoReturn:
+    """Print the events from one node, and run ``command`` for them, until its stream ends.
 
     :raises CommandError: always, when the stream ends or fails.
     """
     events.api = api
     for event in events:
         session.emit(event, "\n".join(_lines(event)))
+        if command:
+            from txvbcast.cli.kv.watch_command import run_for_event  # imported late: slow to load
+
+            run_for_event(command, event, session.json)
     raise CommandError("unreachable", f"{api.url} ended the watch: the node is shutting down")
 
 

@@ -1,0 +1,56 @@
+"""Ordinary commands import only what they need, because imports take most of their time."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from twisted.internet.threads import deferToThread
+
+from tests import ROOT
+from tests.cli.test_commands import CliCase
+
+PROGRAM = """\
+import sys
+before = set(sys.modules)
+from txvbcast.cli.main import main
+code = main(sys.argv[1:])
+print(*sys.modules.keys() - before, file=sys.stderr)
+sys.exit(code)
+"""
+
+#: The modules outside ``txvbcast.cli`` that every command may load.
+BASICS = {
+    "click",
+    "txvbcast",
+    "txvbcast.api",
+    "txvbcast.api.listeners",
+    "txvbcast.api.listeners.local_socket",
+    "txvbcast.config",
+    "txvbcast.config.addresses",
+    "txvbcast.config.units",
+    "txvbcast.runtime",
+    "txvbcast.runtime.version",
+}
+
+
+class ImportTests(CliCase):
+    async def imported(self, *words: str) -> set[str]:
+        """Run a command. Return the libraries and the modules outside ``txvbcast.cli`` that it has loaded."""
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), "VBCAST_NODE": self.url.removeprefix("http://")}
+        command = [sys.executable, "-c", PROGRAM, *words]
+        ran = await deferToThread(subprocess.run, command, env=environment, capture_output=True, text=True, timeout=25)
+        self.assertEqual(ran.returncode, 0, ran.stderr)
+        names = (name for name in ran.stderr.split() if not name.startswith("txvbcast.cli"))
+        return {name if name.startswith("txvbcast") else name.partition(".")[0] for name in names} - {
+            *sys.stdlib_module_names
+        }
+
+    async def test_put_get_and_submit_load_no_library_but_click(self) -> None:
+        for words in (("kv", "put", "k", "v"), ("kv", "get", "k"), ("submit", "--help")):
+            self.assertEqual(await self.imported(*words) - BASICS, set(), words)
+
+    async def test_status_also_loads_only_its_formatting(self) -> None:
+        formatting = {"rich", "typing_extensions", "attr", "attrs", "txvbcast.store", "txvbcast.store.space"}
+        self.assertEqual(await self.imported("status") - BASICS - formatting, set())
