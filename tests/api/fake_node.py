@@ -177,6 +177,7 @@ class FakeNode:
         self.hindrance = ""
         self.asked: list[Any] = []
         self.outcomes: dict[str, Committed] = {}
+        self.submitters: dict[str, str] = {}
         self.absences = FakeAbsences(self)
         self.past: list[PastAbsence] = []
         self.margin = 1.5
@@ -222,6 +223,7 @@ class FakeNode:
         mode: Mode = Mode.BROADCAST,
         timeout_s: float = 5.0,
         request_id: str | None = None,
+        user: str = "",
     ) -> Deferred[Committed]:
         self.asked.append((rm, payload, mode, timeout_s, request_id))
         if rm not in ("kv", "echo", USERS_MANAGER, INTERNAL_KV):
@@ -236,7 +238,7 @@ class FakeNode:
         handlers = {"kv": self.kv.commit, USERS_MANAGER: self.accounts.commit, INTERNAL_KV: self._commit_internal}
         committed = Committed(self.applied, 0, handlers[rm](tx) if rm in handlers else payload)
         if request_id is not None:
-            self.outcomes[request_id] = committed
+            self.outcomes[request_id], self.submitters[request_id] = committed, user
         return succeed(committed)
 
     def _commit_internal(self, tx: Tx) -> bytes:
@@ -269,6 +271,7 @@ class FakeNode:
             for at, request in enumerate(requests(labels)):
                 if request is not None:
                     self.outcomes[request.text] = Committed(self.applied, at, results[at])
+                    self.submitters[request.text] = labels[0].user or ""
             sink.committed(0, self.applied, 0, results)
         return self.tickets
 
@@ -278,8 +281,8 @@ class FakeNode:
     def behind(self, level: int) -> str:
         return self.older
 
-    def outcome(self, request_id: str) -> Committed | None:
-        return self.outcomes.get(request_id)
+    def outcome(self, request_id: str, user: str = "") -> Committed | None:
+        return self.outcomes.get(request_id) if user in ("", self.submitters.get(request_id)) else None
 
     serves_local_reads = True
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec import UNSET
 from twisted.internet import task
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
@@ -28,7 +29,7 @@ from txvbcast.node.driver import Driver
 from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.submissions import _DeferredSink
 from txvbcast.store.memory import MemoryFiles
-from txvbcast.wire.messages import Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing
 
 STOPPED = "this node has stopped"
 Script = list[Effect] | Callable[[Any], list[Effect]] | Exception
@@ -271,6 +272,13 @@ class SubmissionTests(ScriptedCase):
         (submitted,) = self.take_inputs()
         assert isinstance(submitted, inputs.Submitted)
         return submitted.ticket, deferred
+
+    def test_submitter_is_recorded_only_from_feature_level_10(self) -> None:
+        for level, user in ((OPERATIONS_LEVEL - 1, UNSET), (OPERATIONS_LEVEL, "eve")):
+            self.patch(self.core, "journal", SimpleNamespace(applied_table=SimpleNamespace(level=level)))
+            self.driver.submit("ledger", b"a", request_id="r", user="eve")
+            (submitted,) = self.take_inputs()
+            self.assertEqual(submitted.labels, (Label(1, "ledger", "r", user=user),))
 
     def apply_own(
         self, number: int, seq: int, *payloads: bytes, incarnation: int = 3, skipped: bool = False

@@ -20,9 +20,10 @@ from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node import dedup
+from txvbcast.node.dedup import DedupTable
 from txvbcast.node.manager_votes import REASON_CHARS_MAX
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
-from txvbcast.wire.labels import label_of_one
+from txvbcast.wire.labels import Request, label_of_one
 from txvbcast.wire.messages import U64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
 
 #: Two pairs of transactions with invalid request numbers, one valid transaction, and one without a label.
@@ -384,6 +385,38 @@ class BatchManagerTests(ResourceManagersCase):
             [b"did b", b"did c", b"did a", b"did d", b"", b"", b"did f"],
         )
         self.assertEqual(found[2], Committed(3, 0, b"did a"))
+
+
+class SubmitterTests(ResourceManagersCase):
+    """Tests of users who may see only their own results."""
+
+    def ask(self, seq: int, user: str, request_id: str = "r") -> Any:
+        """Apply a request of ``user``, or of a user without limits if the name is empty. Return the response."""
+        flight = make_flight((b"a", label_of_one("ledger", request_id, user)), number=seq, mode=Mode.BROADCAST)
+        return self.apply(flight, seq)[0]
+
+    def test_result_is_found_by_its_submitter_and_by_users_without_limits(self) -> None:
+        committed = self.ask(1, "eve")
+        self.ask(2, "", "other")
+        found = [self.resource_managers.outcome("r", user) for user in ("eve", "", "bob")]
+        self.assertEqual(found, [committed, committed, None])
+        self.assertIsNone(self.resource_managers.outcome("other", "eve"))
+
+    def test_duplicate_of_another_users_request_is_not_applied_and_has_no_result(self) -> None:
+        committed = self.ask(1, "eve")
+        self.take_calls()
+        self.assertIsInstance(self.ask(2, "bob"), OutcomeUnknown)
+        self.assertEqual((self.ask(3, "eve"), self.ask(4, ""), self.take_calls()), (committed, committed, []))
+
+    def test_snapshot_keeps_the_submitter_and_is_unchanged_without_one(self) -> None:
+        table, restored = DedupTable(), DedupTable()
+        table.take([label_of_one("ledger", "own", "eve"), label_of_one("ledger", "other")])
+        table.keep(1, [b"1", b"2"], [b"a", b"b"])
+        rows = msgspec.msgpack.decode(msgspec.msgpack.encode(dict(table.rows())))
+        self.assertEqual([len(request_range) for _, _, request_range in rows["0"]], [8, 7])
+        restored.restore_rows(rows)
+        found = [restored.result(Request(name), "eve") for name in ("own", "other")]
+        self.assertEqual(found, [Committed(1, 0, b"1"), None])
 
 
 class NumberedRequestTests(ResourceManagersCase):

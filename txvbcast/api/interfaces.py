@@ -103,10 +103,11 @@ class ApiHost(Protocol):
         mode: Mode = Mode.BROADCAST,
         timeout_s: float = 5.0,
         request_id: str | None = None,
+        user: str = "",
     ) -> Deferred[Committed]:
         """Submit a transaction.  The Deferred fires once it is committed."""
 
-    def outcome(self, request_id: str) -> Committed | None:
+    def outcome(self, request_id: str, user: str = "") -> Committed | None:
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
     @property

@@ -75,7 +75,7 @@ class QueuedSubmission(msgspec.Struct, frozen=True):
 
 
 def _label_bytes(label: Label) -> int:
-    return LABEL_OVERHEAD_BYTES + len(f"{label.rm}{label.session or ''}".encode())
+    return LABEL_OVERHEAD_BYTES + len(f"{label.rm}{label.session or ''}{label.user or ''}".encode())
 
 
 @attrs.define(eq=False)

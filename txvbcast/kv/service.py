@@ -55,7 +55,7 @@ class ServiceHost(BatchSubmitter, Protocol):
         """Return a Deferred that fires when a read on this node is linearizable."""
 
     def submit(
-        self, rm: str, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, /
+        self, rm: str, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ..., /
     ) -> Deferred[Committed]:
         """Submit a transaction. The Deferred fires once it is committed."""
 
@@ -191,20 +191,20 @@ class KeyValueService:
         return result
 
     async def submit(
-        self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None
+        self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ""
     ) -> tuple[Committed, CommandResult]:
         """Submit an encoded command with options of its own. Return its position in the log and its result.
 
         :raises ValueError: an argument is invalid, or the request ID was used for another kind of transaction.
         """
-        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id)
+        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user)
         return committed, checked(_decoded(decode_outcome, committed), committed.seq)
 
     async def write(
-        self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None
+        self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ""
     ) -> tuple[Committed, KvResult]:
         """Submit an encoded put or delete of one key, as :meth:`submit` does. The result reports a version mismatch."""
-        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id)
+        committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user)
         return committed, _decoded(decode_result, check_space(committed))
 
     async def _catch_up(self, result: CommandResult, timeout_s: float) -> None:

@@ -12,6 +12,8 @@ acknowledge before then). This distinguishes a duplicate from a different transa
 mistake. It affects only the response to that client and never what is applied, so nodes that keep different digests, or
 none, still have the same replicated state.
 
+A user with limited permissions sees only its own results, so each result is kept with the name of such a submitter.
+
 The table is written to snapshots in rows of a few hundred results, while entries continue to be applied. A session is
 therefore copied before its first change after each :meth:`DedupTable.rows`.
 """
@@ -30,7 +32,7 @@ import attrs
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.errors import Aborted, Committed, OutcomeUnknown
+from txvbcast.errors import Aborted, Committed, OutcomeUnknown, SubmissionError
 from txvbcast.interfaces import Row
 from txvbcast.wire.labels import Request
 from txvbcast.wire.messages import Label
@@ -47,6 +49,7 @@ _OBJECT_BYTES = 40
 ROW_RESULTS = 500
 
 _FORGOTTEN = "this request is a duplicate, and the original's result is no longer kept"
+_NOT_OWN = "this request is a duplicate, and only the original's submitter may see its result"
 
 
 class Payloads(msgspec.Struct, eq=False, weakref=True):
@@ -77,6 +80,7 @@ class RequestRange(msgspec.Struct, eq=False):
     :ivar rm: the resource manager that they address.
     :ivar results: one result per request, or None while the entry is being applied.
     :ivar payloads: the payloads of all transactions in the entry.
+    :ivar user: the submitter, if it may see only its own results.
     """
 
     first: int
@@ -86,6 +90,7 @@ class RequestRange(msgspec.Struct, eq=False):
     seq: int = 0
     results: Sequence[bytes] | None = None
     payloads: Payloads = msgspec.field(default_factory=lambda: _NO_PAYLOADS)
+    user: str = ""
 
     @property
     def end(self) -> int:
@@ -114,20 +119,21 @@ class RequestRange(msgspec.Struct, eq=False):
 
     def copy(self) -> RequestRange:
         """Return a shallow copy."""
-        return RequestRange(self.first, self.count, self.index, self.rm, self.seq, self.results, self.payloads)
+        return msgspec.structs.replace(self)
 
     def row(self, digest: Callable[[bytes], int]) -> Row:
         """Return this range of requests and their results as a tuple for storing in a snapshot."""
         self.payloads.shorten(digest)
         begin = self.index - self.payloads.begin
         digests = tuple(self.payloads.digests[begin : begin + self.count])
-        return self.first, self.count, self.index, self.rm, self.seq, tuple(self.results or ()), digests
+        row = self.first, self.count, self.index, self.rm, self.seq, tuple(self.results or ()), digests
+        return (*row, self.user) if self.user else row  # earlier versions cannot read a user
 
     @classmethod
     def of(cls, row: Row) -> RequestRange:
         """Create a range from the result of :meth:`row`."""
-        first, count, index, rm, seq, results, digests = row
-        return cls(first, count, index, rm, seq, results, Payloads((), digests, index))
+        first, count, index, rm, seq, results, digests, *user = row
+        return cls(first, count, index, rm, seq, results, Payloads((), digests, index), *user)
 
 
 _first = attrgetter("first")
@@ -256,17 +262,20 @@ class DedupTable:
                 ]
         return frozenset(offsets)
 
-    def result(self, request: Request) -> Committed | None:
-        """Return the result of ``request``, or None if it is unknown or has been dropped."""
+    def result(self, request: Request, user: str = "") -> Committed | None:
+        """Return the result of ``request``, or None if it is unknown or has been dropped.
+
+        :param user: if given, only a request that this user submitted is found.
+        """
         session = self._sessions.get(request.session)
         found = session.find(request.number) if session is not None else None
-        return found.result(request.number) if found is not None else None
+        return found.result(request.number) if found is not None and user in ("", found.user) else None
 
-    def duplicate_response(self, request: Request, rm: str, payload: bytes) -> Committed | Aborted | OutcomeUnknown:
+    def duplicate_response(self, request: Request, label: Label, payload: bytes) -> Committed | SubmissionError:
         """Return the response to a retried request that was already applied.
 
-        :returns: the original result, OutcomeUnknown if that has been dropped, or Aborted if the request ID was used
-            for a different transaction.
+        :returns: the original result, OutcomeUnknown if that has been dropped or belongs to another user, or Aborted if
+            the request ID was used for a different transaction.
         """
         earlier = self.result(request)
         if earlier is None:
@@ -274,12 +283,12 @@ class DedupTable:
         found = self._sessions[request.session].find(request.number)
         assert found is not None  # the result was found above
         found.payloads.shorten(self._digest)
-        if not found.holds(request.number, rm, self._digest(payload)):
+        if not found.holds(request.number, label.rm, self._digest(payload)):
             return Aborted(
                 f"request ID {request.text!r} was used for another transaction, committed at seq {earlier.seq}, "
                 f"index {earlier.index}; use a unique ID for each transaction"
             )
-        return earlier
+        return OutcomeUnknown(_NOT_OWN) if label.user and label.user != found.user else earlier
 
     def take(self, labels: Iterable[Label]) -> frozenset[int]:
         """Record the requests of an entry that is about to be applied, and return the offsets of the duplicates.
@@ -334,10 +343,8 @@ class DedupTable:
             if session.knows(request_range.first + offset):
                 yield request_range.index + offset
             else:
-                self._add(
-                    session,
-                    RequestRange(request_range.first + offset, 1, request_range.index + offset, request_range.rm),
-                )
+                first, index = request_range.first + offset, request_range.index + offset
+                self._add(session, msgspec.structs.replace(request_range, first=first, count=1, index=index))
 
     def _session(self, name: str) -> ClientRequests:
         session = self._sessions.get(name)
@@ -373,5 +380,6 @@ def _ranges(labels: Iterable[Label]) -> Iterator[tuple[str, int, RequestRange]]:
     index = 0
     for label in labels:
         if label.session is not None:
-            yield label.session, label.done, RequestRange(label.first, label.count, index, label.rm)
+            request_range = RequestRange(label.first, label.count, index, label.rm, user=label.user or "")
+            yield label.session, label.done, request_range
         index += label.count

@@ -97,9 +97,9 @@ class ResourceManagers:
                 return str(reason)
         return ""
 
-    def outcome(self, request_id: str) -> Committed | None:
-        """Return the result of the transaction with this request ID, if the deduplication table has it."""
-        return self._dedup.result(Request.parse(request_id))
+    def outcome(self, request_id: str, user: str = "") -> Committed | None:
+        """Return the result of the transaction with this request ID; see :meth:`DedupTable.result`."""
+        return self._dedup.result(Request.parse(request_id), user)
 
     # --- snapshots -----------------------------------------------------------------
 
@@ -215,17 +215,17 @@ class ResourceManagers:
         self, labels: Sequence[Label], duplicates: frozenset[int], payloads: Sequence[bytes]
     ) -> dict[int, Committed | SubmissionError]:
         """Return the response to each retried, already applied transaction, by its offset in the log entry."""
-        named = enumerate(zip(requests(labels), _managers_of(labels), payloads, strict=True))
+        named = enumerate(zip(requests(labels), _label_of_each(labels), payloads, strict=True))
         return {
-            offset: self._dedup.duplicate_response(cast(Request, request), rm, payload)
-            for offset, (request, rm, payload) in named
+            offset: self._dedup.duplicate_response(cast(Request, request), label, payload)
+            for offset, (request, label, payload) in named
             if offset in duplicates
         }
 
 
-def _managers_of(labels: Iterable[Label]) -> Iterator[str]:
-    """Yield the name of each transaction's manager."""
-    return chain.from_iterable(repeat(label.rm, label.count) for label in labels)
+def _label_of_each(labels: Iterable[Label]) -> Iterator[Label]:
+    """Yield the label of each transaction."""
+    return chain.from_iterable(repeat(label, label.count) for label in labels)
 
 
 def runs_of(

@@ -26,6 +26,7 @@ from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import (
+    OPERATIONS_LEVEL,
     FlightId,
     ForwardCommitted,
     ForwardFailed,
@@ -252,16 +253,18 @@ class Submissions:
         mode: Mode = Mode.BROADCAST,
         timeout_s: float = 5.0,
         request_id: str | None = None,
+        user: str = "",
     ) -> Deferred[errors.Committed]:
         """Submit a transaction.  Either every member applies it or none does.
 
         :param timeout_s: after this time the Deferred fails with Aborted, NoQuorum or OutcomeUnknown.
+        :param user: the submitter, if it may see only its own results.
         :raises TypeError: an argument has the wrong type.
         :raises ValueError: the resource manager is unknown, the payload exceeds ``limits.payload``, the timeout
             is not positive, or the request ID is not valid Unicode.
         """
         named = None if request_id is None else arguments.text("request_id", request_id)
-        label = label_of_one(arguments.text("rm", rm), named)
+        label = label_of_one(arguments.text("rm", rm), named, user)
         one = _DeferredSink()
         ticket = self.submit_many((arguments.data("payload", payload),), (label,), mode, timeout_s, one)
         one.abandoned = lambda: self.forget(ticket)
@@ -303,6 +306,8 @@ class Submissions:
         if overload:
             self._report_failed(sink, range(len(payloads)), errors.Overloaded(overload))
             return ticket
+        if labels[0].user and not self._records_users:
+            labels = tuple([msgspec.structs.replace(label, user=msgspec.UNSET) for label in labels])
         self._pending[ticket] = _Submission(sink, mode, self._clock.seconds(), timeout_s, len(payloads), len(payloads))
         self._step(inputs.Submitted(ticket, mode, payloads, timeout_s, labels))
         return ticket
@@ -311,9 +316,17 @@ class Submissions:
         """Stop reporting the outcomes of a submission.  Its transactions are not cancelled."""
         self._pending.pop(ticket, None)
 
-    def outcome(self, request_id: str) -> errors.Committed | None:
-        """Return the result of the transaction with this request ID, or None if this node has no record of it."""
-        return self._host.resource_managers.outcome(request_id)
+    def outcome(self, request_id: str, user: str = "") -> errors.Committed | None:
+        """Return the result of the transaction with this request ID, or None if this node has no record of it.
+
+        :param user: if given, only a transaction that this user submitted is found.
+        """
+        return self._host.resource_managers.outcome(request_id, user if user and self._records_users else "")
+
+    @property
+    def _records_users(self) -> bool:
+        """Whether log entries may name a submitter. An earlier version would drop the name, and so diverge."""
+        return self._host.replica.journal.applied_table.level >= OPERATIONS_LEVEL
 
     # --- replies -------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from typing import Final
 
 import attrs
 
+from txvbcast.errors import Forbidden
 from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.wire.key_names import key_of, range_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
@@ -51,6 +52,7 @@ TRANSACTION: Final = Requirement(
 KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check)
 ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.description}", ANY.check)
 ALARM: Final = Requirement(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
+OUTCOME: Final = Requirement(f"{ANY.description}; for another user's transaction, {WRITE_ALL.description}", ANY.check)
 OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
 OWN_PASSWORD: Final = Requirement(
     f"{ADMIN.description}; to change your own password, the current password is enough", NOTHING.check
@@ -138,7 +140,7 @@ def check_lease(access: Access, auth: AuthContext, names: Collection[str], actio
     """
     if names and not access.may(auth, action):
         for name in names:
-            access.check(auth, action, _key(name))
+            _check_attached(access, auth, action, name)
 
 
 def check_renewal(access: Access, auth: AuthContext, names: Collection[str]) -> None:
@@ -148,10 +150,22 @@ def check_renewal(access: Access, auth: AuthContext, names: Collection[str]) -> 
 
     :raises Forbidden: if the caller lacks the permission.
     """
-    if names and not any(access.may(auth, Action.WRITE, _key(name)) for name in names):
-        access.check(auth, Action.WRITE, _key(next(iter(names))))
+    if names and not any(access.may(auth, Action.WRITE, key_range_of(name)) for name in names):
+        _check_attached(access, auth, Action.WRITE, next(iter(names)))
     access.check_some(auth, Action.WRITE)
 
 
-def _key(name: str) -> KeyRange:
+def _check_attached(access: Access, auth: AuthContext, action: Action, name: str) -> None:
+    """Check a permission on a lease's key. Only the node's log names the key, which the caller may not know."""
+    try:
+        access.check(auth, action, key_range_of(name))
+    except Forbidden:
+        raise Forbidden(
+            f"{auth} may not {action.value} a key that is attached to this lease: use another lease, or ask an "
+            "administrator for a role that covers the lease's keys"
+        ) from None
+
+
+def key_range_of(name: str) -> KeyRange:
+    """Return the range that holds only one key, given the key's name in the store."""
     return KeyRange(*range_of(key_of(name)))

@@ -53,12 +53,12 @@ class Request(msgspec.Struct, frozen=True):
         return cls(text)
 
 
-def label_of_one(rm: str, request_id: str | None) -> Label:
-    """Return the :class:`Label` that carries one transaction's resource manager and request ID."""
+def label_of_one(rm: str, request_id: str | None, user: str = "") -> Label:
+    """Return the :class:`Label` that carries one transaction's resource manager, request ID and user."""
     if request_id is None:
         return Label(1, rm)
     request = Request.parse(request_id)
-    return Label(1, rm, request.session, request.number)
+    return Label(1, rm, request.session, request.number, user=user or msgspec.UNSET)
 
 
 def cut(labels: Sequence[Label], ranges: Iterable[range]) -> Iterator[tuple[Label, ...]]:

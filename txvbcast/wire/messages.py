@@ -139,6 +139,8 @@ class Label(msgspec.Struct, frozen=True):
         the whole request ID of a single transaction.
     :ivar done: the client has received the outcome of every request number up to this one, and will not retry those
         requests.
+    :ivar user: the user who submitted the transactions, if that user may see only its own results. It needs feature
+        level 10.
     """
 
     count: Positive
@@ -146,6 +148,7 @@ class Label(msgspec.Struct, frozen=True):
     session: str | None = None
     first: Count = 0
     done: Count = 0
+    user: str | UnsetType = UNSET
 
 
 class Flight(msgspec.Struct, frozen=True):

@@ -34,6 +34,8 @@ from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
 from txvbcast.api.listeners.receive_budget import STALL_S, ReceiveBudget
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.kv import sorted_keys
+from txvbcast.security.access import OPEN, Open
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
 
 ADD, PROMOTE, REMOVE, SET_ADDRESS = (
@@ -959,7 +961,9 @@ class EventStreamTests(unittest.TestCase):
         self.request.clientproto = b"HTTP/1.1"
 
     def stream(self, last_id: int = 0) -> EventStream:
-        return EventStream(self.request, self.log, last_id, HttpLimits(keep_alive_s=15.0), self.clock)
+        return EventStream(
+            self.request, self.log, last_id, HttpLimits(keep_alive_s=15.0), self.clock, Visibility(Open(), OPEN)
+        )
 
     def written(self) -> bytes:
         text: bytes = self.channel.transport.written.getvalue()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 import time
 from collections.abc import Callable
+from functools import cache, partial
 from importlib.metadata import version
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ from twisted.internet.task import LoopingCall
 
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.api.interfaces import ApiHost, Event
+from txvbcast.security.visibility import without_keys
 
 #: The number of sampling intervals between updates while the dashboard has viewers (UPDATE_SAMPLES), and between checks
 #: of the members' standings while it has none (QUIET_SAMPLES).
@@ -30,12 +32,17 @@ _VERSIONS: Final = {"txvbcast": version("txvbcast"), "python": platform.python_v
 #: The node states in which the node applies entries as they commit, so that its throughput reflects the cluster's.
 _IN_STEP: Final = ("normal", "leaving")
 
-Listener = Callable[[bytes], None]
+#: Receives each update as a function that encodes it, with or without the names of keys.
+Listener = Callable[[Callable[[bool], bytes]], None]
 
 
 def frame(kind: str, document: object) -> bytes:
     """Encode a server-sent event of the dashboard stream."""
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(document))
+
+
+def _frame_for(kind: str, view: dict[str, Any], with_keys: bool) -> bytes:
+    return frame(kind, view if with_keys else without_keys(view))
 
 
 class LiveFeed:
@@ -79,17 +86,18 @@ class LiveFeed:
             self._soon.cancel()
 
     def subscribe(self, listener: Listener) -> Callable[[], None]:
-        """Call ``listener`` with each encoded update.  Return a function that unsubscribes."""
+        """Call ``listener`` with each update.  Return a function that unsubscribes."""
         self._listeners[listener] = None
         return lambda: self._forget(listener)
 
     def _forget(self, listener: Listener) -> None:
         self._listeners.pop(listener, None)
 
-    def full_state(self) -> bytes:
+    def full_state(self, with_keys: bool) -> bytes:
         """Encode the full recorded state, for a new or lagging viewer."""
         now_ms, view = self._observe()
-        return frame("whole", {**view, "samples": list(self._work.samples), "periods": self._standings.all(now_ms)})
+        whole = {**view, "samples": list(self._work.samples), "periods": self._standings.all(now_ms)}
+        return _frame_for("whole", whole, with_keys)
 
     # --- internals ---
 
@@ -111,9 +119,9 @@ class LiveFeed:
         self._published_s = self._clock.seconds()
         _, view = self._observe()
         update = {**view, "samples": self._work.take(), "periods": self._standings.take()}
-        encoded = frame("more", update) if self._listeners else b""
+        encode = cache(partial(_frame_for, "more", update))
         for listener in tuple(self._listeners):
-            listener(encoded)
+            listener(encode)
 
     def _now_ms(self) -> int:
         return round(self._clock.seconds() * 1000)

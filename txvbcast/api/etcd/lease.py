@@ -28,8 +28,9 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.kv.reader import CommandFailed
 from txvbcast.kv.service import REQUEST_S
-from txvbcast.security.access import AuthContext
-from txvbcast.security.requirements import check_renewal
+from txvbcast.security.access import Action, AuthContext
+from txvbcast.security.requirements import check_lease, check_renewal
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import CommandFailure, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
@@ -97,16 +98,21 @@ class LeaseService:
         if found.full_s:
             response.TTL, response.grantedTTL = found.left_ms // 1000, found.full_s
             names = reader.lease_keys(request.ID) if request.keys else ()
+            try:  # again, because keys may have been attached while the master was asked
+                check_lease(self._node.access, caller.auth, names, Action.READ)
+            except Forbidden as error:
+                raise denial(caller.auth) from error
             response.keys.extend(map(key_of, names))
         return response
 
     async def list(self, request: Any, caller: CallInfo) -> Any:
-        """List all leases. If a master is available, they are sorted by expiry, soonest first."""
+        """List the leases that the caller may see. If a master is available, they are sorted by expiry."""
         leases = (await self._node.kv.reader()).lease_ids()
         if self._node.driver.replica.master:
             with suppress(NoQuorum):  # the master was just lost
                 leases = [lease for lease, _ in await self._node.kv.leases()]
-        found = [LeaseStatus(ID=lease) for lease in leases]
+        visibility = Visibility(self._node.access, caller.auth)
+        found = [LeaseStatus(ID=lease) for lease in leases if visibility.sees_lease(self._node.kv.lease_keys(lease))]
         return LeaseLeasesResponse(header=self._node.header(), leases=found)
 
 

@@ -47,6 +47,7 @@ from txvbcast.security.requirements import (
     KEYS,
     NOTHING,
     OPERATE,
+    OUTCOME,
     OWN_PASSWORD,
     READ_KEYS,
     TRANSACTION,
@@ -56,6 +57,7 @@ from txvbcast.security.requirements import (
     check_manager,
     check_transaction,
 )
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_range import EVERYTHING
 from txvbcast.wire.messages import U64_MAX
 
@@ -113,7 +115,7 @@ class HttpApi:
         self._metrics = Metrics(node, clock)
         self._clock = clock
         self._limits = limits or HttpLimits()
-        self._submitter = Submitter(node, self._limits.payload_bytes_max)
+        self._submitter = Submitter(node, self._limits.payload_bytes_max, self.access)
         self._kv = kv
         self._keys = KeyRequests(node, kv, self._submitter, self._limits, clock, self.access)
         self._leases = LeaseRequests(self._keys, self._submitter, self.access)
@@ -153,6 +155,9 @@ class HttpApi:
         for backup in tuple(self._backup_streams):
             backup.close()
 
+    def _visibility(self, request: Request) -> Visibility:
+        return Visibility(self.access, auth_of(request))
+
     # --- dashboard ---
 
     @route("GET", "/", ANY)
@@ -176,7 +181,7 @@ class HttpApi:
     def get_status(self, request: Request) -> bytes:
         """Return this node's view of the cluster."""
         read_query(request.uri)
-        return respond(request, self._node.status())
+        return respond(request, self._visibility(request).status(self._node.status()))
 
     @route("GET", "/metrics", ANY)
     async def get_metrics(self, request: Request) -> bytes:
@@ -217,20 +222,20 @@ class HttpApi:
             is_kv = self._kv is not None and body.rm == self._kv.name
             check_transaction(self.access, auth, payload, self._keys.lease_keys if is_kv else None)
         committed = await self._submitter.submit(
-            body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
+            request, body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
         )
         return respond(request, {**_committed(committed), "mode": mode.value})
 
-    @route("GET", "/v1/tx/<anything:request_id>", ANY)
+    @route("GET", "/v1/tx/<anything:request_id>", OUTCOME)
     def get_tx(self, request: Request, request_id: str) -> bytes:
         """Look up the outcome of a transaction by its request ID."""
         read_query(request.uri)
-        committed = self._node.outcome(request_id)
+        committed = self._node.outcome(request_id, self._visibility(request).limited_user)
         if committed is None:
             raise Problem(
                 "not-found",
                 "this node knows of no committed transaction with that request_id; the transaction may still be "
-                "in progress, or its result may have been discarded",
+                "in progress, or its result may have been discarded or belong to another user",
                 {"request_id": request_id},
             )
         return respond(request, {"request_id": request_id, "outcome": "committed", **_committed(committed)})
@@ -266,7 +271,7 @@ class HttpApi:
 
     @route("GET", "/v1/leases", ANY)
     async def get_leases(self, request: Request) -> bytes:
-        """List all leases."""
+        """List the leases that the caller may see."""
         return await self._leases.list(request)
 
     @route("POST", "/v1/leases", WRITE_SOME)
@@ -429,7 +434,7 @@ class HttpApi:
         if request.method == b"HEAD":
             request.setHeader(b"Content-Type", CONTENT_TYPE)
             return b""
-        stream = EventStream(request, self._node.events, last_id, self._limits, self._clock)
+        stream = EventStream(request, self._node.events, last_id, self._limits, self._clock, self._visibility(request))
         release = self.access.hold(auth_of(request), None, EVERYTHING, lambda error: stream.close())
         self._streams.add(stream)
         try:

@@ -16,7 +16,8 @@ from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of
 from txvbcast.api.http.sse import CONTENT_TYPE
 from txvbcast.api.interfaces import ApiHost, HttpLimits
-from txvbcast.security.access import Access, Action, Unauthenticated
+from txvbcast.security.access import Access, Unauthenticated
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_range import EVERYTHING
 
 _CONTENT_TYPES: Final = {
@@ -89,11 +90,8 @@ class DashboardRequests:
             request.setHeader(b"Access-Control-Allow-Origin", b"*")
         if len(self._viewers) >= self._limits.viewers_max:
             raise Problem("overloaded", f"too many dashboard viewers ({len(self._viewers)}); use another node")
-
-        def may_operate() -> bool:
-            return self._access.may(auth, Action.OPERATE)
-
-        viewer = Viewer(request, self.live, self._tokens, auth, may_operate, self._limits.keep_alive_s, self._clock)
+        visibility = Visibility(self._access, auth)
+        viewer = Viewer(request, self.live, self._tokens, visibility, self._limits.keep_alive_s, self._clock)
         release = self._access.hold(auth, None, EVERYTHING, lambda error: viewer.close())
         if request.method == b"HEAD":
             release()

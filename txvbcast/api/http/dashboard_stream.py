@@ -12,7 +12,8 @@ from txvbcast.api.dashboard.live import LiveFeed, frame
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http.sse import ServerSentEvents
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.security.access import AuthContext
+from txvbcast.security.access import Action
+from txvbcast.security.visibility import Visibility
 
 #: The version of the stream format.  A dashboard fails over only to a node with the same version.
 VERSION: Final = 1
@@ -26,7 +27,7 @@ class Viewer(ServerSentEvents):
 
     If the browser reads too slowly, updates are skipped, and the full state is sent once it resumes reading.
 
-    :param may_operate: returns whether the viewer currently has the operate permission.
+    :param visibility: the viewer's identity and permissions.
     """
 
     def __init__(
@@ -34,16 +35,14 @@ class Viewer(ServerSentEvents):
         request: Request,
         live: LiveFeed,
         tokens: ViewerTokens,
-        auth: AuthContext,
-        may_operate: Callable[[], bool],
+        visibility: Visibility,
         keep_alive_s: float,
         clock: IReactorTime,
     ) -> None:
         super().__init__(request, keep_alive_s, clock)
         self._live = live
         self._tokens = tokens
-        self._auth = auth
-        self._may_operate = may_operate
+        self._visibility = visibility
         self._clock = clock
         self._is_behind = True
         self._greeting: tuple[Any, ...] = ()
@@ -57,7 +56,8 @@ class Viewer(ServerSentEvents):
 
         Nothing is sent unless the addresses or permissions have changed, or the tokens are due for renewal.
         """
-        greeting = (dict(self._tokens.others()), self._may_operate())
+        auth = self._visibility.auth
+        greeting = (dict(self._tokens.others()), self._visibility.access.may(auth, Action.OPERATE))
         now_s = self._clock.seconds()
         if greeting == self._greeting and now_s < self._greeted_s + TOKEN_RENEWAL_S:
             return
@@ -66,23 +66,23 @@ class Viewer(ServerSentEvents):
             "version": VERSION,
             "may_operate": greeting[1],
             "kinds": CHANGE_KINDS,
-            "others": self._tokens.issue(self._auth),
+            "others": self._tokens.issue(auth),
         }
         self._request.write(frame("here", message))
 
     def _pump(self) -> None:
         if self._is_behind and self._may_write():
             self._is_behind = False
-            self._request.write(self._live.full_state())
+            self._request.write(self._live.full_state(self._visibility.sees_all_keys))
             if not self._follow:
                 self.close()
 
     def _subscribe(self) -> Callable[[], None]:
         return self._live.subscribe(self._on_update)
 
-    def _on_update(self, update: bytes) -> None:
+    def _on_update(self, encode: Callable[[bool], bytes]) -> None:
         if self._is_behind or not self._may_write():
             self._is_behind = True
             return
         self._greet()
-        self._request.write(update)
+        self._request.write(encode(self._visibility.sees_all_keys))

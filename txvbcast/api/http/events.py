@@ -12,6 +12,7 @@ from twisted.web.server import Request
 from txvbcast.api.http.site import abort_connection
 from txvbcast.api.http.sse import ServerSentEvents, gap
 from txvbcast.api.interfaces import Event, EventSource, HttpLimits
+from txvbcast.security.visibility import Visibility
 
 _log = Logger()
 
@@ -29,12 +30,19 @@ class EventStream(ServerSentEvents):
     """
 
     def __init__(
-        self, request: Request, log: EventSource, last_id: int, limits: HttpLimits, clock: IReactorTime
+        self,
+        request: Request,
+        log: EventSource,
+        last_id: int,
+        limits: HttpLimits,
+        clock: IReactorTime,
+        visibility: Visibility,
     ) -> None:
         super().__init__(request, limits.keep_alive_s, clock)
         self._events = log
         self._last_id = last_id
         self._limits = limits
+        self._visibility = visibility
         self._unread_bytes = 0
 
     def resumeProducing(self) -> None:
@@ -76,6 +84,6 @@ class EventStream(ServerSentEvents):
             if not self._may_write():
                 return
             self._last_id = event["id"]
-            self._request.write(frame(event))
+            self._request.write(frame(self._visibility.event(event)))
         if not self._follow:
             self.close()

@@ -159,7 +159,9 @@ class KeyRequests:
             result, seen = await kv.run(reader.evaluate(command))
             checked(result)
         else:
-            committed, result = await self._submitter.submit_to_store(kv.submit, encode_command(command), query, "then")
+            committed, result = await self._submitter.submit_to_store(
+                request, kv.submit, encode_command(command), query, "then"
+            )
             seq, seen = committed.seq, None
         assert result.done is not None
         (chosen,) = result.done.steps
@@ -214,7 +216,9 @@ class KeyRequests:
         compares = () if wanted is None else (Compare(*key_range, Target.SEQ, Relation.EQUAL, wanted),)
         operations = (RangeOp(*key_range), PutOp(key_range[0], body_of(request), lease), RangeOp(*key_range))
         command = TxnCommand((Txn(compares, 2, 1), *operations))
-        committed, result = await self._submitter.submit_to_store(kv.submit, encode_command(command), query, "value")
+        committed, result = await self._submitter.submit_to_store(
+            request, kv.submit, encode_command(command), query, "value"
+        )
         assert result.done is not None
         (chosen,) = result.done.steps
         read, *_ = [each async for each in kv.results(command, result, parsing.timeout_s(query))]
@@ -226,7 +230,7 @@ class KeyRequests:
     async def _write(
         self, request: Request, kv: KeyValueService, key: str, payload: bytes, query: dict[str, str]
     ) -> bytes:
-        committed, result = await self._submitter.submit_to_store(kv.write, payload, query, "value")
+        committed, result = await self._submitter.submit_to_store(request, kv.write, payload, query, "value")
         if not result.ok:
             raise _aborted(key, result.reason, result.found_version, committed.seq)
         if request.method == b"DELETE" and not result.found_version:

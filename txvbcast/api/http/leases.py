@@ -17,6 +17,7 @@ from txvbcast.api.http.submit import Submitter
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import check_lease, check_renewal
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease, encode_command
 from txvbcast.wire.messages import LeaseTime
@@ -41,11 +42,13 @@ class LeaseRequests:
         self._access = access
 
     async def list(self, request: Request) -> bytes:
-        """List all leases, in order of expiry."""
+        """List the leases that the caller may see, in order of expiry."""
         query = read_query(request.uri, "timeout_ms")
         kv = await self._keys.store_with_revisions("leases", query)
         leases = await kv.leases(parsing.timeout_s(query))
-        return respond(request, {"leases": [_lease_json(lease, time) for lease, time in leases]})
+        visibility = Visibility(self._access, auth_of(request))
+        shown = [_lease_json(lease, time) for lease, time in leases if visibility.sees_lease(kv.lease_keys(lease))]
+        return respond(request, {"leases": shown})
 
     async def grant(self, request: Request) -> bytes:
         """Grant a lease."""
@@ -53,7 +56,9 @@ class LeaseRequests:
         body = read_body(body_of(request), GrantBody)
         kv = await self._keys.store_with_revisions("leases", query)
         lease = body.lease or secrets.randbelow(GENERATED_ID_MAX) + 1
-        await self._submitter.submit_to_store(kv.submit, encode_command(GrantLease(lease, body.ttl_s)), query, "lease")
+        await self._submitter.submit_to_store(
+            request, kv.submit, encode_command(GrantLease(lease, body.ttl_s)), query, "lease"
+        )
         return respond(request, _lease_json(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
 
     async def look_up(self, request: Request, lease: int) -> bytes:
@@ -85,7 +90,7 @@ class LeaseRequests:
         kv = await self._keys.store_with_revisions("leases", query)
         payload = encode_command(RevokeLease(lease))
         try:
-            committed, result = await self._submitter.submit_to_store(kv.submit, payload, query, "lease")
+            committed, result = await self._submitter.submit_to_store(request, kv.submit, payload, query, "lease")
         except Problem as problem:
             if problem.kind == "not-found":
                 raise no_such_lease(lease) from problem

@@ -7,12 +7,16 @@ from contextlib import contextmanager
 from typing import Final, TypeVar
 
 import attrs
+from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
+from txvbcast.api.http.site import auth_of
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.service import RequestIdReused, check_space
+from txvbcast.security.access import Access
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire.messages import Mode
 
 #: The query parameters of a request that changes the key-value store.
@@ -27,17 +31,26 @@ class Submitter:
 
     node: ApiHost
     payload_bytes_max: int
+    access: Access
 
     async def submit(
-        self, rm: str, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, field: str
+        self,
+        request: Request,
+        rm: str,
+        payload: bytes,
+        mode: Mode,
+        timeout_s: float,
+        request_id: str | None,
+        field: str,
     ) -> Committed:
         """Submit a transaction and wait for it to commit. ``field`` and the errors are as for :meth:`guard`."""
         with self.guard(payload, request_id, field):
-            return check_space(await self.node.submit(rm, payload, mode, timeout_s, request_id))
+            return check_space(await self.node.submit(rm, payload, mode, timeout_s, request_id, self._user(request)))
 
     async def submit_to_store(
         self,
-        submit: Callable[[bytes, Mode, float, str | None], Awaitable[T]],
+        request: Request,
+        submit: Callable[[bytes, Mode, float, str | None, str], Awaitable[T]],
         payload: bytes,
         query: Mapping[str, str],
         field: str,
@@ -46,7 +59,10 @@ class Submitter:
         mode = parsing.mode(query.get("mode", Mode.BROADCAST.value))
         request_id, timeout_s = parsing.request_id(query), parsing.timeout_s(query)
         with self.guard(payload, request_id, field):
-            return await submit(payload, mode, timeout_s, request_id)
+            return await submit(payload, mode, timeout_s, request_id, self._user(request))
+
+    def _user(self, request: Request) -> str:
+        return Visibility(self.access, auth_of(request)).limited_user
 
     @contextmanager
     def guard(self, payload: bytes, request_id: str | None, field: str) -> Iterator[None]:

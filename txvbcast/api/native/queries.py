@@ -24,6 +24,7 @@ from txvbcast.api.native.permissions import check_query, held_permission
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import Access, AuthContext
+from txvbcast.security.visibility import Visibility
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.limits import TIMEOUT_MS_MAX
@@ -76,7 +77,7 @@ class QueryNode(Protocol):
     def absences(self) -> interfaces.AbsenceControl:
         """The absences announced on this node."""
 
-    def outcome(self, request_id: str) -> errors.Committed | None:
+    def outcome(self, request_id: str, user: str = "") -> errors.Committed | None:
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
     @property
@@ -297,6 +298,10 @@ class QueryHandler:
 
     # --- permissions ---
 
+    @property
+    def _visibility(self) -> Visibility:
+        return Visibility(self._access, self._get_auth())
+
     def _authorize(self, query: Any) -> None:
         """Check the caller's permissions, and monitor those that the query needs for as long as it is open.
 
@@ -407,7 +412,7 @@ class QueryHandler:
     # --- outcomes and status ---------------------------------------------------------------
 
     def _ask_outcome(self, query: m.AskOutcome) -> ToClient:
-        found = self._node.outcome(query.request_id)
+        found = self._node.outcome(query.request_id, self._visibility.limited_user)
         if found is None and self._lacks_quorum:  # the other nodes may have committed it
             raise errors.NoQuorum(self._node.no_quorum_reason)
         if found is None:
@@ -420,7 +425,7 @@ class QueryHandler:
         return m.Outcome(query.query, found.seq, found.index, found.result)
 
     def _ask_status(self, query: m.AskStatus) -> ToClient:
-        return m.Status(query.query, msgspec.json.encode(self._node.status()))
+        return m.Status(query.query, msgspec.json.encode(self._visibility.status(self._node.status())))
 
     # --- events ----------------------------------------------------------------------------
 
@@ -492,12 +497,12 @@ class QueryHandler:
         """
         log, subscriber = self._node.events, self._subscribers[query]
         while subscriber.due and self._can_receive(query):
-            self._send_message(_message(query, subscriber.due.popleft()))
+            self._send_event(query, subscriber.due.popleft())
         if not self._can_receive(query):
             return
         if latest is not None and latest["id"] == subscriber.last_sent + 1:
             subscriber.last_sent = latest["id"]
-            self._send_message(_message(query, latest))
+            self._send_event(query, latest)
             return
         if subscriber.last_sent > log.newest_id:  # an ID from an earlier incarnation of this node
             subscriber.last_sent = 0
@@ -506,8 +511,11 @@ class QueryHandler:
             if not self._can_receive(query):
                 return
             subscriber.last_sent = event["id"]
-            self._send_message(_message(query, event, missed))
+            self._send_event(query, event, missed)
             missed = 0
+
+    def _send_event(self, query: int, event: interfaces.Event, missed: int = 0) -> None:
+        self._send_message(m.Event(query, msgspec.json.encode(self._visibility.event(event)), missed))
 
     def _can_receive(self, query: int) -> bool:
         """Return whether events can be sent to a subscriber. Check again after each event that is sent."""
@@ -516,10 +524,6 @@ class QueryHandler:
 
 def _nothing() -> None:
     pass
-
-
-def _message(query: int, event: interfaces.Event, missed: int = 0) -> m.Event:
-    return m.Event(query, msgspec.json.encode(event), missed)
 
 
 def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interfaces.Event]:

@@ -400,10 +400,10 @@ class ClientConnection:
             )
             return
         if not count or may_all(self._connections.access, self.auth):
-            self._submit_validated(message, 0)
+            self._submit_validated(message, 0, "")
             return
         for begin, part in tuple(self._allowed(message)):
-            self._submit_validated(part, begin)
+            self._submit_validated(part, begin, self.auth.user)
 
     def _allowed(self, message: Submit) -> Iterator[tuple[int, Submit]]:
         """Yield each slice of consecutive permitted transactions in ``message``, with its offset.
@@ -421,13 +421,16 @@ class ClientConnection:
         for run in neighbours(found):
             yield run.start, _part(message, run)
 
-    def _submit_validated(self, message: Submit, begin: int) -> None:
-        """Submit transactions that start at offset ``begin`` of the client's message."""
+    def _submit_validated(self, message: Submit, begin: int, user: str) -> None:
+        """Submit transactions that start at offset ``begin`` of the client's message.
+
+        :param user: the caller's name if it may see only its own results.
+        """
         count = len(message.payloads)
         batch = SubmitSink(self, message.batch, count, begin)
         self._outstanding += count
         try:
-            batch.ticket = self._submit(message, batch)
+            batch.ticket = self._submit(message, batch, user)
         except ValueError as error:
             self._outstanding -= count
             self._fail(message, FailureKind.BAD_REQUEST, str(error)[:_REASON_CHARS_MAX], begin)
@@ -439,24 +442,25 @@ class ClientConnection:
         else:
             self._batches[batch.ticket] = batch
 
-    def _submit(self, message: Submit, batch: SubmitSink) -> int:
+    def _submit(self, message: Submit, batch: SubmitSink, user: str) -> int:
         if message.timeout_ms > TIMEOUT_MS_MAX:
             raise ValueError(f"timeout must be at most {TIMEOUT_MS_MAX} ms, got {message.timeout_ms}")
         if not message.payloads:
             raise ValueError("no transactions to submit: the list of payloads is empty")
         check_manager(message.rm)
         return self._connections.node.submit_validated(
-            message.payloads, self._labels(message), message.mode, message.timeout_ms / 1000, batch
+            message.payloads, self._labels(message, user), message.mode, message.timeout_ms / 1000, batch
         )
 
-    def _labels(self, message: Submit) -> tuple[Label, ...]:
+    def _labels(self, message: Submit, user: str) -> tuple[Label, ...]:
         names = message.request_ids
         if names is None:
-            return (Label(len(message.payloads), message.rm, self.session, message.first, message.done),)
+            count = len(message.payloads)
+            return (Label(count, message.rm, self.session, message.first, message.done, user or msgspec.UNSET),)
         lengths = tuple(map(len, names))
         if not 1 <= min(lengths) <= max(lengths) <= REQUEST_ID_CHARS_MAX:
             raise ValueError(f"a request ID must be 1 to {REQUEST_ID_CHARS_MAX} characters long")
-        return tuple([label_of_one(message.rm, name) for name in names])
+        return tuple([label_of_one(message.rm, name, user) for name in names])
 
     def _fail(self, message: Submit, kind: FailureKind, reason: str, begin: int = 0) -> None:
         self.send(Failed(message.batch, tuple(range(begin, begin + len(message.payloads))), kind, reason))

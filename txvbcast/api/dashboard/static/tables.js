@@ -73,7 +73,7 @@ function leases(model) {
   const { leases: known } = model.view;
   const held = (known?.held ?? []).map((each) => ({ ...each, name: model.name(each.member) }));
   const empty = known?.count ? `${count(known.count)} active, none suspended by an absence.` : 'None.';
-  rows('leases', held, (each) => row(each.name, kind(each.kind), each.keys.join(', ') || `${each.leases} without keys`), empty);
+  rows('leases', held, (each) => row(each.name, kind(each.kind), each.keys.join(', ') || `leases: ${each.leases}`), empty);
 }
 
 function adapters(documents) {
