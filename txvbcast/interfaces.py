@@ -7,9 +7,9 @@ notification module.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Union
+from typing import TYPE_CHECKING, Any, Protocol, Union
 
 import attrs
 from zope.interface import Attribute, Interface
@@ -63,6 +63,9 @@ class IResourceManager(Interface):
 
     ``commit`` must be deterministic: the same transactions in the same order must produce the same state and results on
     every node. An exception from ``commit`` stops the node, because its state would diverge from the others'.
+
+    A manager may have an attribute ``required_mode`` of ``2pc`` or ``3pc``. Transactions that are submitted in a weaker
+    mode are then raised to that mode, so that no client can skip the vote.
     """
 
     name = Attribute("The name by which transactions address this resource manager.")
@@ -117,6 +120,37 @@ class IResourceManager(Interface):
         :param state: the result of ``snapshot``, possibly from another node.
         :param seq: the last log entry that the snapshot includes.
         """
+
+
+class ResourceManagerProtocol(Protocol):
+    """The members of :class:`IResourceManager` as a structural type, for type checkers without the zope plugin."""
+
+    @property
+    def name(self) -> str:
+        """The name by which transactions address this resource manager."""
+
+    @property
+    def applied_seq(self) -> int:
+        """The seq of the last log entry that this manager's state includes, or 0 if it starts empty."""
+
+    def prepare(self, tx: Tx, /) -> PrepareAnswer | Awaitable[PrepareAnswer]:
+        """Vote on a transaction."""
+
+    def commit(self, tx: Tx, /) -> bytes:
+        """Apply a committed transaction, and return its result."""
+
+    def abort(self, tx: Tx, /) -> object:
+        """Release what ``prepare`` reserved."""
+
+    def snapshot(self) -> bytes:
+        """Serialize the whole state."""
+
+    def restore(self, state: bytes, seq: int, /) -> object:
+        """Replace the state with a snapshot."""
+
+
+#: A resource manager as applications supply it. It need not declare :class:`IResourceManager`.
+ResourceManager = Union[IResourceManager, ResourceManagerProtocol]
 
 
 @attrs.frozen
@@ -508,6 +542,7 @@ __all__ = [
     "ISlicedResourceManager",
     "PrepareAnswer",
     "Refused",
+    "ResourceManager",
     "Row",
     "Run",
     "Surroundings",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import ModuleType
 from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
@@ -23,7 +24,7 @@ def uses_monotonic_time(reactor: IReactorTime) -> bool:
     return isinstance(reactor.seconds, _MonotonicSeconds)
 
 
-def use_monotonic_time(reactor: IReactorTime) -> None:
+def use_monotonic_time(reactor: IReactorTime | ModuleType) -> None:
     """Make ``reactor`` measure its delays with CLOCK_MONOTONIC instead of the wall clock.
 
     Twisted's reactors use the wall clock.  When an operator, NTP or a resumed virtual machine steps that clock, every
@@ -34,12 +35,13 @@ def use_monotonic_time(reactor: IReactorTime) -> None:
 
     Call this before the first timer is set.  A second call does nothing.
 
+    :param reactor: the reactor. Type checkers take ``twisted.internet.reactor`` for a module.
     :raises RuntimeError: if a timer is already pending.
     """
-    if uses_monotonic_time(reactor):
+    clock: Any = reactor
+    if uses_monotonic_time(clock):
         return
-    if reactor.getDelayedCalls():
+    if clock.getDelayedCalls():
         raise RuntimeError("use_monotonic_time must be called before the first timer is set")
     # Every Twisted reactor reads the time through its own ``seconds``, so an instance attribute is enough.
-    clock: Any = reactor
     clock.seconds = _MonotonicSeconds()

@@ -275,6 +275,9 @@ class FakeNode:
             sink.committed(0, self.applied, 0, results)
         return self.tickets
 
+    def commit_mode(self, rm: str, mode: Mode) -> Mode:
+        return mode
+
     def forget(self, ticket: int) -> None:
         self.forgotten.append(ticket)
 

@@ -156,6 +156,7 @@ class WrongPortTests(ClientCase):
             with self.assertRaises(Unreachable) as caught:
                 await connecting
             self.assertIn("this is an HTTP port (a node's listen.http?)", str(caught.exception))
+            self.assertIn(f"use {self.configs[0].listen.client}", str(caught.exception))
 
 
 class ForkTests(ClientCase):

@@ -51,15 +51,19 @@ class ClientCase(EmbeddedCase):
         address = self.configs[node_id - 1].listen.client
         return f"tcp:{address.host}:{address.port}"
 
+    def endpoints(self, node_ids: tuple[int, ...]) -> tuple[str, ...]:
+        """Return the endpoints of these nodes, or of node 1 if there are none."""
+        return tuple(map(self.endpoint, node_ids or (1,)))
+
     async def client(self, *node_ids: int, **options: Any) -> Client:
         """Connect a Twisted client that is closed when the test ends."""
-        client = await connect(*map(self.endpoint, node_ids or (1,)), **options)
+        client = await connect(*self.endpoints(node_ids), **options)
         self.addCleanup(client.close)
         return client
 
     async def blocking_client(self, *node_ids: int, **options: Any) -> blocking.Client:
         """Connect a blocking client that is closed when the test ends."""
-        endpoints = map(self.endpoint, node_ids or (1,))
+        endpoints = self.endpoints(node_ids)
         client: blocking.Client = await deferToThread(blocking.connect, *endpoints, **options)
         self.addCleanup(client.close)
         return client
@@ -68,7 +72,7 @@ class ClientCase(EmbeddedCase):
         """Connect an asyncio client that is closed when the test ends. Return it and a function that runs its calls."""
         thread = LoopThread()
         self.addCleanup(deferToThread, thread.stop)
-        client: aio.Client = await thread.call(aio.connect, *map(self.endpoint, node_ids or (1,)), **options)
+        client: aio.Client = await thread.call(aio.connect, *self.endpoints(node_ids), **options)
         self.addCleanup(thread.call, client.close)
         return client, thread.call
 
@@ -346,7 +350,7 @@ class ConnectFailureTests(ClientCase):
         self.assertRaises(ValueError, connect)
         self.assertRaises(ValueError, connect, "nonsense")
         self.assertRaises(ValueError, blocking.connect)
-        for wrong in ("ssl:h:1", "tcp:h", "tcp::1", "tcp:h:x", "h:1"):
+        for wrong in ("ssl:h:1", "tcp:h", "tcp::1", "tcp:h:x", "tcp:1", "h:0", "http://h:1"):
             self.assertRaises(ValueError, blocking.connect, wrong)
         self.assertEqual(host_and_port(r"tcp:\:\:1:8421"), ("::1", 8421))
         self.assertEqual(host_and_port("tcp:[::1]:8421"), ("::1", 8421))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -187,3 +188,35 @@ class VotingTests(ServingCase):
             late = self.manager("asyncio", 2)
             self.assertEqual(waiting.result()[0], COMMITTED)
         self.wait_for_all(*others, late)
+
+
+@extended
+class HomeTests(ServingCase):
+    def places(self) -> list[tuple[int, int]]:
+        """Return the number of connected managers, and of guests among them, for each node."""
+        programs = [node.api.get("/v1/status").to_json()["programs"][0] for node in self.cluster.nodes.values()]
+        return [(each["connected"], each["guests"]) for each in programs]
+
+    def wait_until_all_are_home(self) -> None:
+        self.wait_until("each manager is at its home", lambda: self.places() == [(1, 0)] * 3)
+        self.assertEqual(self.submit(entry(1, "yes", "2pc")).kind, COMMITTED)
+
+    def test_frozen_guest_is_not_waited_for_and_returns_after_an_absence_and_a_restart(self) -> None:
+        self.start_serving()
+        managers = [self.manager("asyncio", 1), self.manager("twisted", 2), self.manager("blocking", 3)]
+        self.wait_until_all_are_home()
+        api = self.cluster[3].api
+        absence = api.send("POST", "/v1/inactive", body={"kind": "snapshot", "expected_ms": 60_000}).to_json()
+        self.wait_until("the manager is a guest", lambda: (2, 1) in self.places())
+        self.assertEqual(self.submit(entry(1, "yes", "2pc")).kind, COMMITTED)
+        self.wait_for_all(managers[2])
+        managers[2].process.send_signal(signal.SIGSTOP)
+        self.assertEqual(self.submit(entry(1, "yes", "2pc")).kind, COMMITTED)
+        managers[2].process.send_signal(signal.SIGCONT)
+        api.send("DELETE", f"/v1/inactive/{absence['change_id']}")
+        self.wait_until_all_are_home()
+        self.cluster[2].stop()
+        self.restart(2)
+        self.wait_home()
+        self.wait_until_all_are_home()
+        self.wait_for_all(*managers)

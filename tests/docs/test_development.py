@@ -6,18 +6,20 @@ import json
 import subprocess
 import sys
 import time
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 from twisted.trial import unittest
 
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
-from tests.docs.pages import DOCS, blocks, rows
+from tests.docs.pages import DOCS, EXAMPLES, blocks, rows
 from tests.tiers import extended
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.cli.local_cluster import LocalCluster, claim_base_port
 from txvbcast.config.file import load
 from txvbcast.config.settings import KvConfig
 from txvbcast.kv.reader import KEYS_MAX, VALUES_BYTES_MAX
@@ -83,6 +85,31 @@ class OpeningExampleTests(unittest.TestCase):
         members = json.loads(output.splitlines()[-1])["members"]
         self.assertEqual([member["clientURLs"] for member in members], [[f"https://{each}"] for each in addresses])
         self.assertEqual({url.partition(":")[0] for member in members for url in member["peerURLs"]}, {"https"})
+
+
+@extended
+class WebNodeTests(ClusterCase):
+    """``examples/web_node.tac``."""
+
+    def check_cluster(self) -> None:
+        """Skip the usual checks, because the web application submits the transactions."""
+
+    def test_each_visit_is_counted(self) -> None:
+        self.make(1)
+        base_port, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        port = base_port + 10
+        twistd = (
+            "import os, sys; from twisted.scripts.twistd import run; "
+            f"os.environ.update(NODE_CONFIG=sys.argv.pop(), WEB_PORT='{port}'); run()"
+        )
+        options = ("--nodaemon", "--pidfile=", "--python", str(EXAMPLES / "web_node.tac"))
+        self.run_with(lambda node: ("-c", twistd, *options, node.config.name))
+        self.run_cluster()
+        for expected in (b"1\n", b"2\n"):
+            with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+                connection.request("POST", "/")
+                self.assertEqual(connection.getresponse().read(), expected)
 
 
 class EmbeddingTests(ClusterCase):

@@ -144,7 +144,7 @@ class ExternalManagerTests(ManagerCase):
         cluster = self.make()
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
-                config.write(blocks(page, "yaml")[1])
+                config.write(blocks(page, "yaml")[-1])
         self.run_cluster()
         accounts, program = blocks(page, "python")
         (cluster.directory / "accounts_plugin.py").write_text(accounts)

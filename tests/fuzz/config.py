@@ -118,7 +118,12 @@ def _duration(duration_s: float) -> str:
 
 
 def _plugin(plugin: PluginConfig) -> dict[str, object]:
-    return {"name": plugin.name, "plugin": plugin.plugin, "options": dict(plugin.options)}
+    return {
+        "name": plugin.name,
+        "plugin": plugin.plugin,
+        "options": dict(plugin.options),
+        "required_mode": plugin.required_mode,
+    }
 
 
 def _adapter(plugin: PluginConfig) -> dict[str, object]:

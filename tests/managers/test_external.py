@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from itertools import count
 from random import Random
 from typing import Any
 
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.task import Clock
 from twisted.trial import unittest
 from zope.interface import implementer
 
@@ -19,8 +22,11 @@ from txvbcast.errors import Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.managers import loader
 from txvbcast.managers.external import work as external_work
+from txvbcast.managers.external.grace import GRACE_S, ReturnGrace
 from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.node.event_log import EventLog
 from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.wire.client_messages import AskWork, ProgramVote
 from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.messages import Flight, Mode, Refusal
 
@@ -268,6 +274,74 @@ class ServingTests(unittest.TestCase):
                 raise
             given += world.nodes[0].manager.state.seq > 0
         self.assertGreater(given, SEEDS // 2)
+
+
+class HomeTests(unittest.SynchronousTestCase):
+    """Who is asked to vote, and when a node refuses for lack of a client."""
+
+    def setUp(self) -> None:
+        self.manager, self.events, self.clock = ExternalManager("journal"), EventLog(), Clock()
+        self.grace = ReturnGrace([self.manager.votes], self.events, self.clock, "normal")
+        self.clock.advance(GRACE_S)
+        self.flights = count(1)
+
+    def enter(self, state: str) -> None:
+        self.events.add("own_standing", 1, "", 0.0, {"state": state})
+
+    def prepare(self) -> Deferred[Any]:
+        tx = Tx("journal", b"even", Mode.TWO_PHASE, f"1.1.{next(self.flights)}", 0)
+        return maybeDeferred(self.manager.prepare, tx)
+
+    def vote_yes(self, registration: Any) -> None:
+        """Vote for every transaction that a client was asked about."""
+        votes = [ProgramVote(each.vote.tx.flight, 0) for each in registration.instructions]
+        self.manager.cast(registration.life, votes)
+
+    def test_guest_is_not_waited_for_but_receives_commits(self) -> None:
+        own, guest = self.manager.register("", "own"), self.manager.register("", "guest", is_guest=True)
+        vote = self.prepare()
+        self.vote_yes(own)
+        self.assertIs(self.successResultOf(vote), True)
+        self.manager.commit(Tx("journal", b"even", Mode.TWO_PHASE, "1.1.1", 0, 5))
+        work = self.manager.work(guest, AskWork(1, "journal", 0, guest=True), 5)
+        self.assertEqual((work.asked, len(work.performed)), ((), 1))
+        self.assertEqual((self.manager.to_json()["connected"], self.manager.to_json()["guests"]), (2, 1))
+
+    def test_guest_does_not_stand_in_for_the_nodes_own_client(self) -> None:
+        guest = self.manager.register("", "guest", is_guest=True)
+        self.assertIn("have another node as their home", self.successResultOf(self.prepare()).reason)
+        self.manager.register(guest.life, "guest", is_guest=False)
+        vote = self.prepare()
+        self.vote_yes(guest)
+        self.assertIs(self.successResultOf(vote), True)
+
+    def test_no_transaction_is_refused_while_the_client_leaves_and_returns(self) -> None:
+        own = self.manager.register("", "own")
+        votes = [self.prepare()]
+        self.enter("leaving")
+        self.manager.leave(own, "own")
+        votes.append(self.prepare())
+        self.clock.advance(10 * GRACE_S)
+        self.enter("normal")
+        votes.append(self.prepare())
+        returned = self.manager.register("", "returned")
+        self.clock.advance(GRACE_S)
+        self.vote_yes(returned)
+        self.assertEqual([self.successResultOf(vote) for vote in votes], [True] * 3)
+
+    def test_transactions_are_refused_if_no_client_returns_in_time(self) -> None:
+        self.enter("normal")
+        vote = self.prepare()
+        self.assertNoResult(vote)
+        self.clock.advance(GRACE_S)
+        for each in (vote, self.prepare()):
+            self.assertIn("no client that serves 'journal' is connected", self.successResultOf(each).reason)
+
+    def test_stopping_node_refuses_nothing_and_leaves_no_timer(self) -> None:
+        self.enter("normal")
+        self.grace.stop()
+        self.assertNoResult(self.prepare())
+        self.assertEqual(self.clock.getDelayedCalls(), [])
 
 
 class OptionTests(unittest.TestCase):

@@ -107,6 +107,9 @@ class ApiHost(Protocol):
     ) -> Deferred[Committed]:
         """Submit a transaction.  The Deferred fires once it is committed."""
 
+    def commit_mode(self, rm: str, mode: Mode, /) -> Mode:
+        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
+
     def outcome(self, request_id: str, user: str = "") -> Committed | None:
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
@@ -160,11 +163,12 @@ class ExternalManagerView(Protocol):
         Return a function that unsubscribes.
         """
 
-    def register(self, life: str, holder: object, /) -> Any:
+    def register(self, life: str, holder: object, is_guest: bool, /) -> Any:
         """Register a client, or resume its earlier registration. Return the registration.
 
         :param holder: the client's connection.
         :param life: the ID of the registration to resume. If it is unknown, a new registration is created.
+        :param is_guest: whether the client's home is another node, so that it does not vote here.
         """
 
     def leave(self, registration: Any, holder: object, /) -> None:

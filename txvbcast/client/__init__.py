@@ -5,6 +5,7 @@ Importing this package does not install a reactor.
 
 from txvbcast.client.effects import Event
 from txvbcast.client.failures import BadRequest, ClientClosed, HistoryCompacted, Unreachable
+from txvbcast.client.kv_results import ConditionFailed
 from txvbcast.client.reactor_client import Client, connect
 from txvbcast.client.results import KeyValue, Outcomes
 from txvbcast.security.client_credentials import ClientCredentials as Credentials
@@ -17,6 +18,7 @@ __all__ = [
     "ChangesLost",
     "Client",
     "ClientClosed",
+    "ConditionFailed",
     "Credentials",
     "Event",
     "HistoryCompacted",

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, cast
 
-from txvbcast.client import effects, forks
+from txvbcast.client import effects, environment, forks
 from txvbcast.client.async_base import LoopClient
 from txvbcast.client.endpoints import host_and_port
 from txvbcast.client.results import Outcomes
@@ -32,19 +32,22 @@ async def connect(
 ) -> Client:
     """Connect to a cluster, and return the client.
 
-    :param endpoints: one or more nodes in order of preference, each as ``tcp:HOST:PORT`` (an IPv6 host in brackets or
-        with escaped colons). The client discovers the other nodes from them.
+    :param endpoints: one or more nodes in order of preference, each as ``HOST:PORT`` or ``tcp:HOST:PORT`` (an IPv6 host
+        in brackets). Defaults to the nodes in ``$VBCAST_NODE``. The client discovers the other nodes from them.
     :param silence_timeout: seconds that a node may stay silent while a request is outstanding. Defaults to the timeout
         that the nodes use for each other.
     :param cluster_id: if given, nodes of any other cluster are rejected.
     :param timeout: seconds to keep trying.
     :param program: a name for this client application, which the nodes use in their logs.
-    :param tls: credentials with which to connect over TLS.
+    :param tls: credentials with which to connect over TLS. Defaults to ``$VBCAST_CERT`` and the related variables,
+        unless an endpoint begins with a type such as ``tcp:``.
     :raises Unreachable: no node accepted this client.
+    :raises ConfigError: the credentials in the environment are unusable.
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: there is no endpoint, an endpoint is not TCP, or a duration is not positive.
     """
     wait_s = arguments.seconds("timeout", timeout)
+    tls = environment.credentials(endpoints, tls)
     session = new_session(
         endpoints,
         host_and_port,

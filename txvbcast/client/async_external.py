@@ -11,7 +11,7 @@ from txvbcast.client.failures import ClientClosed
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
 from txvbcast.errors import SubmissionError
-from txvbcast.interfaces import IResourceManager, Tx
+from txvbcast.interfaces import ResourceManager, Tx
 from txvbcast.wire import client_messages as wire
 
 
@@ -25,7 +25,7 @@ class AsyncExternalManager:
 
     def __init__(
         self,
-        manager: IResourceManager,
+        manager: ResourceManager,
         run: Callable[[Flow[Any]], Awaitable[Any]],
         ask: Callable[[QueryMessage, float | None], Awaitable[Any]],
         begin_task: Callable[[Coroutine[Any, Any, None]], object],

@@ -5,19 +5,19 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from txvbcast.client import recipes, results
 from txvbcast.client.async_external import AsyncExternalManager
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import LeaseKeepAlive, check_ttl
-from txvbcast.client.kv_results import ChangedKeys, TxnResult, WatchCursor
+from txvbcast.client.kv_results import ChangedKeys, TxnResult, WatchCursor, checked
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue
 from txvbcast.client.session_driver import describe_holder, new_lease_id
 from txvbcast.errors import Committed, SubmissionError
-from txvbcast.interfaces import IResourceManager
+from txvbcast.interfaces import ResourceManager
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.kv import KvResult, decode_result, delete_payload, put_payload
@@ -25,6 +25,7 @@ from txvbcast.wire.kv_operations import Compare
 from txvbcast.wire.messages import Mode
 
 T = TypeVar("T")
+L = TypeVar("L", bound="Lease")
 
 
 class AsyncKvCalls(ABC):
@@ -72,15 +73,27 @@ class AsyncKvCalls(ABC):
         mode: Mode | str = Mode.BROADCAST,
         timeout: float = 5.0,
         rm: str = "kv",
+        *,
+        lease: int | Lease | None = None,
+        check: bool = False,
     ) -> KvResult:
         """Set a key.
 
         :param value: a string is stored as UTF-8.
         :param if_version: write only if the key has this version; 0 requires that the key does not exist.
+        :param lease: a lease, or its ID, whose expiry deletes the key.
+        :param check: raise an error if the version does not match.
         :return: a result whose ``ok`` is False if the version did not match.
+        :raises ConditionFailed: the version did not match, and ``check`` is true.
+        :raises Aborted: the lease does not exist.
         """
+        if lease is not None:
+            lease_id = lease.id if isinstance(lease, Lease) else lease
+            return checked(
+                await self._run(recipes.put_with_lease(rm, key, value, if_version, lease_id, mode, timeout)), check
+            )
         committed = await self.submit(rm, put_payload(key, value, if_version), mode, timeout)
-        return decode_result(committed.result)
+        return checked(decode_result(committed.result), check)
 
     async def delete(
         self,
@@ -89,10 +102,12 @@ class AsyncKvCalls(ABC):
         mode: Mode | str = Mode.BROADCAST,
         timeout: float = 5.0,
         rm: str = "kv",
+        *,
+        check: bool = False,
     ) -> KvResult:
-        """Delete a key. ``if_version`` and the result are as for :meth:`put`."""
+        """Delete a key. ``if_version``, ``check`` and the result are as for :meth:`put`."""
         committed = await self.submit(rm, delete_payload(key, if_version), mode, timeout)
-        return decode_result(committed.result)
+        return checked(decode_result(committed.result), check)
 
     async def get(
         self, key: str, consistency: str = "linearizable", timeout: float = 5.0, rm: str = "kv"
@@ -140,17 +155,21 @@ class AsyncKvCalls(ABC):
         timeout: float = 5.0,
         request_id: str | None = None,
         rm: str = "kv",
+        *,
+        check: bool = False,
     ) -> TxnResult:
         """Atomically run the operations ``then`` if all conditions hold, and ``otherwise`` if not.
 
         :mod:`txvbcast.client.steps` builds conditions and operations.
 
+        :param check: raise an error if a condition does not hold. ``otherwise`` may then only read.
         :return: whether the conditions held, and the result of each operation that was run.
+        :raises ConditionFailed: a condition did not hold, and ``check`` is true.
         :raises Aborted: the transaction failed, for example because it names a lease that does not exist.
         :raises TypeError: a condition or an operation has the wrong type.
         :raises ValueError: there are too many conditions or operations, or one is invalid.
         """
-        return await self._run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id))
+        return await self._run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id, check=check))
 
     def watch(self, prefix: str = "", since: int | None = None, rm: str = "kv") -> Watch:
         """Return an ``async for`` iterator over changes to the keys that start with ``prefix``.
@@ -166,8 +185,11 @@ class AsyncKvCalls(ABC):
 
         In an ``async with`` block, a background task renews the lease, and leaving the block revokes it.
         """
-        lease = Lease(self, new_lease_id(), check_ttl(ttl), timeout, rm)
-        await self._run(recipes.grant(rm, lease.id, lease.ttl, timeout))
+        return await self._grant(Lease, ttl, timeout, rm)
+
+    async def _grant(self, lease_class: type[L], ttl: int, timeout_s: float, rm: str) -> L:
+        lease = lease_class(self, new_lease_id(), check_ttl(ttl), timeout_s, rm)
+        await self._run(recipes.grant(rm, lease.id, lease.ttl, timeout_s))
         return lease
 
     def lock(self, name: str, ttl: int = 20, wait: float | None = None, timeout: float = 5.0, rm: str = "kv") -> Lock:
@@ -181,14 +203,17 @@ class AsyncKvCalls(ABC):
         """
         return Lock(self, recipes.lock_name(name), check_ttl(ttl), wait, timeout, rm)
 
-    async def serve(self, manager: IResourceManager) -> None:
+    async def serve(self, manager: ResourceManager) -> None:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
         Returns when the client is closed. The nodes must configure the resource manager with ``plugin: program`` (see
         ``docs/development/resource-managers.md``). ``manager.prepare`` may return an awaitable.
 
-        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match their
-            log.
+        The node that was given to ``connect`` first becomes the client's home. The manager votes only there. While
+        that node is absent, the client follows the log through another, and then it returns.
+
+        :raises BadRequest: the nodes have no such resource manager or do not enforce its ``required_mode``, or the
+            state of ``manager`` does not match their log.
         """
         runner = AsyncExternalManager(manager, self._run, self._ask, self._begin_task)
         await runner.serve(self._payload_bytes_max)
@@ -214,7 +239,7 @@ class AsyncKvCalls(ABC):
 
     def _execute(self, step: RecipeStep) -> Awaitable[Any]:
         if isinstance(step, SubmitStep):
-            return self.submit(step.rm, step.payload, Mode.BROADCAST, step.timeout_s, step.request_id)
+            return self.submit(step.rm, step.payload, step.mode, step.timeout_s, step.request_id)
         if isinstance(step, recipes.LockQueueStep):
             return self._run(recipes.lock_queue(step))
         if isinstance(step, SleepStep):
@@ -291,7 +316,7 @@ class Lease:
         """
         await self._client._run(recipes.revoke(self._rm, self.id, self._timeout_s))
 
-    async def __aenter__(self) -> Lease:
+    async def __aenter__(self) -> Self:
         self._end = self._client._begin_task(self._renew_periodically())
         return self
 

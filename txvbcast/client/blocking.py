@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from txvbcast.client import recipes, results
+from txvbcast.client import environment, recipes, results
 from txvbcast.client.blocking_io import BlockingDriver
 from txvbcast.client.blocking_kv import Lease, Lock, Watch
 from txvbcast.client.effects import Event
@@ -18,14 +18,14 @@ from txvbcast.client.endpoints import host_and_port
 from txvbcast.client.external_manager import ExternalManagerRunner, next_work, offer_snapshot, send_snapshot
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import check_ttl
-from txvbcast.client.kv_results import TxnResult, WatchCursor
+from txvbcast.client.kv_results import TxnResult, WatchCursor, checked
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue, Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_lease_id, new_session
 from txvbcast.client.subscriptions import EventBuffer
 from txvbcast.errors import Committed, SubmissionError
-from txvbcast.interfaces import IResourceManager
+from txvbcast.interfaces import ResourceManager
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -48,20 +48,23 @@ def connect(
 ) -> Client:
     """Connect to a cluster, and return the client.
 
-    :param endpoints: one or more nodes in order of preference, each as ``tcp:HOST:PORT`` (an IPv6 host in brackets or
-        with escaped colons). The client discovers the other nodes from them.
+    :param endpoints: one or more nodes in order of preference, each as ``HOST:PORT`` or ``tcp:HOST:PORT`` (an IPv6 host
+        in brackets). Defaults to the nodes in ``$VBCAST_NODE``. The client discovers the other nodes from them.
     :param silence_timeout: seconds that a node may stay silent while a request is outstanding. Defaults to the timeout
         that the nodes use for each other.
     :param cluster_id: if given, nodes of any other cluster are rejected.
     :param timeout: seconds to keep trying.
     :param program: a name for this client application, which the nodes use in their logs.
     :param patience: the former name of ``silence_timeout``.
-    :param tls: credentials with which to connect over TLS.
+    :param tls: credentials with which to connect over TLS. Defaults to ``$VBCAST_CERT`` and the related variables,
+        unless an endpoint begins with a type such as ``tcp:``.
     :raises Unreachable: no node accepted this client.
+    :raises ConfigError: the credentials in the environment are unusable.
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: there is no endpoint, an endpoint is not TCP, or a duration is not positive.
     """
     wait_s = arguments.seconds("timeout", timeout)
+    tls = environment.credentials(endpoints, tls)
     session = new_session(
         endpoints,
         host_and_port,
@@ -185,14 +188,25 @@ class Client:
         mode: Mode | str = Mode.BROADCAST,
         timeout: float = 5.0,
         rm: str = "kv",
+        *,
+        lease: int | Lease | None = None,
+        check: bool = False,
     ) -> KvResult:
         """Set a key.
 
         :param value: a string is stored as UTF-8.
         :param if_version: write only if the key has this version; 0 requires that the key does not exist.
+        :param lease: a lease, or its ID, whose expiry deletes the key.
+        :param check: raise an error if the version does not match.
         :return: a result whose ``ok`` is False if the version did not match.
+        :raises ConditionFailed: the version did not match, and ``check`` is true.
+        :raises Aborted: the lease does not exist.
         """
-        return decode_result(self.submit(rm, put_payload(key, value, if_version), mode, timeout).result)
+        if lease is not None:
+            lease_id = lease.id if isinstance(lease, Lease) else lease
+            return checked(self.run(recipes.put_with_lease(rm, key, value, if_version, lease_id, mode, timeout)), check)
+        committed = self.submit(rm, put_payload(key, value, if_version), mode, timeout)
+        return checked(decode_result(committed.result), check)
 
     def delete(
         self,
@@ -201,9 +215,12 @@ class Client:
         mode: Mode | str = Mode.BROADCAST,
         timeout: float = 5.0,
         rm: str = "kv",
+        *,
+        check: bool = False,
     ) -> KvResult:
-        """Delete a key. ``if_version`` works as in :meth:`put`."""
-        return decode_result(self.submit(rm, delete_payload(key, if_version), mode, timeout).result)
+        """Delete a key. ``if_version`` and ``check`` work as in :meth:`put`."""
+        committed = self.submit(rm, delete_payload(key, if_version), mode, timeout)
+        return checked(decode_result(committed.result), check)
 
     def get(self, key: str, consistency: str = "linearizable", timeout: float = 5.0, rm: str = "kv") -> KeyValue | None:
         """Return a key's value, or None if the key does not exist.
@@ -236,17 +253,21 @@ class Client:
         timeout: float = 5.0,
         request_id: str | None = None,
         rm: str = "kv",
+        *,
+        check: bool = False,
     ) -> TxnResult:
         """Atomically run the operations ``then`` if all conditions hold, and ``otherwise`` if not.
 
         :mod:`txvbcast.client.steps` builds conditions and operations.
 
+        :param check: raise an error if a condition does not hold. ``otherwise`` may then only read.
         :return: whether the conditions held, and the result of each operation that was run.
+        :raises ConditionFailed: a condition did not hold, and ``check`` is true.
         :raises Aborted: the transaction failed, for example because it names a lease that does not exist.
         :raises TypeError: a condition or an operation has the wrong type.
         :raises ValueError: there are too many conditions or operations, or one is invalid.
         """
-        return self.run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id))
+        return self.run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id, check=check))
 
     def watch(self, prefix: str = "", since: int | None = None, rm: str = "kv") -> Watch:
         """Return an iterator over changes to the keys that start with ``prefix``. Leaving the loop ends the watch.
@@ -278,14 +299,17 @@ class Client:
         """
         return Lock(self, recipes.lock_name(name), check_ttl(ttl), wait, timeout, rm)
 
-    def serve(self, manager: IResourceManager) -> None:
+    def serve(self, manager: ResourceManager) -> None:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
         Returns when another thread closes the client. The nodes must configure the resource manager with ``plugin:
         program`` (see ``docs/development/resource-managers.md``).
 
-        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match their
-            log.
+        The node that was given to ``connect`` first becomes the client's home. The manager votes only there. While
+        that node is absent, the client follows the log through another, and then it returns.
+
+        :raises BadRequest: the nodes have no such resource manager or do not enforce its ``required_mode``, or the
+            state of ``manager`` does not match their log.
         """
         runner = ExternalManagerRunner(manager)
         try:
@@ -315,7 +339,7 @@ class Client:
 
     def _execute(self, step: RecipeStep) -> Any:
         if isinstance(step, SubmitStep):
-            return self.submit(step.rm, step.payload, Mode.BROADCAST, step.timeout_s, step.request_id)
+            return self.submit(step.rm, step.payload, step.mode, step.timeout_s, step.request_id)
         if isinstance(step, recipes.LockQueueStep):
             return self.run(recipes.lock_queue(step))
         if isinstance(step, SleepStep):

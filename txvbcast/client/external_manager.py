@@ -11,7 +11,7 @@ from typing import Any, Final
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.recipes import Flow, QueryStep, SleepStep, SubmitStep
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, Overloaded, reason_of
-from txvbcast.interfaces import IResourceManager, Refused, Tx
+from txvbcast.interfaces import Refused, ResourceManager, Tx
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.external_messages import (
@@ -46,12 +46,14 @@ class ExternalManagerRunner:
     """Drives an external resource manager, and tracks its applied seq, pending votes and incoming snapshot.
 
     :raises TypeError: ``manager`` lacks a valid ``name`` or ``applied_seq``.
+    :raises ValueError: its ``required_mode`` is unknown.
     """
 
-    def __init__(self, manager: IResourceManager) -> None:
+    def __init__(self, manager: ResourceManager) -> None:
         self.rm = arguments.text("the name of the resource manager", getattr(manager, "name", None))
         self._manager: Any = manager
         self._applied = arguments.count(f"applied_seq of {self.rm}", getattr(manager, "applied_seq", None))
+        self._required_mode = arguments.required_mode(manager)
         self._incarnation = ""
         self._newest_received = 0
         self._prepared: dict[_Key, Tx] = {}
@@ -63,7 +65,14 @@ class ExternalManagerRunner:
     def question(self) -> wire.AskWork:
         """The query that fetches the next vote requests, aborts, commits and snapshot chunks from the node."""
         return wire.AskWork(
-            1, self.rm, self._applied, self._incarnation, self._newest_received, self._snapshot_seq, len(self._chunks)
+            1,
+            self.rm,
+            self._applied,
+            self._incarnation,
+            self._newest_received,
+            self._snapshot_seq,
+            len(self._chunks),
+            required_mode=self._required_mode,
         )
 
     def take(self, work: wire.Work) -> list[Tx]:

@@ -8,8 +8,10 @@ from typing import Union
 import attrs
 
 from txvbcast.client.failures import HistoryCompacted
+from txvbcast.errors import Aborted
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
+from txvbcast.wire.kv import KvResult, true_with_warning
 
 
 @attrs.frozen
@@ -68,6 +70,30 @@ class TxnResult:
     seq: int
     revision: int
     results: tuple[StepAnswer, ...]
+
+    def __bool__(self) -> bool:
+        return true_with_warning(self.succeeded, "succeeded")
+
+
+class ConditionFailed(Aborted):
+    """A write with ``check=True`` changed nothing, because its ``if_version`` or one of its conditions did not hold.
+
+    :ivar result: the result that the call would have returned without ``check``.
+    """
+
+    def __init__(self, reason: str, result: KvResult | TxnResult) -> None:
+        super().__init__(reason)
+        self.result = result
+
+
+def checked(result: KvResult, check: bool) -> KvResult:
+    """Return the result of a put or delete.
+
+    :raises ConditionFailed: it failed, and ``check`` is true.
+    """
+    if check and not result.ok:
+        raise ConditionFailed(result.reason, result)
+    return result
 
 
 def key_info(state: wire.KeyState) -> KeyInfo:

@@ -41,6 +41,7 @@ class NodeLink:
     :ivar pinged_s: the time at which the unanswered Ping was sent, or None.
     :ivar no_quorum_until_s: the time until which other nodes are preferred, because this one reported having no quorum.
     :ivar standby: whether the client has told the node that this connection is only kept open for failover.
+    :ivar is_guest: whether the client serves an external resource manager whose home is another node.
     :ivar outstanding: the number of transactions that the node has not answered.
     :ivar newest: the highest message type number that the node understands.
     :ivar attempts: the Submit messages that are not fully answered, by message ID.
@@ -58,6 +59,7 @@ class NodeLink:
     pinged_s: float | None = None
     no_quorum_until_s: float = 0.0
     standby: bool = False
+    is_guest: bool = False
     outstanding: int = 0
     outstanding_max: int = 0
     payload_bytes_max: int = 0

@@ -5,6 +5,9 @@ Leaving, the client fails over immediately, but keeps the connection until its o
 that cannot serve requests (its standing is not ``normal``) reports the addresses of the other nodes. The client uses
 such a node only if it forwards requests and no other node responds.
 
+A client that serves an external resource manager has a **home**, the node at its first address. It keeps dialling that
+node while it uses another, and switches back as soon as its home serves requests again.
+
 A connection with outstanding requests is dropped after ``silence_timeout_s`` of silence, but only once a Ping has gone
 unanswered for half that time. Time during which this process was paused does not count.
 """
@@ -120,7 +123,7 @@ class LinkPool:
 
     def on_refused(self, now_s: float, link: NodeLink, refused: Refused) -> None:
         """Handle a node's rejection of this client."""
-        link.target.rejected(now_s, refused.reason)
+        link.target.rejected(now_s, refused.reason, is_temporary=bool(refused.nodes))
         if refused.nodes:
             self.targets.learn(refused.nodes)
         self.disconnect(link, refused.reason)
@@ -157,14 +160,17 @@ class LinkPool:
     def choose(self, now_s: float) -> NodeLink | None:
         """Choose and return the connection for new requests, or None if there is none.
 
-        The current connection is kept unless it is no longer usable or its node has recently reported having no quorum.
-        Such a node is not kept as the standby either. That makes room for another node, because the new choice may be
-        on the same side of a partition.
+        The current connection is kept unless it is no longer usable, the client can return to its home, or its node has
+        recently reported having no quorum. Such a node is not kept as the standby either. That makes room for another
+        node, because the new choice may be on the same side of a partition.
         """
 
-        def worse(link: NodeLink) -> tuple[bool, bool, int]:
-            return now_s < link.no_quorum_until_s, link is not self.in_use, link.number
+        def worse(link: NodeLink) -> tuple[bool, bool, bool, int]:
+            return now_s < link.no_quorum_until_s, link.is_guest, link is not self.in_use, link.number
 
+        home = self.targets.home
+        for link in self._links.values():
+            link.is_guest = home is not None and link.node_id != home.node_id
         ready = self.of_state(LinkState.READY)
         usable = sorted(ready or self._last_resort(), key=worse)
         self.in_use = usable[0] if usable else None
@@ -210,16 +216,25 @@ class LinkPool:
 
     def dial(self, now_s: float) -> None:
         """Start connection attempts until the client has enough connections, including a standby for failover."""
-        while self._may_dial(now_s):
-            target = self.targets.best(now_s, *self._taken())
-            if target is None:
-                return
-            self._newest += 1
-            self._dialled_s = now_s
-            self._links[self._newest] = NodeLink(
-                self._newest, target, now_s, self._silence_timeout_s or SILENCE_TIMEOUT_S
-            )
-            self._out.append(Dial(self._newest, target.address))
+        while self._may_dial(now_s) and (target := self.targets.best(now_s, *self._taken())) is not None:
+            self._dial(now_s, target)
+        home = self._missing_home()
+        if home is not None and home.not_before_s <= now_s:
+            self._dial(now_s, home)
+
+    def _dial(self, now_s: float, target: DialTarget) -> None:
+        self._newest += 1
+        self._dialled_s = now_s
+        self._links[self._newest] = NodeLink(self._newest, target, now_s, self._silence_timeout_s or SILENCE_TIMEOUT_S)
+        self._out.append(Dial(self._newest, target.address))
+
+    def _missing_home(self) -> DialTarget | None:
+        """Return the address of the client's home, unless it has none or is already connected or connecting to it."""
+        home = self.targets.home
+        if home is None:
+            return None
+        taken, node_ids = self._taken()
+        return None if home in taken or home.node_id in node_ids else home
 
     def _may_dial(self, now_s: float) -> bool:
         dials = len(self.of_state(LinkState.DIALLING, LinkState.GREETING))
@@ -269,6 +284,8 @@ class LinkPool:
             next_s = self.targets.next_s(*self._taken())
             if next_s is not None:
                 times.append(max(next_s, self._dialled_s + HEAD_START_S) if dials else next_s)
+        if (home := self._missing_home()) is not None:
+            times.append(home.not_before_s)
         return min(times, default=None)
 
     def retire(self, links: Iterable[NodeLink]) -> None:

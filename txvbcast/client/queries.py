@@ -77,6 +77,8 @@ class Queries:
         message: Any = msgspec.structs.replace(query.message, query=self._number)
         if query.deadline_s is not None and hasattr(message, "timeout_ms"):
             message = msgspec.structs.replace(message, timeout_ms=max(1, round(1000 * (query.deadline_s - now_s))))
+        if isinstance(message, wire.AskWork):
+            message = msgspec.structs.replace(message, guest=link.is_guest)
         if query.awaited and link.idle:
             link.busy_s = now_s
         query.begun, query.retry_s = True, None

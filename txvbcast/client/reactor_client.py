@@ -15,8 +15,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure as TwistedFailure
 from zope.interface import implementer
 
-from txvbcast.client import effects, forks
+from txvbcast.client import async_kv, effects, environment, forks
 from txvbcast.client.async_base import LoopClient
+from txvbcast.client.deferred_call import deferred_call
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_session
@@ -48,8 +49,8 @@ def connect(
 ) -> Deferred[Client]:
     """Connect to a cluster.
 
-    :param endpoints: one or more nodes in order of preference, as Twisted client endpoint strings. The client discovers
-        the other nodes from them.
+    :param endpoints: one or more nodes in order of preference, each as ``HOST:PORT`` or a Twisted client endpoint
+        string. Defaults to the nodes in ``$VBCAST_NODE``. The client discovers the other nodes from them.
     :param reactor: defaults to the global reactor.
     :param silence_timeout: seconds that a node may stay silent while a request is outstanding. Defaults to the timeout
         that the nodes use for each other.
@@ -57,8 +58,10 @@ def connect(
     :param timeout: seconds to keep trying.
     :param program: a name for this client application, which the nodes use in their logs.
     :param patience: the former name of ``silence_timeout``.
-    :param tls: credentials with which to connect over TLS.
+    :param tls: credentials with which to connect over TLS. Defaults to ``$VBCAST_CERT`` and the related variables,
+        unless an endpoint begins with a type such as ``tcp:``.
     :return: a Deferred that fires with the client, or fails with :class:`~txvbcast.client.failures.Unreachable`.
+    :raises ConfigError: the credentials in the environment are unusable.
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: there is no endpoint, an endpoint is malformed, or a duration is not positive.
     """
@@ -67,6 +70,7 @@ def connect(
 
         reactor = installed
     wait_s = arguments.seconds("timeout", timeout)
+    tls = environment.credentials(endpoints, tls)
     session = new_session(
         endpoints,
         partial(clientFromString, reactor),
@@ -142,11 +146,19 @@ class _Link(Protocol):
         self._tcp.abortConnection()
 
 
+class Lease(async_kv.Lease):
+    """A lease of the Twisted client, whose methods return Deferreds."""
+
+    keep_alive = deferred_call(async_kv.Lease.keep_alive)
+    keep = keep_alive
+    revoke = deferred_call(async_kv.Lease.revoke)
+
+
 class Client(LoopClient):
     """A Twisted client of a cluster, created by :func:`connect`.
 
-    Requests return Deferreds or coroutines, which fail with a subclass of :class:`~txvbcast.errors.SubmissionError`.
-    Cancelling one stops waiting for it, but does not undo it.
+    Requests start immediately and return Deferreds, which fail with a subclass of
+    :class:`~txvbcast.errors.SubmissionError`. Cancelling one stops waiting for it, but does not undo it.
 
     :ivar tls: the credentials presented to the nodes, or None for plaintext connections.
     """
@@ -239,6 +251,23 @@ class Client(LoopClient):
         """
         outcomes: Deferred[Outcomes] = self._submit_together(rm, payloads, mode, timeout, request_ids)
         return outcomes
+
+    put = deferred_call(LoopClient.put)
+    delete = deferred_call(LoopClient.delete)
+    get = deferred_call(LoopClient.get)
+    items = deferred_call(LoopClient.items)
+    outcome = deferred_call(LoopClient.outcome)
+    status = deferred_call(LoopClient.status)
+    txn = deferred_call(LoopClient.txn)
+    serve = deferred_call(LoopClient.serve)
+
+    @deferred_call
+    async def lease(self, ttl: int = 20, timeout: float = 5.0, rm: str = "kv") -> Lease:
+        """Grant a lease that expires if it is not renewed for ``ttl`` seconds.
+
+        In an ``async with`` block, a background task renews the lease, and leaving the block revokes it.
+        """
+        return await self._grant(Lease, ttl, timeout, rm)
 
     # --- event loop integration ------------------------------------------------------------------------
 

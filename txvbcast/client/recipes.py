@@ -17,12 +17,12 @@ import attrs
 from txvbcast.client import steps
 from txvbcast.client.failures import BadRequest, ClientClosed, LockNotFree
 from txvbcast.client.keepalive import RETRY_DELAY_S, LeaseKeepAlive
-from txvbcast.client.kv_results import FoundKeys, KeyInfo, StepAnswer, TxnResult, key_info
+from txvbcast.client.kv_results import ConditionFailed, FoundKeys, KeyInfo, StepAnswer, TxnResult, key_info
 from txvbcast.client.query import QueryMessage
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.kv import KEY_CHARS_MAX, decode_result
+from txvbcast.wire.kv import KEY_CHARS_MAX, KvResult, checked_version, decode_result, mismatch
 from txvbcast.wire.kv_operations import (
     OPERATIONS_MAX,
     Command,
@@ -40,6 +40,7 @@ from txvbcast.wire.kv_operations import (
     not_yet,
     why,
 )
+from txvbcast.wire.messages import Mode
 
 T = TypeVar("T")
 
@@ -55,6 +56,7 @@ class SubmitStep:
     payload: bytes
     timeout_s: float
     request_id: str | None = None
+    mode: Mode | str = Mode.BROADCAST
 
 
 @attrs.frozen
@@ -113,14 +115,14 @@ def run(flow: Flow[T], execute_step: Callable[[RecipeStep], Any]) -> T:
 
 
 def execute(
-    rm: str, command: Command, timeout_s: float, request_id: str | None = None
+    rm: str, command: Command, timeout_s: float, request_id: str | None = None, mode: Mode | str = Mode.BROADCAST
 ) -> Flow[tuple[int, CommandResult]]:
     """Commit a key-value command, and return the seq of its log entry and its result.
 
     :raises Aborted: the command failed and changed nothing.
     :raises BadRequest: ``rm`` is not a key-value store.
     """
-    committed: Committed = yield SubmitStep(rm, encode_command(command), timeout_s, request_id)
+    committed: Committed = yield SubmitStep(rm, encode_command(command), timeout_s, request_id, mode)
     return committed.seq, _result(rm, committed.result)
 
 
@@ -163,17 +165,22 @@ def transact(
     otherwise: Sequence[KeyStep],
     timeout_s: float,
     request_id: str | None = None,
+    mode: Mode | str = Mode.BROADCAST,
+    check: bool = False,
 ) -> Flow[TxnResult]:
     """Run a conditional transaction, then fetch the results of its reads from the key history.
 
+    :raises ConditionFailed: a condition did not hold, and ``check`` is true.
     :raises TypeError: a condition or an operation has the wrong type.
     :raises ValueError: there are too many conditions or operations, or one is invalid.
     """
     transaction = _transaction(conditions, then, otherwise)
+    if check and not all(isinstance(step, RangeOp) for step in transaction.chosen(False)):
+        raise ValueError("with check=True, otherwise may only read, because ConditionFailed means that nothing changed")
     if transaction.changes_nothing:
         seq, result = yield from _read_only(rm, transaction, timeout_s)
     else:
-        seq, result = yield from execute(rm, transaction, timeout_s, request_id)
+        seq, result = yield from execute(rm, transaction, timeout_s, request_id, mode)
     assert result.done is not None
     (chosen,) = result.done.steps
     done = tuple(zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True))
@@ -186,7 +193,24 @@ def transact(
         reason = f"the transaction was committed as entry {seq}, but its reads could not be fetched: {error.reason}"
         raise OutcomeUnknown(reason, error.who, request_id) from error
     results = tuple(_step_result(step, response.count, found) for step, response in done)
-    return TxnResult(chosen.succeeded, seq, result.revision, results)
+    outcome = TxnResult(chosen.succeeded, seq, result.revision, results)
+    if check and not outcome.succeeded:
+        raise ConditionFailed("a condition of the transaction did not hold", outcome)
+    return outcome
+
+
+def put_with_lease(
+    rm: str, key: str, value: bytes | str, if_version: int | None, lease: int, mode: Mode | str, timeout_s: float
+) -> Flow[KvResult]:
+    """Set a key and attach it to a lease. A single-key put cannot name a lease, so this runs a transaction.
+
+    :raises Aborted: the lease does not exist.
+    """
+    conditions = [] if checked_version(if_version) is None else [steps.when(key, version=if_version)]
+    read = steps.get(key)
+    done = yield from transact(rm, conditions, [read, steps.put(key, value, lease)], [read], timeout_s, mode=mode)
+    found = done.results[0].version if isinstance(done.results[0], KeyInfo) else 0
+    return KvResult(done.succeeded, done.seq if done.succeeded else found, found, mismatch(key, if_version, found))
 
 
 def _transaction(conditions: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep]) -> TxnCommand:

@@ -41,6 +41,7 @@ class Session:
     """The protocol state of one client of a cluster.
 
     :param addresses: the addresses of nodes, in order of preference.
+    :param are_http: whether the addresses are those of the nodes' HTTP ports; see :meth:`wrong_port`.
     :param session: the name in this session's request IDs. It must be unique and never reused.
     :param silence_timeout_s: how long a node may stay silent while a request is outstanding, or None for the timeout
         that the nodes use for each other.
@@ -57,6 +58,7 @@ class Session:
         addresses: Iterable[str],
         session: str,
         *,
+        are_http: bool = False,
         silence_timeout_s: float | None = None,
         cluster_id: str = "",
         program: str = "",
@@ -72,7 +74,7 @@ class Session:
         self._limits = waiting_max, waiting_bytes_max
         self._payload_bytes_max: int | None = None  # None until a node has reported it
         self._closed = ""
-        self._begin(session, arguments.text("cluster_id", cluster_id), DialTargets(addresses, session))
+        self._begin(session, arguments.text("cluster_id", cluster_id), DialTargets(addresses, session, are_http))
 
     def _begin(self, name: str, cluster_id: str, targets: DialTargets) -> None:
         self.name = name
@@ -189,8 +191,12 @@ class Session:
         :raises ValueError: the timeout is not positive.
         """
         wait_s = None if timeout_s is None else arguments.seconds("the timeout", timeout_s)
+        moved: list[Effect] = []
+        if isinstance(message, wire.AskWork) and not self._links.targets.has_adopted_home:
+            self._links.targets.adopt_home()
+            moved = self._update_links(now_s)
         self._queries.ask(now_s, ticket, message, wait_s, self._links.in_use)
-        return self._effects(now_s)
+        return moved + self._effects(now_s)
 
     def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None = None) -> list[Effect]:
         """Subscribe to events, starting now or after the event with ID ``after`` on the connected node.
@@ -323,6 +329,18 @@ class Session:
         link = self._links.find(number)
         return self._break(now_s, link, reason) if link is not None else []
 
+    def wrong_port(self, now_s: float, number: int, reason: str, address: str) -> list[Effect]:
+        """Close a connection to a node's HTTP port, which has responded with the ``address`` of the native port.
+
+        That address replaces one that is known to be of an HTTP port. Otherwise the application has made a mistake.
+        """
+        link = self._links.find(number)
+        if link is None or not link.target.is_http:
+            return self.broken(now_s, number, reason)
+        self._links.disconnect(link, reason)
+        self._links.targets.redirect(link.target, address)
+        return self._update_links(now_s)
+
     def _break(self, now_s: float, link: NodeLink, reason: str) -> list[Effect]:
         self._links.disconnect(link, reason)
         self._lose(now_s, link, reason)
@@ -365,10 +383,13 @@ class Session:
         """
         if self._closed:
             return self._drain_effects()
-        before, link = self._links.in_use, self._links.choose(now_s)
+        before = self._links.in_use
+        was_guest = before is not None and before.is_guest
+        link = self._links.choose(now_s)
         if link is not before:
             self._out.append(Using(link.node_id if link is not None else 0))
             self._transactions.use(link)
+        if link is not before or link is not None and link.is_guest != was_guest:  # a long poll carries that flag
             if before is not None and self._links.find(before.number) is before:
                 self._queries.leave(before)
             if link is not None:

@@ -7,18 +7,22 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import secrets
 import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import attrs
 
-from txvbcast.client import effects
+from txvbcast.client import effects, environment
 from txvbcast.client.effects import Effect
+from txvbcast.client.endpoints import as_endpoint
 from txvbcast.client.session import Session
+from txvbcast.client.targets import endpoint as endpoint_of
 from txvbcast.errors import RemoteProtocolError, SubmissionError
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
@@ -31,6 +35,9 @@ CONNECT_S: Final = 10.0
 CLOSED: Final = "the client is closed"
 #: The largest generated lease ID. Every JSON parser can represent integers up to this value exactly.
 LEASE_IDS: Final = (1 << 53) - 1
+
+#: The header with which a node's HTTP port responds to a native client.
+_NATIVE_ADDRESS: Final = re.compile(rb"\r\nVbcast-Client-Address: ([!-~]+)\r\n")
 
 
 def new_session(
@@ -45,18 +52,19 @@ def new_session(
 ) -> Session:
     """Create a session from the arguments of ``connect``.
 
+    :param endpoints: the nodes' addresses. If there are none, ``$VBCAST_NODE`` names the nodes.
     :param check_endpoint: raises ValueError for an endpoint that the client cannot dial.
     :param patience: the former name of ``silence_timeout``. It takes precedence if given.
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: there is no endpoint, an endpoint is invalid, or a duration is not positive.
     """
-    if not isinstance(tls, ClientCredentials | None):
-        raise TypeError(f"tls must be txvbcast.client.Credentials, got {type(tls).__name__}")
-    for endpoint in arguments.many_texts("endpoints", endpoints):
-        check_endpoint(endpoint)
+    addresses = [as_endpoint(each) for each in arguments.many_texts("endpoints", endpoints)]
+    for address in addresses:
+        check_endpoint(address)
     return Session(
-        endpoints,
+        addresses or environment.http_endpoints(),
         _new_name(),
+        are_http=not addresses,
         silence_timeout_s=silence_timeout if patience is None else patience,
         cluster_id=cluster_id,
         program=program,
@@ -120,7 +128,18 @@ class SessionDriver:
             for message in decoder.feed(data):
                 self._run_effects(self._session.received(self._now_s(), number, message))
         except RemoteProtocolError as error:
-            self._run_effects(self._session.broken(self._now_s(), number, _explain_protocol_error(error, data)))
+            self._run_effects(self._on_protocol_error(number, error, data))
+
+    def _on_protocol_error(self, number: int, error: RemoteProtocolError, data: bytes) -> list[Effect]:
+        """Close a connection that does not speak the native protocol, and recognize an HTTP port from ``data``."""
+        if not data.startswith(b"HTTP/"):
+            return self._session.broken(self._now_s(), number, str(error))
+        reason = f"this is an HTTP port (a node's listen.http?), but the client needs {CLIENTS.port}"
+        if found := _NATIVE_ADDRESS.search(data):
+            with suppress(ValueError):
+                address = endpoint_of(found[1].decode())
+                return self._session.wrong_port(self._now_s(), number, f"{reason}: use {found[1].decode()}", address)
+        return self._session.broken(self._now_s(), number, reason)
 
     def _start_session(self, subscribers: Iterable[int]) -> None:
         """Start connecting.
@@ -153,10 +172,3 @@ class SessionDriver:
     def _query_error(self, effect: effects.DeliverQueryFailed) -> SubmissionError:
         """Return the exception for a failed query."""
         return attrs.evolve(effect.failure, closed=self._closed).error()
-
-
-def _explain_protocol_error(error: RemoteProtocolError, data: bytes) -> str:
-    """Return a message for a protocol error, with a hint if ``data`` shows that the client reached an HTTP port."""
-    if data.startswith(b"HTTP/"):
-        return f"this is an HTTP port (a node's listen.http?), but the client needs {CLIENTS.port}"
-    return str(error)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import attrs
@@ -14,6 +14,8 @@ from txvbcast.wire.client_messages import NodeLine
 #: The initial and the maximum backoff after an address has failed.
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
+#: The maximum backoff for the home node of an external resource manager, whose votes wait for the client's return.
+HOME_PAUSE_S_MAX: Final = 0.25
 #: The backoff after a node has rejected this client, which is unlikely to change without reconfiguration.
 REFUSED_PAUSE_S: Final = 5.0
 #: The maximum number of known addresses.
@@ -31,6 +33,8 @@ class DialTarget:
     :ivar not_before_s: the earliest time for the next attempt.
     :ivar problem: the error of the last attempt, or an empty string.
     :ivar refused: whether the node rejected the last attempt.
+    :ivar is_home: whether the client returns to this node whenever it can.
+    :ivar is_http: whether this is the address of a node's HTTP port, which responds with the address to use instead.
     """
 
     address: str
@@ -41,24 +45,34 @@ class DialTarget:
     not_before_s: float = 0.0
     problem: str = ""
     refused: bool = False
+    is_home: bool = False
+    is_http: bool = False
+
+    @property
+    def _pause_s_max(self) -> float:
+        return HOME_PAUSE_S_MAX if self.is_home else PAUSE_S_MAX
 
     def failed(self, now_s: float, problem: str) -> None:
         """Record a failed attempt, and back off exponentially."""
-        pause_s = min(PAUSE_S * 2.0**self.failures, PAUSE_S_MAX)
+        pause_s = min(PAUSE_S * 2.0**self.failures, self._pause_s_max)
         self.failures = min(self.failures + 1, 16)
         self._back_off(now_s + pause_s, problem)
 
-    def rejected(self, now_s: float, reason: str) -> None:
-        """Record that the node rejected this client."""
+    def rejected(self, now_s: float, reason: str, is_temporary: bool) -> None:
+        """Record that the node rejected this client.
+
+        :param is_temporary: whether the cause lies with the node, which may be stopping or full.
+        """
         self.refused = True
-        self._back_off(now_s + REFUSED_PAUSE_S, f"refused: {reason}")
+        pause_s = HOME_PAUSE_S_MAX if self.is_home and is_temporary else REFUSED_PAUSE_S
+        self._back_off(now_s + pause_s, f"refused: {reason}")
 
     def leaves(self, now_s: float, reason: str) -> None:
         """Back off from a node that has announced a pause or shutdown.
 
         It is still retried occasionally, in case no other node is available.
         """
-        self._back_off(now_s + PAUSE_S_MAX, f"the node left: {reason}")
+        self._back_off(now_s + self._pause_s_max, f"the node left: {reason}")
 
     def answered(self, node_id: int) -> None:
         """Record a successful connection, and reset the backoff."""
@@ -78,20 +92,47 @@ class DialTargets:
     :param addresses: the application's addresses, in order of preference.
     :param session: the session name, which seeds the order of discovered addresses. This spreads the clients of a
         leaving node over the others.
+    :param are_http: whether the addresses are those of HTTP ports.
     :raises ValueError: there is no address.
     """
 
-    def __init__(self, addresses: Iterable[str], session: str) -> None:
+    def __init__(self, addresses: Iterable[str], session: str, are_http: bool = False) -> None:
         self._session = session
-        self._all = {address: DialTarget(address, True, rank) for rank, address in enumerate(addresses)}
+        self._all = {each: DialTarget(each, True, rank, is_http=are_http) for rank, each in enumerate(addresses)}
         if not self._all:
-            raise ValueError("at least one endpoint is required, such as tcp:192.0.2.1:8411")
+            raise ValueError("at least one endpoint is required, such as 192.0.2.1:8411; pass one, or set $VBCAST_NODE")
+        self._first = next(iter(self._all.values()))
+        self._members: set[int] = set()
 
-    def learn(self, lines: Iterable[NodeLine]) -> None:
+    @property
+    def has_adopted_home(self) -> bool:
+        """Whether :meth:`adopt_home` has been called."""
+        return self._first.is_home
+
+    def adopt_home(self) -> None:
+        """Make the node at the application's first address the client's home."""
+        self._first.is_home = True
+        self._first.not_before_s = 0.0
+
+    @property
+    def home(self) -> DialTarget | None:
+        """The address of the client's home, or None if it has none or that node was removed from the cluster."""
+        first = self._first
+        is_removed = first.node_id and self._members and first.node_id not in self._members
+        return first if first.is_home and not is_removed else None
+
+    def redirect(self, target: DialTarget, address: str) -> None:
+        """Replace the address of an HTTP port with that of the same node's native port."""
+        self._all.pop(target.address, None)
+        target.address, target.is_http = address, False
+        self._all[address] = target
+
+    def learn(self, lines: Sequence[NodeLine]) -> None:
         """Replace the discovered addresses with the member addresses that a node has just reported.
 
         No address is added for a node that is reachable at an address that the application supplied.
         """
+        self._members = {line.node_id for line in lines}
         known = {target.node_id for target in self._all.values() if target.given and not target.problem}
         discovered = {endpoint(line.client): line.node_id for line in lines if line.client}
         for address, node_id in discovered.items():

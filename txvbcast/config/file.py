@@ -234,7 +234,14 @@ _FILE: Final = section(
         ),
         "resource_managers": Key(
             list_of(
-                section({"name": Key(TEXT, required=True), "plugin": Key(TEXT, required=True), "options": Key(OPTIONS)})
+                section(
+                    {
+                        "name": Key(TEXT, required=True),
+                        "plugin": Key(TEXT, required=True),
+                        "options": Key(OPTIONS),
+                        "required_mode": Key(one_of(("broadcast", "2pc", "3pc"))),
+                    }
+                )
             )
         ),
         "adapters": Key(

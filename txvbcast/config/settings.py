@@ -235,12 +235,17 @@ class AdvertiseConfig:
 
 @attrs.frozen
 class PluginConfig:
-    """The name, plugin and options of one resource manager or adapter."""
+    """The name, plugin and options of one resource manager or adapter.
+
+    :ivar kinds: the kinds of VM change that an adapter reports.
+    :ivar required_mode: the weakest mode in which a resource manager's transactions commit.
+    """
 
     name: str
     plugin: str
     options: Mapping[str, object] = attrs.field(factory=dict)
     kinds: tuple[str, ...] = ()
+    required_mode: str = "broadcast"
 
 
 @attrs.frozen

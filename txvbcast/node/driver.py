@@ -186,6 +186,7 @@ class Driver:
         self.submit = self._submissions.submit
         self.submit_many = self._submissions.submit_many
         self.submit_validated = self._submissions.submit_validated
+        self.commit_mode = self._submissions.commit_mode
         self.forget = self._submissions.forget
         self.outcome = self._submissions.outcome
         self.read_barrier = self._submissions.read_barrier

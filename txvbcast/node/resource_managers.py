@@ -31,7 +31,7 @@ from txvbcast.runtime import steps
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours, requests
-from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal, SnapshotChecksum
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode, Refusal, SnapshotChecksum
 
 log = Logger()
 
@@ -54,14 +54,24 @@ class ResourceManagers:
     """All resource managers of a node.
 
     :param managers: providers of :class:`~txvbcast.interfaces.IResourceManager`.
+    :param configured_modes: the modes that the configuration requires, by manager name.
+    :ivar required_modes: the weakest accepted mode of each manager that requires a vote, by name.
     """
 
     #: Hashes a payload, to detect a request ID that is reused for a different payload. It must be the same on every
     #: node.
     digest: Callable[[bytes], int] = staticmethod(crc32)
 
-    def __init__(self, managers: Iterable[IResourceManager]) -> None:
+    def __init__(
+        self, managers: Iterable[IResourceManager], configured_modes: Mapping[str, Mode] | None = None
+    ) -> None:
+        configured = configured_modes or {}
         self._managers = {manager.name: manager for manager in managers}
+        self.required_modes = {
+            name: mode
+            for name, manager in self._managers.items()
+            if (mode := _stronger(arguments.required_mode(manager), configured.get(name, Mode.BROADCAST))).voted
+        }
         self._names = tuple(sorted(self._managers))
         held_at_start = {
             name: arguments.count(f"applied_seq of resource manager {name}", getattr(manager, "applied_seq", None))
@@ -89,6 +99,10 @@ class ResourceManagers:
             labelled += label.count
         if labelled != count:
             raise ValueError(f"the labels cover {labelled} transactions, but there are {count} payloads")
+
+    def commit_mode(self, rm: str, mode: Mode) -> Mode:
+        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
+        return _stronger(mode, self.required_modes.get(rm, mode))
 
     def overload(self, labels: Iterable[Label]) -> str:
         """Return why a resource manager named in ``labels`` is rejecting new transactions, or an empty string."""
@@ -221,6 +235,10 @@ class ResourceManagers:
             for offset, (request, label, payload) in named
             if offset in duplicates
         }
+
+
+def _stronger(one: Mode, other: Mode) -> Mode:
+    return one if one is Mode.THREE_PHASE or not other.voted else other
 
 
 def _label_of_each(labels: Iterable[Label]) -> Iterator[Label]:

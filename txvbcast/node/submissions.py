@@ -306,11 +306,18 @@ class Submissions:
         if overload:
             self._report_failed(sink, range(len(payloads)), errors.Overloaded(overload))
             return ticket
+        if self._host.resource_managers.required_modes:
+            for label in labels:
+                mode = self.commit_mode(label.rm, mode)
         if labels[0].user and not self._records_users:
             labels = tuple([msgspec.structs.replace(label, user=msgspec.UNSET) for label in labels])
         self._pending[ticket] = _Submission(sink, mode, self._clock.seconds(), timeout_s, len(payloads), len(payloads))
         self._step(inputs.Submitted(ticket, mode, payloads, timeout_s, labels))
         return ticket
+
+    def commit_mode(self, rm: str, mode: Mode) -> Mode:
+        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
+        return self._host.resource_managers.commit_mode(rm, mode)
 
     def forget(self, ticket: int) -> None:
         """Stop reporting the outcomes of a submission.  Its transactions are not cancelled."""

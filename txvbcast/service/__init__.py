@@ -21,7 +21,7 @@ from txvbcast import errors
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
-from txvbcast.interfaces import IObserver, IResourceManager
+from txvbcast.interfaces import IObserver, ResourceManager
 from txvbcast.monotonic import uses_monotonic_time
 from txvbcast.node.deferrable_changes import WAIT_S, DeferrableChange, Notice
 from txvbcast.node.driver import Driver
@@ -70,7 +70,7 @@ class Service(service.Service):
     def __init__(
         self,
         config: Config,
-        managers: Iterable[IResourceManager] = (),
+        managers: Iterable[ResourceManager] = (),
         reactor: Any = None,
         on_halt: Callable[[BaseException], None] | None = None,
     ) -> None:
@@ -96,7 +96,7 @@ class Service(service.Service):
     def from_config(
         cls,
         path_or_config: Path | str | Config,
-        managers: Iterable[IResourceManager] = (),
+        managers: Iterable[ResourceManager] = (),
         reactor: Any = None,
         on_halt: Callable[[BaseException], None] | None = None,
     ) -> Service:

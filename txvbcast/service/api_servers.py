@@ -31,6 +31,7 @@ from txvbcast.config import Address
 from txvbcast.config.reloading import Reloaded
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
+from txvbcast.managers.external.grace import ReturnGrace
 from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.node.drain import Drain
 from txvbcast.node.user_admin import UserAdmin
@@ -109,9 +110,12 @@ class ApiServers:
         self.connections = _native_connections(context, shares.clients)
         self._native = ClientPort(self.connections, components.reactor, turn=components.turn)
         self._http = _http_api(context, shares.requests)
+        self._http.site.native_address = self.connections.facts.own_address
         etcd_connections = Connections()
         self._etcd = _etcd_port(context, shares.requests, etcd_connections, lambda: self.connections.leaving)
         self._drain = _drain(context, etcd_connections)
+        votes, own = [manager.votes for manager in components.external_managers], context.node.driver.replica.own
+        self._grace = ReturnGrace(votes, components.events, components.clock, own.core.state)
         self._reactor = components.reactor
         self._addresses = config.listen
         self._ports: list[IListeningPort] = []
@@ -145,6 +149,7 @@ class ApiServers:
         :return: a Deferred that fires when the etcd port's gRPC clients have left, or after ``etcd.drain_timeout``.
         """
         self._is_draining = True
+        self._grace.stop()
         self.connections.leave(reason)
         self._http.leave(reason)
         return self._drain.leave()

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
 from txvbcast import errors
 from txvbcast.adapters.supervisor import AdapterSupervisor
 from txvbcast.config import Config, ProtocolConfig
-from txvbcast.interfaces import AdapterContext, IResourceManager
+from txvbcast.interfaces import AdapterContext, IResourceManager, ResourceManager
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import loader
 from txvbcast.managers.external.manager import ExternalManager
@@ -54,7 +54,7 @@ class Components:
     :raises ConfigError: if the configuration or a file under ``security`` cannot be used.
     """
 
-    def __init__(self, config: Config, managers: Iterable[IResourceManager], reactor: Any) -> None:
+    def __init__(self, config: Config, managers: Iterable[ResourceManager], reactor: Any) -> None:
         self.config = config
         self.reactor = reactor
         self.clock = MonotonicClock(reactor)
@@ -65,7 +65,7 @@ class Components:
         self.expiry_monitor = None if self.credentials is None else ExpiryMonitor(self.credentials, reactor)
 
         configured = () if config.protocol.witness else config.resource_managers
-        loaded = [*managers, *map(loader.load, configured)]
+        loaded = [*cast(Iterable[IResourceManager], managers), *map(loader.load, configured)]
         self.kv_managers = [manager for manager in loaded if isinstance(manager, KeyValueManager)]
         self.external_managers = [manager for manager in loaded if isinstance(manager, ExternalManager)]
         self.users = Users()
@@ -84,7 +84,10 @@ class Components:
 
         :raises TypeError: if a resource manager has no ``applied_seq``.
         """
-        return Witness([self.accounts]) if self.config.protocol.witness else ResourceManagers(self.managers)
+        if self.config.protocol.witness:
+            return Witness([self.accounts])
+        modes = {each.name: arguments.mode(each.required_mode) for each in self.config.resource_managers}
+        return ResourceManagers(self.managers, modes)
 
 
 def _check_names(managers: Iterable[object]) -> None:

@@ -167,6 +167,17 @@ def mode(given: object) -> Mode:
         raise ValueError(f"{shortened(given)} is not a mode; valid modes: {names}") from None
 
 
+def required_mode(manager: object) -> Mode:
+    """Return the weakest mode that a resource manager accepts, from its optional attribute ``required_mode``.
+
+    :raises TypeError, ValueError: as for :func:`mode`.
+    """
+    try:
+        return mode(getattr(manager, "required_mode", Mode.BROADCAST))
+    except (TypeError, ValueError) as error:
+        raise type(error)(f"required_mode of resource manager {getattr(manager, 'name', '')}: {error}") from None
+
+
 def labels(given: Sequence[Label]) -> tuple[Label, ...]:
     """Return ``given`` as a tuple of labels, after checking that they can be encoded and decoded again.
 

@@ -479,6 +479,9 @@ class AskWork(msgspec.Struct, frozen=True):
         :class:`Work`.
     :ivar state_seq: the seq of the snapshot that the external manager is receiving.
     :ivar pieces: the number of chunks of that snapshot received so far.
+    :ivar guest: whether the external manager's home is another node. A guest is not asked to vote.
+    :ivar required_mode: the weakest mode that the external manager accepts. The query fails unless the node is
+        configured to require at least that mode.
     """
 
     query: Positive
@@ -488,6 +491,8 @@ class AskWork(msgspec.Struct, frozen=True):
     heard: Count = 0
     state_seq: Count = 0
     pieces: Count = 0
+    guest: bool = False
+    required_mode: Mode = Mode.BROADCAST
 
 
 class TxName(msgspec.Struct, frozen=True):

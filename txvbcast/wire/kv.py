@@ -5,6 +5,7 @@ Clients create these payloads and read these results; :mod:`txvbcast.kv.manager`
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from reprlib import repr as shortened
 from typing import Annotated, TypeVar, Union
@@ -66,6 +67,20 @@ class KvResult:
     found_version: int
     reason: str = ""
 
+    def __bool__(self) -> bool:
+        return true_with_warning(self.ok, "ok")
+
+
+def true_with_warning(succeeded: bool, attribute: str) -> bool:
+    """Return the truth value of a result, which is always True, and warn if that hides a failed condition.
+
+    :param attribute: the attribute that the caller should test instead.
+    """
+    if not succeeded:
+        advice = f"the condition failed, but a result is always true; test result.{attribute}, or pass check=True"
+        warnings.warn(advice, RuntimeWarning, stacklevel=3)
+    return True
+
 
 def mismatch(key: str, wanted: int | None, version: int) -> str:
     """Return why ``version`` fails the condition ``wanted``, or an empty string if it passes.
@@ -91,7 +106,12 @@ def checked_key(key: str) -> str:
     return key
 
 
-def _checked_version(if_version: int | None) -> int | None:
+def checked_version(if_version: int | None) -> int | None:
+    """Validate the version that a conditional write expects, and return it.
+
+    :raises TypeError: the version is not an integer.
+    :raises ValueError: the version is out of range.
+    """
     if if_version is None:
         return None
     version = arguments.whole_number("if_version", if_version)
@@ -109,7 +129,7 @@ def put_payload(key: str, value: bytes | str, if_version: int | None = None) -> 
     :raises ValueError: the key or the version is invalid, or the value cannot be encoded as UTF-8.
     """
     kept = arguments.text("value", value).encode() if isinstance(value, str) else arguments.data("value", value)
-    return _encoder.encode(Put(checked_key(key), kept, _checked_version(if_version)))
+    return _encoder.encode(Put(checked_key(key), kept, checked_version(if_version)))
 
 
 def delete_payload(key: str, if_version: int | None = None) -> bytes:
@@ -121,7 +141,7 @@ def delete_payload(key: str, if_version: int | None = None) -> bytes:
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: the key or the version is invalid.
     """
-    return _encoder.encode(Delete(checked_key(key), _checked_version(if_version)))
+    return _encoder.encode(Delete(checked_key(key), checked_version(if_version)))
 
 
 def decode_operation(payload: bytes) -> Operation | Command | None:

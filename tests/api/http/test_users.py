@@ -192,7 +192,7 @@ class RoutePermissionTests(UsersCase):
         allow(self.node, "k")
         for method, path in (("PUT", "/v1/kv/k?lease=7"), ("POST", "/v1/leases/7/keep"), ("DELETE", "/v1/leases/7")):
             document = await self.refused(403, "forbidden", method, path)
-            self.assertIn("user eve may not write 'j'", document["detail"])
+            self.assertIn("user eve may not write a key that is attached to this lease", document["detail"])
 
     async def test_stream_ends_when_its_permission_is_revoked(self) -> None:
         self.authenticate_as(EVE)

@@ -224,7 +224,7 @@ class HttpApi:
         committed = await self._submitter.submit(
             request, body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
         )
-        return respond(request, {**_committed(committed), "mode": mode.value})
+        return respond(request, {**_committed(committed), "mode": self._node.commit_mode(body.rm, mode).value})
 
     @route("GET", "/v1/tx/<anything:request_id>", OUTCOME)
     def get_tx(self, request: Request, request_id: str) -> bytes:

@@ -246,8 +246,9 @@ class KeyRequests:
         committed: Committed,
         query: dict[str, str],
     ) -> bytes:
+        mode = self._node.commit_mode(self.store().name, Mode(query.get("mode", Mode.BROADCAST.value)))
         document = {"key": key, "version": version, "found_version": found_version}
-        document |= {"seq": committed.seq, "index": committed.index, "mode": query.get("mode", Mode.BROADCAST.value)}
+        document |= {"seq": committed.seq, "index": committed.index, "mode": mode.value}
         return respond(request, document, headers=self._versions(version))
 
     def _versions(self, version: int) -> dict[str, int]:

@@ -78,7 +78,7 @@ class ExternalManagerQueries:
         """
         registration = self._outstanding.get(query.query)
         if registration is None:
-            registration = served.manager.register(query.life, self)
+            registration = served.manager.register(query.life, self, query.guest)
             self._registered[registration] = served
         work = served.manager.work(registration, query, applied) if registration.holder is self else None
         if work is None:

@@ -28,7 +28,7 @@ from txvbcast.security.visibility import Visibility
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.limits import TIMEOUT_MS_MAX
-from txvbcast.wire.messages import LeaseTime
+from txvbcast.wire.messages import LeaseTime, Mode
 
 #: Maximum number of outstanding queries per connection.
 QUERIES_MAX: Final = 1024
@@ -76,6 +76,9 @@ class QueryNode(Protocol):
     @property
     def absences(self) -> interfaces.AbsenceControl:
         """The absences announced on this node."""
+
+    def commit_mode(self, rm: str, mode: Mode, /) -> Mode:
+        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
 
     def outcome(self, request_id: str, user: str = "") -> errors.Committed | None:
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
@@ -402,6 +405,14 @@ class QueryHandler:
                 f"the application has applied the log up to seq {query.applied}, but the log ends at {applied}; its "
                 "state belongs to another cluster, or is newer than the backup that this cluster was restored from; "
                 "reset the application and start it with applied_seq 0"
+            )
+        if self._node.commit_mode(query.rm, query.required_mode) is not self._node.commit_mode(
+            query.rm, Mode.BROADCAST
+        ):
+            raise _BadRequest(
+                f"the application requires mode {query.required_mode.value}, but this node does not enforce it; add "
+                f"'required_mode: {query.required_mode.value}' to resource manager {query.rm!r} in every node's "
+                "configuration"
             )
         return self._external.ask_work(served, query, applied)
 

@@ -102,6 +102,10 @@ class PortInfo:
     nodes: Callable[[str], tuple[NodeLine, ...]]
     heartbeat_timeout_ms: int
 
+    def own_address(self, host: str) -> str:
+        """Return the ``HOST:PORT`` of this port, given the host that the client connected to."""
+        return next((line.client for line in self.nodes(host) if line.node_id == self.node_id), "")
+
 
 class ConnectionRegistry(Protocol):
     """The part of :class:`txvbcast.api.native.registry.ClientConnections` that a session uses."""

@@ -42,6 +42,7 @@ class ExternalManager:
     :param keep_bytes: the backlog size above which a client is asked to upload a snapshot.
     :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
     :ivar state: the companion resource manager through which clients upload their snapshots.
+    :ivar votes: the clients' registrations and votes.
     """
 
     row_type = ExternalTx
@@ -51,7 +52,7 @@ class ExternalManager:
         self.applied_seq = 0
         self._backlog = ExternalBacklog()
         self.state = ExternalSnapshot(name, keep_bytes, self._backlog)
-        self._votes = ExternalVotes(name, waits, self._notify)
+        self.votes = ExternalVotes(name, waits, self._notify)
         self._listeners: list[Callable[[], None]] = []
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
@@ -59,13 +60,13 @@ class ExternalManager:
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
-    def register(self, registration_id: str, holder: object) -> Registration:
+    def register(self, registration_id: str, holder: object, is_guest: bool = False) -> Registration:
         """Register a client that serves this manager; see :meth:`ExternalVotes.register`."""
-        return self._votes.register(registration_id, holder)
+        return self.votes.register(registration_id, holder, is_guest)
 
     def leave(self, registration: Registration, holder: object) -> None:
         """Record that a client has disconnected; see :meth:`ExternalVotes.leave`."""
-        self._votes.leave(registration, holder)
+        self.votes.leave(registration, holder)
 
     def work(self, registration: Registration, query: AskWork, applied: int) -> Work | None:
         """Return the next vote requests, decisions or snapshot chunks for a client, or None if there are none yet.
@@ -75,19 +76,20 @@ class ExternalManager:
         if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
             return work_for(registration, query, applied, self._backlog, self.state)
         if starts_download(query, self.state):
-            self._votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared
+            self.votes.renew(registration)  # the client would miss the outcomes of transactions that it has prepared
         return snapshot_for(registration, query, self.state)
 
     def cast(self, registration_id: str, votes: Iterable[ProgramVote]) -> None:
         """Record a client's votes. ``life`` is the client's registration ID."""
         for vote in votes:
-            self._votes.cast(registration_id, (vote.flight, vote.index), vote.refusal)
+            self.votes.cast(registration_id, (vote.flight, vote.index), vote.refusal)
 
     def to_json(self) -> dict[str, object]:
         """Return this manager's JSON object for ``status``."""
         return {
             "name": self.name,
-            "connected": len(self._votes.connected),
+            "connected": len(self.votes.connected),
+            "guests": sum(registration.is_guest for registration in self.votes.connected),
             "kept_bytes": self.state.kept_bytes,
             "state_seq": self.state.seq,
         }
@@ -110,19 +112,19 @@ class ExternalManager:
 
     def prepare(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
         """Ask the clients that are connected to this node to vote."""
-        return self._votes.ask(tx)
+        return self.votes.ask(tx)
 
     def commit(self, tx: Tx) -> bytes:
         """Add ``tx`` to the backlog. The result is empty, because the commit does not wait for the clients."""
         self._backlog.add(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
         self._backlog.drop(self.state.seq)
-        self._votes.on_committed(tx)
+        self.votes.on_committed(tx)
         self._notify()
         return b""
 
     def abort(self, tx: Tx) -> None:
         """Instruct the clients to release a transaction that they have prepared."""
-        self._votes.abort(tx)
+        self.votes.abort(tx)
 
     def snapshot(self) -> bytes:
         """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""

@@ -2,6 +2,9 @@
 
 Clients may disconnect and reconnect. Each instruction is therefore numbered and kept until the client acknowledges it.
 A reconnecting client resumes its **registration**, under which it may have prepared transactions.
+
+A client votes only at its home node. Elsewhere it is a **guest**, which follows the log but is never asked to vote,
+because it may be paused together with its home.
 """
 
 from __future__ import annotations
@@ -64,12 +67,14 @@ class Registration:
 
     :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
     :ivar holder: the connection to the client, or None while it is disconnected.
+    :ivar is_guest: whether the client's home is another node.
     :ivar newest: the number of the latest instruction.
     :ivar round: the value of ``ExternalSnapshot.round`` when the client was last asked for a snapshot.
     """
 
     life: str = attrs.field(factory=_new_id)
     holder: object = None
+    is_guest: bool = False
     newest: int = 0
     round: object = None
     _instructions: deque[Instruction] = attrs.field(factory=deque)
@@ -110,6 +115,7 @@ class ExternalVotes:
     def __init__(self, name: str, waits: bool, notify: Callable[[], None]) -> None:
         self._name = name
         self._waits = waits
+        self._expects_clients = False
         self._notify = notify
         self._open: dict[_Key, PendingVote] = {}
         self._registrations: dict[str, Registration] = {}
@@ -121,7 +127,7 @@ class ExternalVotes:
         """The registrations of the clients that are currently connected."""
         return [registration for registration in self._registrations.values() if registration.holder is not None]
 
-    def register(self, life: str, holder: object) -> Registration:
+    def register(self, life: str, holder: object, is_guest: bool = False) -> Registration:
         """Register a client, or resume its earlier registration.
 
         :param holder: the client's connection.
@@ -129,11 +135,12 @@ class ExternalVotes:
         """
         registration = self._registrations.pop(life, None) or Registration()
         self._registrations[registration.life] = registration
+        if is_guest != registration.is_guest:
+            self.leave(registration, registration.holder)
+            registration.is_guest = is_guest
         if registration.holder is not holder:
             registration.holder, registration.round = holder, None
-            for vote in self._open.values():
-                if not vote.is_answered:
-                    self._request_vote(vote, registration)
+            self._request_open_votes(registration)
         return registration
 
     def renew(self, registration: Registration) -> None:
@@ -143,8 +150,7 @@ class ExternalVotes:
         self._registrations[registration.life] = registration
         for vote in self._open.values():
             vote.asked.discard(registration)
-            if not vote.is_answered:
-                self._request_vote(vote, registration)
+        self._request_open_votes(registration)
 
     def leave(self, registration: Registration, holder: object) -> None:
         """Record that the connection ``holder`` has closed, unless the client has already reconnected."""
@@ -152,7 +158,7 @@ class ExternalVotes:
             return
         registration.holder = None
         for vote in [vote for vote in self._open.values() if registration in vote.due]:
-            if self._waits:
+            if self._waits or self._expects_clients:
                 vote.due.discard(registration)
                 self._check_complete(vote)
             else:
@@ -161,20 +167,31 @@ class ExternalVotes:
         for forgotten in disconnected[:-DISCONNECTED_MAX]:
             del self._registrations[forgotten.life]
 
+    def expect_clients(self) -> None:
+        """Let votes wait for clients that are not connected, until :meth:`stop_expecting_clients` is called."""
+        self._expects_clients = True
+
+    def stop_expecting_clients(self) -> None:
+        """Refuse the transactions that still have no client to vote on them, unless votes always wait."""
+        self._expects_clients = False
+        for vote in tuple(self._open.values()):
+            if not (self._waits or vote.due or vote.is_answered or vote.is_over):
+                self._refuse(vote, self._no_client())
+
     # --- votes ---
 
     def ask(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
-        """Ask all connected clients to vote on ``tx``. A single refusal rejects it."""
-        connected = self.connected
-        if not connected and not self._waits:
-            return Refused(f"no client that serves {self._name!r} is connected to this node")
+        """Ask all connected clients except guests to vote on ``tx``. A single refusal rejects it."""
+        voters = [registration for registration in self.connected if not registration.is_guest]
+        if not (voters or self._waits or self._expects_clients):
+            return Refused(self._no_client())
         if len(self._open) >= VOTES_MAX:
             return Refused(
                 f"{VOTES_MAX} transactions are waiting for the clients that serve {self._name!r} at this node"
             )
         vote = PendingVote(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id))
         self._open[tx.flight, tx.index] = vote
-        for registration in connected:
+        for registration in voters:
             self._request_vote(vote, registration)
         self._notify()
         return vote.answer
@@ -203,6 +220,19 @@ class ExternalVotes:
         self._abort(self._open[tx.flight, tx.index])
 
     # --- internals ---
+
+    def _no_client(self) -> str:
+        if self.connected:
+            return (
+                f"the clients that serve {self._name!r} through this node have another node as their home; "
+                "start one that lists this node first in connect()"
+            )
+        return f"no client that serves {self._name!r} is connected to this node"
+
+    def _request_open_votes(self, registration: Registration) -> None:
+        for vote in self._open.values():
+            if not vote.is_answered and not registration.is_guest:
+                self._request_vote(vote, registration)
 
     def _request_vote(self, vote: PendingVote, registration: Registration) -> None:
         vote.asked.add(registration)

@@ -1,0 +1,229 @@
+"""Tests of the clients' conveniences, and of required modes, against one in-process node."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import treq
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, gatherResults, inlineCallbacks, succeed
+from twisted.internet.threads import deferToThread
+from twisted.trial import unittest
+
+from tests.client.test_client import ClientCase
+from tests.cluster.running import set_long_heartbeat_timeout
+from tests.test_service import Register
+from tests.tiers import extended
+from txvbcast import Aborted, ConfigError, Mode, Service
+from txvbcast.cli.init_files import write_cluster
+from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.client import BadRequest, ConditionFailed, blocking, environment, steps
+from txvbcast.client.endpoints import as_endpoint
+from txvbcast.config.file import load
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.wire.kv import KvResult
+from txvbcast.wire.messages import LEVEL
+
+
+def set_environment(case: unittest.TestCase, **variables: str) -> None:
+    """Make ``variables`` the only ``VBCAST_`` variables until the test ends."""
+    others = {name: value for name, value in os.environ.items() if not name.startswith("VBCAST_")}
+    patch = mock.patch.dict(os.environ, others | variables, clear=True)
+    patch.start()
+    case.addCleanup(patch.stop)
+
+
+class SingleNodeCase(ClientCase):
+    """Base class for tests with a cluster of one node.
+
+    :ivar settings: lines to add to the node's configuration.
+    """
+
+    insecure = True
+    settings = ""
+
+    def setUp(self) -> None:
+        self.directory = Path(self.mktemp()).absolute()
+        base_port, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        (path,) = write_cluster(self.directory, 1, ["127.0.0.1"], base_port, "single", insecure=self.insecure)
+        set_long_heartbeat_timeout([path])
+        path.write_text(path.read_text() + self.settings)
+        self.configs, self.registers = [load(path)], [Register()]
+        self.listen = self.configs[0].listen
+        self.services: list[Service] = []
+        set_environment(self)
+
+    def settled(self) -> bool:
+        return super().settled() and not self.services[0].driver.behind(LEVEL)
+
+    async def each_client(self) -> list[tuple[Any, Any]]:
+        """Start the node. Return each kind of client, with a function that calls its methods."""
+        await self.start()
+        twisted = await self.client(), lambda method, *args, **kwargs: method(*args, **kwargs)
+        return [twisted, (await self.blocking_client(), deferToThread), await self.asyncio_client()]
+
+
+@extended
+class WriteTests(SingleNodeCase):
+    async def test_put_attaches_a_lease_and_reports_versions_like_a_plain_put(self) -> None:
+        for client, call in await self.each_client():
+            lease = await call(client.lease, 60)
+            first = await call(client.put, "k", "1", lease=lease)
+            second = await call(client.put, "k", "2", first.version, "2pc", lease=lease.id)
+            version = (await call(client.get, "k")).version
+            self.assertEqual((first.found_version, second), (0, KvResult(True, version, first.version)))
+            self.assertEqual(await call(client.put, "k", "3", 0, lease=lease), await call(client.put, "k", "3", 0))
+            await call(lease.revoke)
+            self.assertIsNone(await call(client.get, "k"))
+            with self.assertRaisesRegex(Aborted, "lease not found"):
+                await call(client.put, "k", "4", lease=lease)
+            with self.assertRaisesRegex(TypeError, "lease must be"):
+                await call(client.put, "k", "4", lease="7")
+
+    async def test_failed_condition_raises_with_check_and_otherwise_warns_if_it_is_tested_for_truth(self) -> None:
+        for client, call in await self.each_client():
+            lease = await call(client.lease, 60)
+            self.assertTrue((await call(client.put, "k", "", check=True)).ok)
+            for method, arguments, options in (
+                (client.put, ("k", "", 0), {}),
+                (client.put, ("k", "", 0), {"lease": lease}),
+                (client.delete, ("k", 1), {}),
+                (client.txn, ([steps.when("k", version=0)], [steps.delete("k")], [steps.get("k")]), {}),
+            ):
+                result = await call(method, *arguments, **options)
+                with self.assertRaises(ConditionFailed) as caught:
+                    await call(method, *arguments, **options, check=True)
+                self.assertIs(type(caught.exception.result), type(result))
+                with warnings.catch_warnings(record=True) as emitted:
+                    warnings.simplefilter("always")
+                    self.assertIs(bool(result), True)
+                    self.assertIs(bool(KvResult(True, 1, 0)), True)
+                self.assertEqual([(each.category, each.filename) for each in emitted], [(RuntimeWarning, __file__)])
+            with self.assertRaisesRegex(ValueError, "otherwise may only read"):
+                await call(client.txn, otherwise=[steps.delete("k")], check=True)
+
+
+class DeferredTests(SingleNodeCase):
+    async def test_calls_are_deferreds_and_can_still_be_used_as_coroutines(self) -> None:
+        await self.start()
+        client = await self.client()
+        lease = await client.lease()
+        calls = [client.put("k", "v"), client.delete("j"), client.get("j"), client.items("j"), client.outcome("r")]
+        await gatherResults([*calls, client.status(), client.txn(), client.lease(), lease.keep_alive(), lease.keep()])
+
+        @inlineCallbacks
+        def yielded(call: Any) -> Generator[Any, Any, Any]:
+            return (yield call)
+
+        async def awaited(call: Any) -> Any:
+            return await call
+
+        def chained(call: Any) -> Deferred[Any]:
+            return succeed(None).addCallback(lambda _: call)
+
+        for start in (ensureDeferred, Deferred.fromCoroutine, yielded, chained, lambda c: ensureDeferred(awaited(c))):
+            self.assertEqual((await start(client.get("k"))).value, b"v")
+            self.failureResultOf(start(client.get(5)), TypeError)
+            with self.assertRaises(BadRequest):
+                await start(client.get("k", rm="none"))
+            cancelled = start(client.get("k"))
+            cancelled.cancel()
+            self.failureResultOf(cancelled, CancelledError)
+        client.get("k").close()
+
+
+class AddressTests(unittest.TestCase):
+    def test_plain_address_becomes_an_endpoint_and_an_endpoint_is_unchanged(self) -> None:
+        for given, expected in (("h:1", "tcp:h:1"), ("[::1]:1", r"tcp:\:\:1:1")):
+            self.assertEqual(as_endpoint(given), expected)
+        for given in ("tcp:h:1", "unix:/run/s", "unix:1", "tcp:host=h:port=1"):
+            self.assertEqual(as_endpoint(given), given)
+
+    def test_node_variable_accepts_the_forms_of_the_command(self) -> None:
+        set_environment(self, VBCAST_NODE="a:1,http://b:2/ https://c [::1]")
+        self.assertEqual(environment.http_endpoints(), ["tcp:a:1", "tcp:b:2", "tcp:c:8412", r"tcp:\:\:1:8412"])
+        os.environ["VBCAST_NODE"] = "a:b"
+        self.assertRaisesRegex(ValueError, r"^\$VBCAST_NODE: the port", blocking.connect)
+
+    def test_credentials_are_read_unless_an_address_names_its_transport(self) -> None:
+        set_environment(self, VBCAST_NODE="http://a:1", VBCAST_CERT=self.mktemp())
+        self.assertIsNone(environment.credentials(["tcp:a:1"], None))
+        self.assertIsNone(environment.credentials([], None))
+        self.assertRaisesRegex(ConfigError, r"\$VBCAST_CERT", environment.credentials, ["a:1"], None)
+
+    def test_https_address_is_never_dialled_in_plaintext(self) -> None:
+        set_environment(self, VBCAST_NODE="https://a:1")
+        self.assertRaisesRegex(ConfigError, "TLS requires ca", environment.credentials, [], None)
+
+
+@extended
+class EnvironmentTests(SingleNodeCase):
+    insecure = False
+
+    async def test_every_client_connects_with_the_variables_of_the_command(self) -> None:
+        await self.start()
+        os.environ.update(VBCAST_NODE=str(self.listen.http), VBCAST_CERT=str(self.directory / "certs" / "admin.pem"))
+        self.patch(self, "endpoint", lambda node_id: str(self.listen.client))
+        self.assertEqual((await self.client()).node_id, 1)
+        self.patch(ClientCase, "endpoints", lambda case, node_ids: ())
+        for client in (await self.client(), await self.blocking_client(), (await self.asyncio_client())[0]):
+            self.assertEqual(client.node_id, 1)
+
+
+class RequiredModeTests(SingleNodeCase):
+    settings = """
+resource_managers:
+  - {name: kv, plugin: kv, required_mode: 3pc}
+  - {name: served, plugin: program, required_mode: 2pc, options: {away: wait}}
+"""
+
+    async def http(self, method: str, path: str, **options: Any) -> Any:
+        response = await treq.request(method, f"http://{path}", persistent=False, **options)
+        return await response.json()
+
+    async def test_attribute_keeps_every_route_from_skipping_the_vote(self) -> None:
+        self.registers[0].required_mode = "2pc"
+        await self.start()
+        client, path = await self.client(), f"{self.listen.http}/v1/tx"
+        for submit in (client.submit, self.services[0].submit):
+            with self.assertRaisesRegex(Aborted, "it says no"):
+                await submit("register", b"no")
+        self.assertIn("it says no", (await self.http("POST", path, json={"rm": "register", "payload": "no"}))["detail"])
+        for asked, used in (("broadcast", "2pc"), ("3pc", "3pc")):
+            body = {"rm": "register", "payload": "yes", "mode": asked}
+            self.assertEqual((await self.http("POST", path, json=body))["mode"], used)
+
+    @extended
+    async def test_configured_mode_applies_to_the_key_value_store_on_every_port(self) -> None:
+        modes: list[Mode] = []
+        vote = KeyValueManager.prepare_many
+        self.patch(KeyValueManager, "prepare_many", lambda kv, run: modes.append(run.mode) or vote(kv, run))
+        await self.start()
+        await (await self.client()).put("k", "v")
+        self.assertEqual((await self.http("PUT", f"{self.listen.http}/v1/kv/k?mode=2pc", data=b"v"))["mode"], "3pc")
+        self.assertIn("header", await self.http("POST", f"{self.listen.etcd}/v3/kv/put", json={"key": "aw=="}))
+        self.assertEqual(modes, [Mode.THREE_PHASE] * 3)
+
+    @extended
+    async def test_external_manager_votes_and_may_not_require_more_than_the_node(self) -> None:
+        await self.start()
+        client, manager = await self.client(), Register()
+        manager.name, manager.required_mode = "served", Mode.THREE_PHASE
+        with self.assertRaisesRegex(BadRequest, "add 'required_mode: 3pc' to resource manager 'served'"):
+            await client.serve(manager)
+        manager.required_mode = "2pc"
+        serving = client.serve(manager)
+        with self.assertRaisesRegex(Aborted, "it says no"):
+            await client.submit("served", b"no")
+        await client.close()
+        await serving
+
+    def test_unknown_mode_is_rejected_before_the_node_starts(self) -> None:
+        self.registers[0].required_mode = "voted"
+        with self.assertRaisesRegex(ValueError, "required_mode of resource manager register: 'voted' is not a mode"):
+            Service(self.configs[0], self.registers).startService()

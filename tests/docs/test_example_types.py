@@ -1,0 +1,51 @@
+"""The Python examples pass ``mypy --strict`` as a reader would run it, without this project's settings and plugins."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.docs.pages import EXAMPLES, PAGES, blocks
+from tests.tiers import extended
+
+#: The names under which other examples import a page's first example.
+MODULES = {"embedding_1": "seats", "resource_managers_1": "accounts_plugin"}
+
+
+def examples() -> dict[str, str]:
+    """Return the source of each example in the manual, and of the example applications, by module name."""
+    found = {}
+    for page in PAGES:
+        stem = re.sub(r"\W", "_", page.parent.name if page.stem == "README" else page.stem)
+        for number, source in enumerate(blocks(page.read_text(), "python"), 1):
+            found[MODULES.get(f"{stem}_{number}", f"{stem}_{number}")] = source
+    for name in ("client.py", "client_twisted.py", "web_node.tac"):
+        found[f"example_{Path(name).stem}"] = (EXAMPLES / name).read_text()
+    return found
+
+
+@extended
+class TypeTests(unittest.TestCase):
+    timeout = 600
+
+    def test_examples_pass_mypy_strict(self) -> None:
+        folder = Path(self.mktemp())
+        folder.mkdir(parents=True)
+        for name, source in examples().items():
+            (folder / f"{name}.py").write_text(source)
+        # As for an installed package, errors inside txvbcast are not reported.
+        options = "--config-file=", "--strict", "--follow-imports=silent", f"--cache-dir={ROOT}/.mypy_cache/examples"
+        done = subprocess.run(
+            [sys.executable, "-m", "mypy", *options, "."],
+            cwd=folder,
+            env={**os.environ, "MYPYPATH": str(ROOT), "PYTHONPATH": ""},
+            capture_output=True,
+            text=True,
+        )
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
