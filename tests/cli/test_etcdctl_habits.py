@@ -133,6 +133,11 @@ class CommandTests(KeyCase):
         _, out, _ = await self.run_here("completion", "bash", "--json")  # click warns if bash is old or missing
         self.assertIn("_VBCAST_COMPLETE=bash_complete", json.loads(out)["script"])
 
+    async def test_completion_after_the_dashes_of_a_watch_prints_no_error(self) -> None:
+        words = {"COMP_WORDS": "vbcast kv watch k -- ", "COMP_CWORD": "5", "_VBCAST_COMPLETE": "bash_complete"}
+        child = self.start(**words)
+        self.assertEqual((await child.done, child.err), (0, b""))
+
     def test_host_without_a_port_gets_the_default_port(self) -> None:
         found = [api.address for api in apis("node1.example,192.0.2.1 [2001:db8::1],192.0.2.1:9,http://192.0.2.1:9")]
         expected = ["node1.example:8412", "192.0.2.1:8412", "[2001:db8::1]:8412", "192.0.2.1:9", "http://192.0.2.1:9"]

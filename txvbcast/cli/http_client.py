@@ -438,7 +438,7 @@ def _other_port(status: int, content: bytes) -> str:
 
     if CLIENTS.port.encode() in content:
         return CLIENTS.port
-    is_etcd = (status, content) == (404, b"Not Found\n") or status == 412 and b"etcdctl" in content
+    is_etcd = (status, content) == (404, b"Not Found\n") or b"etcdctl --endpoints" in content
     return "the etcd port (listen.etcd)" if is_etcd else ""
 
 

@@ -38,7 +38,7 @@ class UntrustedListener(OSError):
         except KeyError:
             name = str(uid)
         super().__init__(
-            f"it belongs to another local user ({name}); if that user runs the node, set {ACCOUNT_VARIABLE}={name}"
+            f"another local user ({name}) listens there; if that user runs the node, set {ACCOUNT_VARIABLE}={name}"
         )
 
 

@@ -5,6 +5,8 @@ Subcommands are imported on demand, so that none adds to the startup time of the
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -117,6 +119,7 @@ def root() -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run ``vbcast`` with ``arguments`` (default: those of the process) and return its exit code."""
+    atexit.register(gc.freeze)  # the interpreter's final collections would take a tenth of a short command's time
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="backslashreplace")  # do not fail on characters that the terminal cannot encode

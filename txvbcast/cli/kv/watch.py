@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
 
@@ -19,7 +18,6 @@ from txvbcast.cli.session import CommandSession, Number, node_command, printable
 SEQ = Number("a log position (seq) as printed by a watch, or 0", least=0)
 
 
-@dataclass
 class KeyEvents:
     """An iterable over the events for keys that start with ``prefix``, streamed from one node.
 
@@ -29,12 +27,15 @@ class KeyEvents:
     :ivar is_exact: whether to watch only the key that equals ``prefix``.
     """
 
-    api: Api
-    prefix: str
-    first: int | None = None
-    has_begun: bool = False
-    silence_s: float = STREAM_SILENCE_S
-    is_exact: bool = False
+    def __init__(
+        self, api: Api, prefix: str, first: int | None, silence_s: float = STREAM_SILENCE_S, is_exact: bool = False
+    ) -> None:
+        self.api = api
+        self.prefix = prefix
+        self.first = first
+        self.has_begun = False
+        self.silence_s = silence_s
+        self.is_exact = is_exact
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Yield events until the node ends the stream. The changes of one log entry are yielded as one event, even if
@@ -62,7 +63,7 @@ class _WatchCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         at = args.index("--") if "--" in args else len(args)
-        if at == len(args) - 1:
+        if at == len(args) - 1 and not ctx.resilient_parsing:
             ctx.fail("the command is missing after --")
         words = [
             "--prefix=" if word == "--prefix" and following.startswith("--") else word
