@@ -13,6 +13,7 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import LoopingCall
 
+from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.api.interfaces import ApiHost, Event
 from txvbcast.security.visibility import without_keys
@@ -60,6 +61,7 @@ class LiveFeed:
         self._wall_s = wall_s
         self._work = WorkSamples(node.node_metrics)
         self._standings = StandingTimeline()
+        self._events = RecentEvents()
         self._listeners: dict[Listener, None] = {}
         self._samples = 0
         self._takes_part = False
@@ -72,6 +74,8 @@ class LiveFeed:
 
     def start(self) -> None:
         """Start recording throughput, latency and each member's standing."""
+        for event in self._node.events.since(0):
+            self._events.add(event)
         self._unsubscribe = self._node.events.subscribe(self._on_event)
         self._observe()
         self._sampling.start(SAMPLE_S)
@@ -108,6 +112,7 @@ class LiveFeed:
             self._publish()
 
     def _on_event(self, event: Event) -> None:
+        self._events.add(event)
         if self._soon is None:
             wait_s = max(SOON_S, self._published_s + PAUSE_S - self._clock.seconds())
             self._soon = self._clock.callLater(wait_s, self._publish)
@@ -133,7 +138,7 @@ class LiveFeed:
         self._knows_others = self._knows_others or status["master"] is not None
         if self._knows_others:  # standings are unknown until a master has been seen
             self._standings.observe(status, now_ms, self._wall_s())
-        return now_ms, {"now_ms": now_ms, **_view(status), **self._absences()}
+        return now_ms, {"now_ms": now_ms, **_view(status), **self._absences(), "events": list(self._events.latest)}
 
     def _absences(self) -> dict[str, Any]:
         """Return the absences that the dashboard lists: completed ones, newest first, and ongoing ones.
@@ -172,6 +177,9 @@ def _member(member: dict[str, Any], state: str) -> dict[str, Any]:
         "name": member["name"],
         "state": state,
         "role": member["role"],
+        "peer": member["peer"],
+        "version": member.get("version"),
+        "lag": member.get("lag"),
         "kind": member["kind"],
         "expected_ms": member["expected_ms"],
         "remaining_ms": member["remaining_ms"],

@@ -1,20 +1,8 @@
 // Operator actions: announce an absence, end an absence, move the master.
 
+import { request } from './api.js';
 import { find, make, setText } from './elements.js';
 import { kind, duration } from './format.js';
-
-/** Send an API request to the node that served this dashboard. */
-async function request(method, path, body) {
-  let response;
-  try {
-    response = await fetch(location.origin + path, { method, body: body && JSON.stringify(body) });
-  } catch {
-    throw new Error('The node that served this dashboard is not responding. Open the dashboard on another node.');
-  }
-  const result = await response.json();
-  if (!response.ok) throw new Error(result.detail);
-  return result;
-}
 
 export class Actions {
   mayOperate = false;

@@ -1,5 +1,8 @@
 // Receives a node's update stream, and fails over to another node when it goes silent.
 
+import { credentials, readEvents } from './api.js';
+import { isRejection } from './session.js';
+
 const VERSION = 1; // of the stream format
 const SILENT_MS = 2200; // a node sends an update every second
 const POLL_MS = 200;
@@ -63,7 +66,7 @@ export class Feed {
   }
 
   #disconnect() {
-    this.source?.close();
+    this.source?.abort();
     this.source = null;
   }
 
@@ -73,12 +76,15 @@ export class Feed {
     this.connectedAt = performance.now();
     const host = node.address ? `${location.protocol}//${node.address}` : location.origin;
     const query = node.pass && `?pass=${encodeURIComponent(node.pass)}`;
-    const source = new EventSource(`${host}/page/live${query}`);
+    const source = new AbortController();
     this.source = source;
-    source.onerror = () => this.source === source && this.#next();
-    source.addEventListener('here', (event) => this.#onGreeting(JSON.parse(event.data)));
-    source.addEventListener('whole', (event) => this.#onUpdate('whole', JSON.parse(event.data)));
-    source.addEventListener('more', (event) => this.#onUpdate('more', JSON.parse(event.data)));
+    const options = { ...(node === HOME ? credentials() : { credentials: 'omit' }), signal: source.signal };
+    const onEvent = (kind, data) => (kind === 'here' ? this.#onGreeting(data) : this.#onUpdate(kind, data));
+    readEvents(`${host}/page/live${query}`, options, onEvent)
+      .catch((error) => {
+        if (node === HOME && isRejection(error)) location.reload(); // shows the login form
+      })
+      .finally(() => this.source === source && this.#next());
   }
 
   #checkTimeout() {

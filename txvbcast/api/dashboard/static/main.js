@@ -3,6 +3,8 @@
 import { Actions } from './actions.js';
 import { find, make, setText, show } from './elements.js';
 import { Feed } from './feed.js';
+import { KeyBrowser } from './keys.js';
+import { logIn } from './session.js';
 import { count as countDown, announcements, renderSummary } from './summary.js';
 import { Model } from './model.js';
 import { renderTables } from './tables.js';
@@ -11,6 +13,8 @@ import { count, duration, state } from './format.js';
 
 const MANY = 12; // with more members than this, the lanes are compact
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
+
+await logIn();
 
 const model = new Model();
 const feed = new Feed(
@@ -98,4 +102,5 @@ function run() {
 find('back').addEventListener('click', () => feed.goHome());
 setInterval(source, 200);
 feed.start();
+new KeyBrowser();
 run();

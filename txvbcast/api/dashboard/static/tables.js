@@ -1,11 +1,13 @@
-// The detail tables: past absences, catch-up backlog, leases, adapters, disk and versions.
+// The detail tables: members, events, past absences, catch-up backlog, leases, adapters, disk and versions.
 
 import { find, make, setText, show } from './elements.js';
-import { clock, count, kind, duration, size } from './format.js';
+import { clock, count, kind, duration, size, state } from './format.js';
 
 export function renderTables(model) {
   const { view } = model;
   for (const element of document.querySelectorAll('.here')) setText(element, view.name);
+  members(view);
+  events(view.events ?? []);
   absences(model);
   backlog(model);
   leases(model);
@@ -31,6 +33,27 @@ function rows(id, found, make, empty) {
 
 const row = (...cells) => make('tr', '', ...cells.map((cell) => (cell instanceof Element && cell.tagName === 'TD' ? cell : make('td', '', cell))));
 const number = (text) => make('td', 'number', text);
+
+function members(view) {
+  const found = view.members.map(({ node_id, name, state, role, peer, version, lag }) => (
+    { node_id, name, state, role: node_id === view.master ? 'master' : role, peer, version, lag }
+  ));
+  rows('member-table', found, (each) =>
+    row(
+      each.name,
+      number(each.node_id),
+      make('td', ['failed', 'unlinked'].includes(each.state) ? 'bad' : '', state(each.state)),
+      each.role,
+      each.peer ?? '–',
+      each.version ?? '–',
+      number(Number.isInteger(each.lag) ? count(each.lag) : '–'),
+    ),
+  );
+}
+
+function events(found) {
+  rows('events', found, (each) => row(clock(new Date(each.time_s * 1000)), each.summary, each.reason));
+}
 
 function absences(model) {
   const found = model.view.absences.map((each) => ({ ...each, name: model.name(each.member) }));

@@ -1,0 +1,33 @@
+"""The latest events of a node, worded for the dashboard."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from txvbcast.api.interfaces import Event
+from txvbcast.core.effects import Notify
+from txvbcast.node.event_lines import describe
+
+EVENTS_MAX: Final = 20
+REASON_CHARS_MAX: Final = 300
+
+#: The steps of an election, which repeat for as long as there is no quorum and would displace all other events.
+_OMITTED: Final = "mastership"
+
+
+class RecentEvents:
+    """The last ``EVENTS_MAX`` events.
+
+    :ivar latest: the events, newest first.
+    """
+
+    def __init__(self) -> None:
+        self.latest: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
+
+    def add(self, event: Event) -> None:
+        """Record an event, with the summary that it also has in the log."""
+        if event["kind"] != _OMITTED:
+            summary, _ = describe(Notify(event["kind"], event["node_id"], "", dict(event)))
+            reason = event["reason"][:REASON_CHARS_MAX]
+            self.latest.appendleft({"time_s": event["time_s"], "summary": summary, "reason": reason})

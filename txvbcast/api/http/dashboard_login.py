@@ -1,0 +1,41 @@
+"""The HTTP handlers for the dashboard's login form.
+
+The browser keeps the session token in its storage for this origin, and sends it as a bearer token. A cookie would also
+be sent to every other port of the node's host.
+"""
+
+from __future__ import annotations
+
+from twisted.web.server import Request
+
+from txvbcast.api.http.parsing import read_query
+from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.site import auth_of, presents_password, respond
+from txvbcast.node.user_admin import UserAdmin
+from txvbcast.security.access import Access
+
+
+def describe_session(request: Request, access: Access) -> bytes:
+    """Tell the dashboard who its user is, and whether it has to show the login form.
+
+    An anonymous caller also gets status 200, because 401 would open the browser's own password dialog.
+
+    :raises Forbidden: if the caller is a user without any permission.
+    """
+    read_query(request.uri)
+    auth = auth_of(request)
+    if auth.user:
+        access.check_known(auth)
+    return respond(request, {"user": auth.user, "needs_login": not auth.user and not auth.has_all_permissions})
+
+
+def log_in(request: Request, users: UserAdmin | None) -> bytes:
+    """Exchange the password in the ``Authorization`` header for a session token.
+
+    :raises Problem: if the caller was authenticated in another way.
+    """
+    read_query(request.uri)
+    name = auth_of(request).user
+    if users is None or not name or not presents_password(request, name):
+        raise Problem("bad-request", "logging in needs TLS, and Basic authorization with a user name and password")
+    return respond(request, {"token": users.users.begin_session(name)})
