@@ -29,5 +29,6 @@ class RecentEvents:
         """Record an event, with the summary that it also has in the log."""
         if event["kind"] != _OMITTED:
             summary, _ = describe(Notify(event["kind"], event["node_id"], "", dict(event)))
-            reason = event["reason"][:REASON_CHARS_MAX]
+            # All viewers get the same events, and the reason of this kind names keys.
+            reason = "" if event["kind"] == "lease_held" else event["reason"][:REASON_CHARS_MAX]
             self.latest.appendleft({"time_s": event["time_s"], "summary": summary, "reason": reason})

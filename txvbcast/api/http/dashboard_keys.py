@@ -14,6 +14,7 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, respond
 from txvbcast.kv.reader import KvReader, Row
 from txvbcast.security.access import Access, Action
+from txvbcast.security.requirements import READ_KEYS, Requirement
 from txvbcast.wire.key_names import key_of, range_of, range_of_prefix
 from txvbcast.wire.key_range import KeyRange, with_prefix
 
@@ -22,6 +23,8 @@ PAGE_KEYS: Final = 50
 #: Keys and values are cut off after this many bytes. A key has to fit into a URL.
 KEY_BYTES_MAX: Final = 2048
 VALUE_BYTES_MAX: Final = 64 << 10
+
+READ_SOME: Final = Requirement("`read` on at least one key; only readable keys are listed", READ_KEYS.check)
 
 
 class KeyBrowser:

@@ -6,26 +6,33 @@ be sent to every other port of the node's host.
 
 from __future__ import annotations
 
+from typing import Final
+
 from twisted.web.server import Request
 
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of, presents_password, respond
 from txvbcast.node.user_admin import UserAdmin
-from txvbcast.security.access import Access
+from txvbcast.security.access import Access, AuthContext
+from txvbcast.security.requirements import Requirement
 
 
-def describe_session(request: Request, access: Access) -> bytes:
+def _check_user(access: Access, auth: AuthContext) -> None:
+    if auth.user:
+        access.check_known(auth)
+
+
+SESSION: Final = Requirement("nothing for an anonymous caller, and any permission for a user", _check_user)
+
+
+def describe_session(request: Request) -> bytes:
     """Tell the dashboard who its user is, and whether it has to show the login form.
 
     An anonymous caller also gets status 200, because 401 would open the browser's own password dialog.
-
-    :raises Forbidden: if the caller is a user without any permission.
     """
     read_query(request.uri)
     auth = auth_of(request)
-    if auth.user:
-        access.check_known(auth)
     return respond(request, {"user": auth.user, "needs_login": not auth.user and not auth.has_all_permissions})
 
 

@@ -21,6 +21,7 @@ from typing import Any
 from tests.api.etcd.over_json import JsonConnection
 from tests.net.samples import free_port
 from tests.tools import tool
+from txvbcast.security.cert_dir import ADMIN, CertDirectory
 
 TIMEOUT_S = 120
 LEASES = {7: 3000, (1 << 63) - 1: 4000, 9: 5000}
@@ -28,10 +29,15 @@ PASSWORD = "s3crét"
 
 
 class Server:
-    """A client for the etcd API at ``address``."""
+    """A client for the etcd API at ``address``.
 
-    def __init__(self, address: str) -> None:
+    :param certs: the certificates of a server with TLS, which then supports only :meth:`etcdctl` and :meth:`wait`.
+    """
+
+    def __init__(self, address: str, certs: CertDirectory | None = None) -> None:
         self.address = address
+        admin = certs and certs.files(ADMIN)
+        self._options = [f"--cacert={admin.ca}", f"--cert={admin.certificate}", f"--key={admin.key}"] if admin else []
 
     def call(self, path: str, **fields: Any) -> Any:
         """Make a call through the JSON gateway, and raise ConnectionError if it fails."""
@@ -47,15 +53,15 @@ class Server:
         """Wait until the server serves linearizable reads."""
         until_s = time.monotonic() + TIMEOUT_S
         while time.monotonic() < until_s:
-            with contextlib.suppress(ConnectionError):
-                self.call("kv/range", key=b"k")
+            with contextlib.suppress(ConnectionError, AssertionError):
+                self.etcdctl("get", "k") if self._options else self.revision()
                 return
             time.sleep(0.05)
         raise TimeoutError(f"{self.address} does not serve reads")
 
     def etcdctl(self, *words: object) -> str:
         """Run etcdctl against the server, and return its output."""
-        return run("etcdctl", "--endpoints", self.address, "--command-timeout=60s", *words)
+        return run("etcdctl", "--endpoints", self.address, "--command-timeout=60s", *self._options, *words)
 
     def revision(self) -> int:
         """Return the current revision."""
@@ -111,13 +117,15 @@ def run(program: str, *words: object) -> str:
 
 
 @contextlib.contextmanager
-def etcd(data_dir: Path, *options: str) -> Iterator[Server]:
+def etcd(data_dir: Path, certs: CertDirectory | None = None) -> Iterator[Server]:
     """Run a single etcd on ``data_dir``, with its log beside that directory."""
-    server = Server(f"127.0.0.1:{free_port()}")
+    server = Server(f"127.0.0.1:{free_port()}", certs)
+    url, own = f"{'https' if certs else 'http'}://{server.address}", certs and certs.files("node1")
+    options = [f"--cert-file={own.certificate}", f"--key-file={own.key}", f"--trusted-ca-file={own.ca}"] if own else []
     command = [
         tool("etcd"), f"--data-dir={data_dir}", "--unsafe-no-fsync", "--bcrypt-cost=4", *options,
         "--heartbeat-interval=10", "--election-timeout=100", "--listen-peer-urls=http://127.0.0.1:0",
-        f"--listen-client-urls=http://{server.address}", f"--advertise-client-urls=http://{server.address}",
+        f"--listen-client-urls={url}", f"--advertise-client-urls={url}",
     ]  # fmt: skip
     with open(f"{data_dir}.log", "ab") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
