@@ -42,7 +42,7 @@ class KeyBrowser:
         query = read_query(request.uri, "prefix", "from")
         wanted = with_prefix(query.get("prefix", "").encode())
         begin = max(wanted.key, _from_hex(query, "from"))
-        reader = await self._keys.store_with_revisions("key browsing").read(is_local=True, is_range=True)
+        reader = await self._keys.store().read(is_local=True, is_range=True)
         rows = _rows(reader, self._access.readable(auth_of(request)), begin, wanted.end)
         page = [(key_of(name), value) for name, value in islice(rows, PAGE_KEYS + 1)]
         items = [
@@ -57,7 +57,7 @@ class KeyBrowser:
         """Return the metadata and the start of the value of the key ``id``."""
         key = _from_hex(read_query(request.uri, "id"), "id")
         self._access.check(auth_of(request), Action.READ, KeyRange(*range_of(key)))
-        row = (await self._keys.store_with_revisions("key browsing").read(is_local=True)).row(key)
+        row = (await self._keys.store().read(is_local=True)).row(key)
         if row is None:
             raise Problem("not-found", "the key no longer exists")
         document: dict[str, Any] = {
