@@ -131,7 +131,10 @@ class TlsClusterTests(DashboardCase):
         place = urlsplit(self.cluster[1].api.url).netloc
         self.open(f"http://{place}/")  # the node redirects to https
         self.assertEqual(self.browser.current_url, f"https://{place}/")
-        self.browser.get(f"https://eve:{PASSWORD}@{place}/")
+        self.wait_for("login", "Log in")
+        self.browser.find_element(By.NAME, "user").send_keys("eve")
+        self.browser.find_element(By.NAME, "password").send_keys(f"{PASSWORD}\n")
+        self.wait_for("user", "eve", "Log out")
         self.wait_for("headline", "node1 is master", "All 3 members are normal")
         self.assertFalse(self.browser.find_element(By.ID, "actions").is_displayed())
         self.cluster[1].stop()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 import attrs
@@ -79,6 +79,9 @@ class Access(Protocol):
         :raises Forbidden: if the caller lacks the permission.
         """
 
+    def readable(self, auth: AuthContext) -> Iterable[KeyRange]:
+        """Return the disjoint key ranges that the caller may read, in order."""
+
     def check_some(self, auth: AuthContext, action: Action) -> None:
         """Require permission for ``action`` on at least one key.
 
@@ -128,6 +131,10 @@ class Open:
 
     def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
         """Permit every action."""
+
+    def readable(self, auth: AuthContext) -> Iterable[KeyRange]:
+        """Permit reading all keys."""
+        return (EVERYTHING,)
 
     def check_some(self, auth: AuthContext, action: Action) -> None:
         """Permit every action."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from txvbcast.security.access import Action
@@ -41,6 +41,9 @@ class KeyRangeSet:
             self._ends.append(end)
         elif last is not None and (end is None or last < end):
             self._ends[-1] = end
+
+    def __iter__(self) -> Iterator[KeyRange]:
+        return map(KeyRange, self._begins, self._ends)
 
     def __bool__(self) -> bool:
         return bool(self._begins)

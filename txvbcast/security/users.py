@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Final
 
@@ -136,6 +136,10 @@ class Users:
         """
         if not self.may(auth, action, key_range):
             raise self._deny(auth, action, key_range)
+
+    def readable(self, auth: AuthContext) -> Iterable[KeyRange]:
+        """Return the disjoint key ranges that the caller may read, in order."""
+        return (EVERYTHING,) if auth.has_all_permissions else self._permissions_of(auth.user).read
 
     def check_some(self, auth: AuthContext, action: Action) -> None:
         """Require permission for ``action`` on at least one key.

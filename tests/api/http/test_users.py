@@ -69,6 +69,10 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/events"): ("/v1/events?follow=0", None),
     ("GET", "/"): ("/", None),
     ("GET", "/page/<name>"): ("/page/main.js", None),
+    ("GET", "/page/session"): ("/page/session", None),
+    ("POST", "/page/session"): ("/page/session", None),
+    ("GET", "/page/keys"): ("/page/keys", None),
+    ("GET", "/page/key"): ("/page/key?id=6b", None),
     ("GET", "/page/live"): ("/page/live?follow=0", None),
     ("GET", "/v1/users"): ("/v1/users", None),
     ("POST", "/v1/users"): ("/v1/users", {"name": "bob"}),
@@ -135,12 +139,11 @@ class RoutePermissionTests(UsersCase):
         self.authenticate_as(NOBODY)
         for (method, _), (path, body) in REQUESTS.items():
             code, document, headers = await self.ask(method, path, body)
-            if path in ("/healthz", "/readyz", "/page/main.js"):
+            if path in ("/healthz", "/readyz", "/", "/page/main.js") or (method, path) == ("GET", "/page/session"):
                 self.assertEqual(code, 200)
             else:
-                description = document["type"] if path != "/" else document.decode()
                 self.assertEqual(code, 401, path)
-                self.assertIn("Log in" if path == "/" else "urn:txvbcast:error:unauthenticated", description)
+                self.assertEqual(document["type"], "urn:txvbcast:error:unauthenticated")
                 self.assertIn("Basic", headers.getRawHeaders("www-authenticate")[0])
 
     async def test_each_role_allows_exactly_its_routes(self) -> None:

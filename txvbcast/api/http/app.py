@@ -20,6 +20,8 @@ from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http import parsing
 from txvbcast.api.http.absences import AbsenceRequests
 from txvbcast.api.http.backup import BackupStream
+from txvbcast.api.http.dashboard_keys import READ_SOME, KeyBrowser
+from txvbcast.api.http.dashboard_login import SESSION, describe_session, log_in
 from txvbcast.api.http.dashboard_routes import DashboardRequests
 from txvbcast.api.http.events import EventStream
 from txvbcast.api.http.kv import WITNESS, KeyRequests
@@ -123,6 +125,8 @@ class HttpApi:
         self._absences = AbsenceRequests(node)
         self._members = MemberRequests(node)
         self._dashboard = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())
+        self._key_browser = KeyBrowser(self._keys, self.access)
+        self._user_admin = users
         self._backups = backups
         self._reload = reload
         self._support = support
@@ -160,9 +164,9 @@ class HttpApi:
 
     # --- dashboard ---
 
-    @route("GET", "/", ANY)
+    @route("GET", "/", NOTHING)
     def get_page(self, request: Request) -> bytes:
-        """Serve the dashboard."""
+        """Serve the dashboard's page, which has no data of its own."""
         return self._dashboard.file(request, "index.html")
 
     @route("GET", "/page/<name>", NOTHING)
@@ -174,6 +178,26 @@ class HttpApi:
     async def get_page_stream(self, request: Request) -> bytes | None:
         """Stream updates to the dashboard.  The format is internal and may change in any version."""
         return await self._dashboard.watch(request)
+
+    @route("GET", "/page/session", SESSION)
+    def get_page_session(self, request: Request) -> bytes:
+        """Tell the dashboard who is logged in."""
+        return describe_session(request)
+
+    @route("POST", "/page/session", ANY)
+    def post_page_session(self, request: Request) -> bytes:
+        """Log in to the dashboard."""
+        return log_in(request, self._user_admin)
+
+    @route("GET", "/page/keys", READ_SOME)
+    async def get_page_keys(self, request: Request) -> bytes:
+        """List one page of keys for the dashboard."""
+        return await self._key_browser.list_keys(request)
+
+    @route("GET", "/page/key", READ_KEYS)
+    async def get_page_key(self, request: Request) -> bytes:
+        """Return one key for the dashboard."""
+        return await self._key_browser.get(request)
 
     # --- status and health ---
 
@@ -524,8 +548,7 @@ class HttpApi:
         """Respond to a caller that lacks a permission or is not authenticated."""
         if auth_of(request).user:
             return problem_body(request, Problem("forbidden", failure.getErrorMessage()))
-        body = problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
-        return self._dashboard.file(request, "login.html") if request.path == b"/" else body
+        return problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
 
     @app.handle_errors(Problem)
     def on_problem(self, request: Any, failure: Failure) -> bytes:
