@@ -27,7 +27,7 @@ from txvbcast.security.users import Users
 
 
 def recorded(name: str) -> bytes:
-    """Return a file that ``python -m tests.api.etcd.dbfile.servers`` has recorded from a real server."""
+    """Return a file that was recorded from a real server; see :mod:`tests.api.etcd.dbfile.servers`."""
     return gzip.decompress((Path(__file__).parent / "data" / f"{name}.gz").read_bytes())
 
 

@@ -67,6 +67,11 @@ class RecordedFileTests(SynchronousTestCase):
         self.assertEqual(found.users.roles, {"app": permissions})
         self.assertIn("authentication was disabled in etcd", found.report["warnings"][0])
 
+    def test_lease_with_a_checkpoint_starts_with_its_full_ttl(self) -> None:
+        """etcd 3.5 had persisted a remaining TTL of 2700 s, which takes it five minutes."""
+        store = restored(recorded("etcd-3.5-checkpoint.db")).store
+        self.assertEqual((store.leases.now, store.checkpoints.now, store.held), ({"7": 3000}, {}, {7: {"leased"}}))
+
     def test_key_list_of_txvbcast_0_1_keeps_its_keys_and_gets_short_leases(self) -> None:
         found = self.restored("txvbcast-0.1")
         self.assertEqual(found.store.leases.now, {"7": 60, str((1 << 63) - 1): 60})
