@@ -14,8 +14,6 @@ RUN --mount=type=bind,from=build,source=/package,target=/package \
     && rm -rf /var/lib/apt/lists/*
 USER txvbcast
 VOLUME /var/lib/txvbcast
-# Node 1's HTTP address. Override $VBCAST_NODE for any other node.
-ENV VBCAST_NODE=127.0.0.1:8412
 HEALTHCHECK --start-period=10m CMD ["vbcast", "status"]
 # The node runs as PID 1: it handles SIGTERM and reaps orphaned processes.
 ENTRYPOINT ["/usr/lib/txvbcast/bin/twistd", "-n", "vbcast", "--config"]

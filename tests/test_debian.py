@@ -206,7 +206,7 @@ class DebianTests(unittest.TestCase):
         as_first = shlex.join(["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", *as_user, *command])
         node = subprocess.Popen(self.machine.command(f"exec {as_first} >/tmp/log 2>&1"))
         healthy = shlex.join([*as_user, *json.loads(stage["HEALTHCHECK"].partition("CMD ")[2])])
-        self.wait(lambda: self.machine.succeeds(f"export {stage['ENV']}; {healthy}"))
+        self.wait(lambda: self.machine.succeeds(healthy))
         self.machine.run("kill $(pgrep --full '^/usr/lib/txvbcast/bin/python3 .*/twistd ')")
         self.assertEqual(node.wait(60), 0)
 

@@ -340,7 +340,7 @@ class FakeNode:
             "members": members,
             "quorum": {"voters": [1, 2, 3], "needed": 2, "ok": self.quorum, "hindrance": self.hindrance},
             "adapters": self.adapters, "hooks": self.hooks, "absences": [],
-            "cluster": "test", "cluster_id": "c0ffee", "removed": [7], "level": 4,
+            "cluster": "test", "cluster_id": "c0ffee", "generation": 0, "removed": [7], "level": 4,
             "heartbeat_interval_ms": 50, "heartbeat_timeout_ms": 400,
         }  # fmt: skip
 
@@ -356,6 +356,7 @@ class FakeNode:
             "expected_ms": 4000 if inactive else 0, "remaining_ms": 2500 if inactive else 0,
             "heartbeat_timeout_ms": 6800 if inactive else 800, "response_timeout_ms": 0 if inactive else 1000,
             "stored": 7, "applied": 7, "queue_entries": 12 if inactive else 0, "queue_bytes": 3456, "vms": ["web"],
+            "client": None, "http": None, "etcd": None, "version": None, "lag": 0,
         }  # fmt: skip
 
 
