@@ -118,6 +118,13 @@ groups:
           summary: "{{ $labels.job }}: a hook on {{ $labels.instance }} is failing or too slow"
           action: "see the node log for the output of the hook"
 
+      - alert: TxvbcastActionFailed
+        expr: max by (job, action, name) (txvbcast_action_failed + txvbcast_action_dropped_runs) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.name }} has not applied a run of action {{ $labels.action }}"
+          action: "run vbcast action list for the reason, then vbcast action retry"
+
       - alert: TxvbcastCertificateExpires
         expr: txvbcast_certificate_valid_seconds < 30 * 86400
         labels: {severity: warning}

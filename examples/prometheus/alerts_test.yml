@@ -192,6 +192,18 @@ tests:
               action: 'see the node log for the output of the hook'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_action_failed{job="txvbcast",instance="192.0.2.1:8412",action="deploy",member="2",name="node2"}', values: '1x10'}
+      - {series: 'txvbcast_action_dropped_runs{job="txvbcast",instance="192.0.2.1:8412",action="deploy",member="2",name="node2"}', values: '0x10'}
+    alert_rule_test:
+      - alertname: TxvbcastActionFailed
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', action: 'deploy', name: 'node2'}
+            exp_annotations:
+              summary: 'txvbcast: node2 has not applied a run of action deploy'
+              action: 'run vbcast action list for the reason, then vbcast action retry'
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_certificate_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '1296000x10'}
       - {series: 'txvbcast_certificate_valid_seconds{job="txvbcast",instance="192.0.2.2:8422"}', values: '5184000x10'}
     alert_rule_test:
@@ -240,4 +252,5 @@ tests:
       - {alertname: TxvbcastDiskStands, eval_time: 45m}
       - {alertname: TxvbcastAdapterLost, eval_time: 45m}
       - {alertname: TxvbcastHookFails, eval_time: 45m}
+      - {alertname: TxvbcastActionFailed, eval_time: 45m}
       - {alertname: TxvbcastCertificateExpires, eval_time: 45m}

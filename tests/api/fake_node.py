@@ -186,6 +186,7 @@ class FakeNode:
         self.forgotten: list[int] = []
         self.adapters: list[dict[str, Any]] = []
         self.hooks: list[dict[str, Any]] = []
+        self.actions: list[dict[str, Any]] = []
         self.users = Users(Passwords(lambda work, *args: succeed(work(*args))))
         self.accounts = UsersManager(self.users)
         self.accounts.on_level(USERS_LEVEL, 1)
@@ -339,7 +340,7 @@ class FakeNode:
             "committed": self.applied, "everywhere": self.applied, "applied": self.applied,
             "members": members,
             "quorum": {"voters": [1, 2, 3], "needed": 2, "ok": self.quorum, "hindrance": self.hindrance},
-            "adapters": self.adapters, "hooks": self.hooks, "absences": [],
+            "adapters": self.adapters, "hooks": self.hooks, "actions": self.actions, "absences": [],
             "cluster": "test", "cluster_id": "c0ffee", "generation": 0, "removed": [7], "level": 4,
             "heartbeat_interval_ms": 50, "heartbeat_timeout_ms": 400,
         }  # fmt: skip

@@ -103,7 +103,7 @@ class RunTests(unittest.TestCase):
         for step in report["steps"][:2]:
             self.assertEqual([step["failed"], step["unknown"], step["repeated"]], [0, 0, 0])
         titles = [text.split()[0] for text in child.err.decode().splitlines() if text.startswith("(")]
-        self.assertEqual(titles[:5], ["(a)", "(b)", "(c)", "(d)", "(e)"])
+        self.assertEqual(titles[:6], ["(a)", "(b)", "(c)", "(d)", "(e)", "(f)"])
         self.check_left(directory, report["comparison"])
 
     def check_left(self, directory: Path, comparison: dict[str, Any]) -> None:
@@ -163,6 +163,8 @@ class InProcessTests(unittest.TestCase):
         self.assertGreater(report["comparison"]["committed"], 0)
         self.assertEqual([Api(node["url"]).get("/v1/status").to_json()["node_id"] for node in nodes], [1, 2])
         self.assertEqual([os.getsid(node["pid"]) for node in nodes], [node["pid"] for node in nodes])
+        self.assertIn("node2  REFUSED: exited with code 1", text)
+        self.assertIn("node2  inactive (freeze): will apply when it is back", text)
         self.assertIn(f"export VBCAST_NODE={nodes[0]['url']}", text)
         self.assertIn(f"kill {nodes[0]['pid']} {nodes[1]['pid']}", text)
         self.assertIn(f"its files in {directory.absolute()}:", text)
@@ -180,6 +182,7 @@ class InProcessTests(unittest.TestCase):
         with (
             mock.patch.object(demo_show, "plans", lambda nodes: [plan]),
             mock.patch.multiple(demo_steps, FREEZE_S=0.2, CONFIRM_S=0.001, TIMEOUT_S=0.0),
+            mock.patch.object(demo_show.ActionDemo, "run", lambda step: []),
             mock.patch.object(LocalCluster, "logs", corrupt_logs),
         ):
             code, report, text = self.run_here("--nodes", "2", "--directory", str(directory))

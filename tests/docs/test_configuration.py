@@ -50,7 +50,7 @@ class ConfigurationTests(unittest.TestCase):
         self.table = rows((DOCS / "reference/configuration.md").read_text(), "## Keys")
 
     def test_reference_lists_exactly_the_known_keys(self) -> None:
-        listed = {row[0] for row in self.table}
+        listed = {row[0].replace(".NAME.", ".") for row in self.table}
         known = known_keys()
         self.assertIn("members[].peer", known)
         self.assertEqual(listed - {"estimates.KIND"}, known - {"estimates"})
@@ -59,7 +59,7 @@ class ConfigurationTests(unittest.TestCase):
         sections: dict[str, list[str]] = {}
         for key, _, default, _ in self.table:
             name, _, inner = key.partition(".")
-            if default.startswith("`") and "[]" not in name and name not in ("node", "insecure"):
+            if default.startswith("`") and "[]" not in name and name not in ("node", "insecure", "actions"):
                 sections.setdefault(name, []).append(f"{inner}: {default.strip('`')}")
         self.assertEqual(sum(map(len, sections.values())), 28)
         top_level = ("snapshot_every", "corruption_check_interval")

@@ -17,7 +17,7 @@ from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import LOG_PARTS, HookConfig
 from txvbcast.config.validation import HOOKS_MAX
-from txvbcast.node import hook_process, hooks
+from txvbcast.node import command_process, hooks
 
 
 @extended
@@ -57,10 +57,10 @@ class HookTests(unittest.SynchronousTestCase):
         for phrase in (
             f"up to {HOOKS_MAX} hooks.",
             f"Up to {hooks.WAITING_MAX} events are queued",
-            f"SIGKILL {hook_process.GRACE_S:g} seconds later",
+            f"SIGKILL {command_process.GRACE_S:g} seconds later",
             f"queued events have {hooks.STOP_S:g} seconds",
-            f"longer than {hook_process.VARIABLE_CHARS_MAX} characters",
-            f"up to {hook_process.PRINTED_BYTES_MAX} bytes",
+            f"longer than {command_process.VARIABLE_CHARS_MAX} characters",
+            f"up to {command_process.PRINTED_BYTES_MAX} bytes",
             f"by default `{HookConfig((), ()).timeout_s:g}s`",
         ):
             self.assertIn(phrase, page)

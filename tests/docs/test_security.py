@@ -84,6 +84,7 @@ class SecurityTests(unittest.SynchronousTestCase):
             ("users, roles", f"{users.USERS_MAX:,} each"),
             ("tokens per user", str(users.TOKENS_MAX)),
             ("key ranges per role", str(users.PERMISSIONS_MAX)),
+            ("actions per role", str(users.PERMISSIONS_MAX)),
             ("password hashes per node", f"{passwords.AT_ONCE} running and {passwords.WAITING_MAX} queued"),
         ):
             self.assertEqual(table[name], limit)

@@ -31,6 +31,7 @@ from txvbcast.wire.users import (
     AddUser,
     Allowed,
     ChangeRole,
+    ChangeRoleActions,
     ChangeUser,
     Command,
     Permission,
@@ -188,6 +189,29 @@ class AgreementTests(unittest.SynchronousTestCase):
                 }
                 self.assertEqual(found, {model.may(name, action, key)}, (name, action, key_range))
         self.assertTrue(any("admin" in user.roles for user in steady.users.users.values()))
+
+
+class ActionPermissionTests(unittest.SynchronousTestCase):
+    def test_permission_to_run_survives_a_restart_and_ends_with_its_role(self) -> None:
+        member = Member()
+
+        def runnable() -> list[str]:
+            member.restart()
+            self.assertEqual({key for key, _ in member.manager.all_rows()}, set(member.disk))
+            return [name for name in "abc" if member.users.may_run(AuthContext(Trust.NAMED, "eve"), name)]
+
+        member.do(AddRole("ci"))
+        member.do(AddUser("eve", roles=("ci", "write", "operate")))
+        member.do(ChangeRoleActions("ci", allow_actions=("a", "b")))
+        self.assertEqual(runnable(), ["a", "b"])
+        rejected = member.do(ChangeRoleActions("ci", allow_actions=("c",), forbid_actions=("d",)))
+        self.assertEqual(rejected, UserOutcome(UserFailure.ACTION_NOT_ALLOWED, "d"))
+        member.do(ChangeRoleActions("ci", forbid_actions=("a",)))
+        self.assertEqual(runnable(), ["b"])
+        member.do(RemoveRole("ci"))
+        member.do(AddRole("ci"))
+        member.do(ChangeUser("eve", grant=("ci",)))
+        self.assertEqual(runnable(), [])
 
 
 class CommandTests(unittest.SynchronousTestCase):

@@ -21,7 +21,7 @@ from twisted.trial import unittest
 
 from txvbcast.config import Config, HookConfig
 from txvbcast.config.file import parse
-from txvbcast.node import hook_process, hooks
+from txvbcast.node import command_process, hooks
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.hooks import Hooks
 
@@ -184,7 +184,7 @@ class CommandInputTests(HooksCase):
     async def test_unrepresentable_and_overlong_values_are_sanitized_in_variables(self) -> None:
         report = await self.report(reason="a\0b\udcff", source="x" * 1_000_000)
         self.assertEqual(report["environment"][b"VBCAST_REASON"], "a\N{REPLACEMENT CHARACTER}b?".encode())
-        self.assertEqual(len(report["environment"][b"VBCAST_SOURCE"]), hook_process.VARIABLE_CHARS_MAX)
+        self.assertEqual(len(report["environment"][b"VBCAST_SOURCE"]), command_process.VARIABLE_CHARS_MAX)
         self.assertEqual(json.loads(report["input"])["source"], "x" * 1_000_000)
 
     async def test_name_of_a_removed_member_is_still_passed(self) -> None:
@@ -257,7 +257,7 @@ class TerminationTests(HooksCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(hook_process, "GRACE_S", 2.0)
+        self.patch(command_process, "GRACE_S", 2.0)
 
     def pids(self) -> list[int]:
         """Return the process IDs that the commands have recorded."""
@@ -291,7 +291,7 @@ class TerminationTests(HooksCase):
         started = self.start(self.sh("sleep 100 >/dev/null 2>&1 & echo $! >>pids", timeout_s=2.0))
         self.emit()
         document = await self.counted(started, failed=1)
-        self.assertEqual(document["problem"], "timed out after 2s")
+        self.assertEqual(document["problem"], "timed out after 2s, because it left a child process running")
         self.assertEqual([is_gone(pid) for pid in self.pids()], [True])
 
     async def test_process_in_another_session_survives_and_is_not_awaited(self) -> None:
@@ -388,7 +388,7 @@ class FailureTests(HooksCase):
             await self.counted(started, failed=1)
         (line,) = lines
         self.assertTrue(line.endswith("xxx\\nend'"), line[-40:])
-        self.assertLess(len(line), hook_process.PRINTED_BYTES_MAX + 200)
+        self.assertLess(len(line), command_process.PRINTED_BYTES_MAX + 200)
 
     async def test_missing_programs_are_reported_at_startup_and_still_tried(self) -> None:
         (self.folder / "text").write_text("#!/bin/sh\n")

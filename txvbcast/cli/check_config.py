@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from txvbcast.actions.machine import action_problems
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command, printable
 from txvbcast.errors import ConfigError
@@ -21,14 +22,14 @@ def check_config(file: Path, as_json: bool) -> None:
     """Check whether a node could start with the configuration in FILE.
 
     Reports the same errors as a node's startup, with file, line and key, including errors in plugins and their options.
-    Exits with 1 if there are any. A missing hook executable is only a warning, because the node starts without it.
-    Nothing is started or modified, and the node may be running.
+    Exits with 1 if there are any. A missing program of a hook or an action is only a warning, because the node starts
+    without it. Nothing is started or modified, and the node may be running.
     """
     try:
         config = Service.from_config(file).config
     except ConfigError as error:
         raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
-    warnings = hook_problems(config.hooks)
+    warnings = hook_problems(config.hooks) + action_problems(config.actions)
     if as_json:
         details = {"node_id": config.node_id, "cluster": config.cluster_name, "warnings": warnings}
         click.echo(json.dumps({"file": str(file), **details}))

@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from txvbcast.adapters.pause import Clocks
+from txvbcast.cli import action_text
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.session import CommandSession, printable, single_node_command
@@ -142,6 +143,7 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
     findings += _corruption_check(status.get("corruption_check"))
     findings += _adapters(status.get("adapters"))
     findings += _hooks(status.get("hooks"))
+    findings += _actions(status.get("actions"))
     return findings
 
 
@@ -390,6 +392,17 @@ def _hook(about: str, document: dict[str, Any]) -> Finding:
         detail = f"{program} is too slow; events dropped: {counters['dropped']}"
         return Finding(WARNING, about, detail, "make it faster, or run it for fewer kinds of events")
     return Finding(OK, about, f"{program}: successful runs: {counters.get('done', 0)}")
+
+
+# --- actions -----------------------------------------------------------------------------------
+
+
+def _actions(documents: object) -> Iterator[Finding]:
+    """Check that no host has failed to apply an action."""
+    for action in documents if isinstance(documents, list) else ():
+        about, pending = f"action {action['name']}", action_text.backlog(action)
+        problems = [Finding(PROBLEM, about, detail, advice) for _, detail, advice in action_text.alarms([action])]
+        yield from problems or [Finding(OK, about, f"runs pending on {pending}" if pending else "no failed runs")]
 
 
 # --- accuracy of announced durations ------------------------------------------------------------

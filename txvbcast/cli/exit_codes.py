@@ -19,6 +19,8 @@ class ExitCode(enum.IntEnum):
     USAGE = 2
     UNREACHABLE = 3
     UNKNOWN = 4
+    #: The run of an action committed, but failed on some host.
+    FAILED = 5
     #: The command took effect, but its output could not be written.
     OUTPUT_FAILED = 74
     INTERRUPTED = 130

@@ -32,6 +32,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("txvbcast.cli.status", "status"),
     "kv": ("txvbcast.cli.kv.command", "kv"),
     "submit": ("txvbcast.cli.submit", "submit"),
+    "action": ("txvbcast.cli.action", "action"),
     "inactive": ("txvbcast.cli.inactive", "inactive"),
     "hook": ("txvbcast.cli.hook", "hook"),
     "members": ("txvbcast.cli.members", "members"),
@@ -113,7 +114,8 @@ def root() -> None:
 
     \b
     Exit codes: 0 success; 1 rejected (aborted, not found); 2 usage error;
-    3 unreachable or no quorum; 4 outcome unknown; 130 interrupted.
+    3 unreachable or no quorum; 4 outcome unknown;
+    5 an action failed on some host; 130 interrupted.
     """
 
 

@@ -33,7 +33,7 @@ def role() -> None:
     """Manage roles and their permissions.
 
     The built-in roles read, write, operate and admin always exist and apply to all keys. Custom roles grant access to
-    specific keys or prefixes. Assign a role to a user with vbcast user grant.
+    specific keys or prefixes, and permit actions. Assign a role to a user with vbcast user grant.
     """
 
 
@@ -65,25 +65,38 @@ def remove(session: CommandSession, name: str, timeout: float) -> None:
 
 @role.command()
 @name_argument
-@click.argument("right", type=click.Choice(["read", "write"]))
+@click.argument("right", type=click.Choice(["read", "write", "run"]))
 @_keys
 @timeout_option
 @node_command
 def allow(session: CommandSession, name: str, right: str, key: str | None, prefix: str | None, timeout: float) -> None:
     """Grant a role access to KEY, or to all keys with --prefix.
 
-    The write permission includes read.
+    The write permission includes read. With run, KEY is the name of an action that the role may run.
     """
+    if right == "run":
+        if key is None or prefix is not None:
+            raise click.UsageError("specify the name of one action after run")
+        _ROLES.change(session, name, {"allow_actions": [text_argument(key, "name of the action")]}, timeout)
+        return
     _ROLES.change(session, name, {"allow": [{"right": right, **_key_range(key, prefix)}]}, timeout)
 
 
 @role.command()
 @name_argument
 @_keys
+@click.option("--action", metavar="ACTION", help="Revoke the permission to run this action.")
 @timeout_option
 @node_command
-def forbid(session: CommandSession, name: str, key: str | None, prefix: str | None, timeout: float) -> None:
-    """Revoke a role's permission for exactly this KEY or --prefix."""
+def forbid(
+    session: CommandSession, name: str, key: str | None, prefix: str | None, action: str | None, timeout: float
+) -> None:
+    """Revoke a role's permission for exactly this KEY, --prefix or --action."""
+    if action is not None:
+        if key is not None or prefix is not None:
+            raise click.UsageError("specify only one of KEY, --prefix and --action")
+        _ROLES.change(session, name, {"forbid_actions": [text_argument(action, "name of the action")]}, timeout)
+        return
     _ROLES.change(session, name, {"forbid": [_key_range(key, prefix)]}, timeout)
 
 
@@ -98,7 +111,8 @@ def _key_range(key: str | None, prefix: str | None) -> Mapping[str, str]:
 def _allows(document: Mapping[str, Any]) -> str:
     if document.get("built_in"):
         return _BUILT_IN.get(str(document.get("name")), "")
-    return "; ".join(f"{each.get('right')} {_describe_range(each)}" for each in document.get("allows", ())) or "nothing"
+    keys = [f"{each.get('right')} {_describe_range(each)}" for each in document.get("allows", ())]
+    return "; ".join([*keys, *(f"run {action}" for action in document.get("actions", ()))]) or "nothing"
 
 
 def _describe_range(key_range: Mapping[str, Any]) -> str:

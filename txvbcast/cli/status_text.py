@@ -9,6 +9,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from txvbcast.cli import action_text
 from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.cli.session import CommandSession, printable
 from txvbcast.cli.tables import short_duration, standing_text, table
@@ -61,7 +62,7 @@ def view(document: dict[str, Any]) -> RenderableType:
 
 
 def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
-    """Return the status lines about adapters, hooks, peer connections, security, the disk and the key-value stores.
+    """Return the status lines about adapters, hooks, actions, peer connections, security, the disk and the stores.
 
     :param only_troubles: omit adapters that are connected, and the sizes of the stores.
     """
@@ -69,6 +70,8 @@ def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
     adapters = [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
     lines = [_adapter(each) for each in adapters if not only_troubles or each.get("state") != "connected"]
     lines += [Text(printable(failing)) for failing in _failing_hooks(document.get("hooks"))]
+    for name, detail, advice in action_text.alarms(document.get("actions")):
+        lines.append(Text(printable(f"ACTION {name}: {detail}; {advice}"), style="bold red"))
     lines += [Text(printable(held)) for held in _held_leases(document.get("leases"))]
     lines += [Text(printable(f"node {k} was stopped")) for k in _stopped(document)]
     lines += [Text(printable(f"no link with node {k}: {reason}")) for k, reason in refusals(document).items()]

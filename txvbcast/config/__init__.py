@@ -4,6 +4,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from txvbcast.config.actions import ActionConfig
     from txvbcast.config.settings import (
         ANY_EVENT,
         CHANGE_KINDS,
@@ -53,6 +54,7 @@ else:
 
 __all__ = [
     "ANY_EVENT",
+    "ActionConfig",
     "Address",
     "AdvertiseConfig",
     "CHANGE_KINDS",

@@ -49,6 +49,7 @@ from txvbcast.config import (
     ResponseTimeoutConfig,
     SecurityConfig,
 )
+from txvbcast.config.actions import MISSED_POLICIES, ActionConfig
 from txvbcast.config.addresses import parse_address
 from txvbcast.config.schema import (
     BOOLEAN,
@@ -162,6 +163,18 @@ def _parse_interval(raw: str) -> float:
 
 _INTERVAL: Final = scalar(_parse_interval, f"{DURATION_WANTED}, or off", "str", "int", "float", "bool")
 
+_ACTION: Final = section(
+    {
+        "check": Key(list_of(TEXT)),
+        "apply": Key(list_of(TEXT), required=True),
+        "abort": Key(list_of(TEXT)),
+        "timeout": Key(_DURATION, "timeout_s"),
+        "output_limit": Key(_SIZE, "output_bytes"),
+        "missed": Key(one_of(MISSED_POLICIES)),
+        "args": Key(mapping_of(TEXT, None, "argument's name")),
+    }
+)
+
 _FILE: Final = section(
     {
         "cluster": Key(
@@ -267,6 +280,7 @@ _FILE: Final = section(
                 )
             )
         ),
+        "actions": Key(mapping_of(_ACTION, None, "action's name")),
         "log": Key(
             section(
                 {
@@ -339,6 +353,7 @@ def _build(values: Mapping[str, Any], folder: Path) -> Config:
         resource_managers=_resource_managers(values.get("resource_managers")),
         adapters=tuple(PluginConfig(name=adapter["plugin"], **adapter) for adapter in values.get("adapters", ())),
         hooks=tuple(_hook(node["id"], folder, **hook) for hook in values.get("hooks", ())),
+        actions={name: ActionConfig(folder=folder, **each) for name, each in values.get("actions", {}).items()},
         log=_log(folder, **values.get("log", {})),
         bootstrap_permit=folder / cluster["bootstrap_permit"] if "bootstrap_permit" in cluster else None,
     )

@@ -27,6 +27,7 @@ RELOADABLE: Final[Mapping[str, str]] = {
     "etcd.drain_timeout": "etcd.drain_timeout_s",
     "corruption_check_interval": "protocol.check_interval_s",
     "hooks": "hooks",
+    "actions": "actions",
     "estimates": "protocol.estimates_s",
     "log.level": "log.level",
     "log.levels": "log.levels",

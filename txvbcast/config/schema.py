@@ -461,18 +461,19 @@ def section(keys: Mapping[str, Key]) -> Kind:
     return Kind(wanted, read, keys)
 
 
-def mapping_of(kind: Kind, names: Iterable[str], what: str) -> Kind:
+def mapping_of(kind: Kind, names: Iterable[str] | None, what: str) -> Kind:
     """Return the schema of a mapping from any of ``names`` to values of ``kind``. It is read as a dict.
 
+    :param names: the allowed keys, or None to allow any.
     :param what: the noun for a key in error messages.
     """
-    known = tuple(names)
+    known = None if names is None else tuple(names)
     wanted = f"a mapping from each {what} to {kind.wanted}"
 
     def read(location: Location) -> dict[str, object]:
         values: dict[str, object] = {}
         for name, inner in _pairs(location, wanted):
-            if name not in known:
+            if known is not None and name not in known:
                 inner.reject(f"unknown {what}{_suggestion(name, known)}")
                 continue
             for value in _read_or_report(kind, inner):

@@ -8,6 +8,8 @@ from typing import Final
 
 import attrs
 
+from txvbcast.config.actions import ActionConfig
+
 CHANGE_KINDS = (
     "migrate_out", "migrate_in", "vcpu", "memory", "device", "network", "storage", "vswitch",
     "freeze", "snapshot", "suspend", "reboot", "redeploy", "custom",
@@ -21,7 +23,7 @@ EVENT_KINDS = (
     "node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added", "member_removed", "node_disk",
     "master_changed", "quorum_lost", "quorum_regained", "state_differs", "own_standing", "mastership", "lease_held",
     "adapter_connected", "adapter_lost", "adapter_refused", "adapter_full", "adapter_contradiction", "program_refused",
-    "disk_corrupt", "node_repaired", "log_diverged",
+    "disk_corrupt", "node_repaired", "log_diverged", "action_failed", "action_dropped",
 )  # fmt: skip
 
 #: The wildcard with which a hook matches all event kinds.
@@ -290,7 +292,7 @@ LOG_PARTS: Final[Mapping[str, tuple[str, ...]]] = {
     "daemon": ("daemon",),
     "etcd": ("api.etcd", "api.grpc", "api.http2"),
     "net": ("net",),
-    "node": ("node", "kv"),
+    "node": ("node", "kv", "actions"),
     "ports": ("api.listeners",),
     "security": ("security",),
     "service": ("service",),
@@ -403,6 +405,7 @@ class Config:
     etcd: EtcdConfig = EtcdConfig()
     advertise: AdvertiseConfig = AdvertiseConfig()
     generation: int = 0
+    actions: Mapping[str, ActionConfig] = attrs.field(factory=dict)
 
     @property
     def qualified_cluster_id(self) -> str:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 import attrs
 
 from txvbcast.config import ANY_EVENT, CHANGE_KINDS, DRAIN_MODES, EVENT_KINDS, FLIGHTS_MAX, Address, Config
+from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, ARGUMENT_NAME, MISSED_POLICIES, ActionConfig
 from txvbcast.config.addresses import address_key, check_address, is_wildcard
 from txvbcast.config.units import DURATION_S_MAX, format_duration, format_size
 from txvbcast.errors import ConfigError
@@ -28,7 +30,10 @@ HEARTBEATS_MISSED_MIN: Final = 3
 #: The maximum number of ``hooks``, which is also the number of hook commands that can run concurrently.
 HOOKS_MAX: Final = 16
 
-#: The shortest ``hooks[].timeout``.
+#: The maximum number of ``actions``.
+ACTIONS_MAX: Final = 64
+
+#: The shortest timeout of a hook or an action.
 HOOK_TIMEOUT_S_MIN: Final = 0.1
 
 #: The largest ``cluster.generation``, which every JSON parser can represent exactly.
@@ -82,7 +87,7 @@ def problems(config: Config) -> list[ConfigProblem]:
     """Return all problems with the values of ``config``, including conflicts between them."""
     checks: tuple[Callable[[Config], Iterator[ConfigProblem]], ...] = (
         _names, _generation, _own_membership, _members, _listening, _advertising, _timing, _quorum, _limits,
-        _estimates, _plugins, _hooks, _security, _log,
+        _estimates, _plugins, _hooks, _actions, _security, _log,
     )  # fmt: skip
     return [problem for check in checks for problem in check(config)]
 
@@ -272,6 +277,44 @@ def _hooks(config: Config) -> Iterator[ConfigProblem]:
         if not HOOK_TIMEOUT_S_MIN <= hook.timeout_s <= DURATION_S_MAX:
             least, got = format_duration(HOOK_TIMEOUT_S_MIN), format_duration(hook.timeout_s)
             yield ConfigProblem(f"{path}.timeout", f"expected at least {least}, got {got}")
+
+
+def _actions(config: Config) -> Iterator[ConfigProblem]:
+    if len(config.actions) > ACTIONS_MAX:
+        text = f"expected at most {ACTIONS_MAX}, got {len(config.actions)}: use 'args' to combine similar actions"
+        yield ConfigProblem("actions", text)
+    for name, action in config.actions.items():
+        if ACTION_NAME.match(name):
+            yield from _action(f"actions.{name}", action)
+        else:
+            yield ConfigProblem("actions", f"expected a name of {ACTION_NAME_WANTED}, got {_shortened(name)}")
+
+
+def _action(path: str, action: ActionConfig) -> Iterator[ConfigProblem]:
+    for key, command in action.commands.items():
+        if not command or not command[0]:
+            yield ConfigProblem(f"{path}.{key}", "expected a program and its arguments, got no program")
+    if not HOOK_TIMEOUT_S_MIN <= action.timeout_s <= DURATION_S_MAX:
+        least, got = format_duration(HOOK_TIMEOUT_S_MIN), format_duration(action.timeout_s)
+        yield ConfigProblem(f"{path}.timeout", f"expected at least {least}, got {got}")
+    if action.output_bytes < 1:
+        yield ConfigProblem(f"{path}.output_limit", f"expected at least 1, got {action.output_bytes}")
+    if action.missed not in MISSED_POLICIES:
+        text = f"expected one of {', '.join(MISSED_POLICIES)}, got {_shortened(action.missed)}"
+        yield ConfigProblem(f"{path}.missed", text)
+    if len({name.upper() for name in action.args}) < len(action.args):
+        yield ConfigProblem(f"{path}.args", "two names differ only in case, and would set the same variable")
+    for name, pattern in action.args.items():
+        if not ARGUMENT_NAME.match(name):
+            text = (
+                f"expected a name of up to 64 letters, digits or '_' that starts with a letter, got {_shortened(name)}"
+            )
+            yield ConfigProblem(f"{path}.args", text)
+            continue
+        try:
+            re.compile(pattern)
+        except (re.error, OverflowError, RecursionError) as error:
+            yield ConfigProblem(f"{path}.args.{name}", f"is not a valid regular expression: {error}")
 
 
 def _security(config: Config) -> Iterator[ConfigProblem]:

@@ -21,6 +21,7 @@ from txvbcast.wire.users import (
     AddUser,
     Allowed,
     ChangeRole,
+    ChangeRoleActions,
     ChangeUser,
     Command,
     Permission,
@@ -43,12 +44,14 @@ PERMISSIONS_MAX: Final = 1000
 _USER: Final = "user "
 _ROLE: Final = "role "
 _REVISION: Final = "revision"
+_ACTIONS: Final = "actions "
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
     """The snapshot row of a user or a role.
 
-    A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``.
+    A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``. A role that may
+    run actions has a second row, which lists them in ``roles``.
     """
 
     roles: tuple[str, ...] = ()
@@ -85,6 +88,7 @@ class UsersManager:
             RemoveToken: self._remove_token,
             AddRole: self._add_role,
             ChangeRole: self._change_role,
+            ChangeRoleActions: self._change_role_actions,
             RemoveRole: self._remove_role,
         }
 
@@ -155,7 +159,8 @@ class UsersManager:
         users = ((_USER + name, _row(user)) for name, user in self._users.users.copy().items())
         roles = ((_ROLE + name, _role_row(permissions)) for name, permissions in self._users.roles.copy().items())
         revision = [(_REVISION, _revision_row(self._users.revision))] if self._users.revision else []
-        return chain(users, roles, revision)
+        actions = ((_ACTIONS + name, AccountRow(names)) for name, names in self._users.actions.copy().items())
+        return chain(users, roles, revision, actions)
 
     def restore_rows(self, rows: dict[str, AccountRow], seq: int) -> None:
         """Replace all users and roles with ``rows``, or with the initial users if there are no rows."""
@@ -170,6 +175,7 @@ class UsersManager:
             (key.removeprefix(_ROLE), _permissions(row)) for key, row in rows.items() if key.startswith(_ROLE)
         )
         users.revision = int(rows[_REVISION].roles[0]) if _REVISION in rows else 0
+        users.actions = {key.removeprefix(_ACTIONS): row.roles for key, row in rows.items() if key.startswith(_ACTIONS)}
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
@@ -267,12 +273,31 @@ class UsersManager:
         left = [each for each in permissions if (each.key, each.end) not in command.forbid]
         self._put_role(command.name, _with_permissions(left, command.allow))
 
+    def _change_role_actions(self, command: ChangeRoleActions) -> None:
+        self._check_role(command.name)
+        had = set(self._users.actions.get(command.name, ()))
+        for action in command.forbid_actions:
+            if action not in had:
+                raise _Rejected(UserFailure.ACTION_NOT_ALLOWED, action)
+        actions = _in_order(had.difference(command.forbid_actions).union(command.allow_actions))
+        _check_limit(len(actions) - 1, PERMISSIONS_MAX, "actions in the role")
+        self._change_role(command)
+        self._put_actions(command.name, actions)
+
+    def _put_actions(self, role: str, actions: tuple[str, ...]) -> None:
+        if actions:
+            self._users.actions[role] = actions
+            self._changed[_ACTIONS + role] = AccountRow(actions)
+        elif self._users.actions.pop(role, None):
+            self._changed[_ACTIONS + role] = None
+
     def _remove_role(self, command: RemoveRole) -> None:
         self._check_role(command.name)
         for name, user in tuple(self._users.users.items()):
             if command.name in user.roles:
                 left = tuple(role for role in user.roles if role != command.name)
                 self._put_user(name, attrs.evolve(user, roles=left))
+        self._put_actions(command.name, ())
         del self._users.roles[command.name]
         self._changed[_ROLE + command.name] = None
 

@@ -554,9 +554,9 @@ class Driver:
         """Halt immediately, and pass :class:`~txvbcast.errors.NodeFenced` with ``reason`` to ``on_halt``."""
         self._stop_with(errors.NodeFenced(reason))
 
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        """Emit an event about this node."""
-        self._notify(effects.Notify(kind, self.config.node_id, reason, facts))
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object], node_id: int | None = None) -> None:
+        """Emit an event about the member ``node_id``, by default this node."""
+        self._notify(effects.Notify(kind, node_id or self.config.node_id, reason, facts))
 
     # --- events ----------------------------------------------------------------------------
 

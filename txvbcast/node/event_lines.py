@@ -33,6 +33,8 @@ SUMMARIES: Final[Mapping[str, str]] = {
     "disk_corrupt": "detected corruption on disk",
     "node_repaired": "repaired the data directory",
     "log_diverged": "the log of node {node} has diverged from this node's",
+    "action_failed": "node {node} failed to apply an action",
+    "action_dropped": "dropped a run of an action for node {node}",
 }
 
 #: The summaries of ``mastership`` events that report a new role.
@@ -48,7 +50,7 @@ _ROLES: Final[Mapping[object, str]] = {
 #: Event fields that are left out of a log line's details, because the rest of the line already shows them.
 _STATED: Final = frozenset({"standing", "state", "role", "before", "master", "epoch", "suspect"})
 
-_WARNINGS: Final = frozenset({"state_differs", "log_diverged"})
+_WARNINGS: Final = frozenset({"action_failed", "action_dropped", "state_differs", "log_diverged"})
 
 
 def describe(event: Notify) -> tuple[str, str]:

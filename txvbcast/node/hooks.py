@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import shutil
+import json
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -13,9 +12,8 @@ from twisted.internet.defer import Deferred, gatherResults, succeed
 from twisted.logger import Logger
 
 from txvbcast.config import ANY_EVENT, Config, HookConfig
-from txvbcast.config.addresses import reached_by
+from txvbcast.node.command_process import CommandProcess, CommandSpec, ProcessResult, node_variables, program_problem
 from txvbcast.node.event_log import Event, EventLog
-from txvbcast.node.hook_process import HookProcess, HookResult
 
 log = Logger()
 
@@ -37,8 +35,7 @@ class Hooks:
         self._members = members
         self._names: dict[int, str] = {}
         self._reactor = reactor
-        loopback = "::1" if ":" in config.listen.http.host else "127.0.0.1"
-        self._variables = {"VBCAST_NODE": reached_by(str(config.listen.http), loopback)}
+        self._variables = node_variables(config)
         self._hooks = [self._make_hook(index, hook) for index, hook in enumerate(config.hooks)]
         self._former: list[Hook] = []  # hooks removed by a reload that are still busy
         self._unsubscribe: Callable[[], None] = lambda: None
@@ -102,11 +99,11 @@ class Hook:
         self._variables = variables
         self._reactor = reactor
         self._waiting: deque[Event] = deque()
-        self._process: HookProcess | None = None
+        self._process: CommandProcess | None = None
         self._idle: Deferred[None] | None = None
         self._done = self._failed = self._dropped = 0
         self._dropped_in_a_row = 0
-        self._problem = _program_problem(config)
+        self._problem = program_problem(config.command[0], config.folder)
         self._since_s = reactor.seconds()
 
     def matches(self, event: Event) -> bool:
@@ -138,9 +135,10 @@ class Hook:
             return
         if self._waiting:
             event = self._waiting.popleft()
-            self._process = HookProcess(
-                self._reactor, self.config, event, self._variables, partial(self._on_end, event)
-            )
+            config, variables = self.config, {**_event_variables(event), **self._variables}
+            stdin = f"{_json(event)}\n".encode()
+            command = CommandSpec(config.command, config.folder, config.timeout_s, stdin, variables)
+            self._process = CommandProcess(self._reactor, command, partial(self._on_end, event))
             self._process.start()
             return
         if self._dropped_in_a_row:
@@ -150,7 +148,7 @@ class Hook:
             idle, self._idle = self._idle, None
             idle.callback(None)
 
-    def _on_end(self, event: Event, ended: HookResult) -> None:
+    def _on_end(self, event: Event, ended: ProcessResult) -> None:
         self._process = None
         self._run_next_soon()
         if not ended.problem:
@@ -206,16 +204,21 @@ class Hook:
 
 def hook_problems(hooks: Sequence[HookConfig]) -> list[str]:
     """Return the problems with the hooks' programs that can be detected without running them."""
-    found = [(index, _program_problem(hook)) for index, hook in enumerate(hooks)]
+    found = [(index, program_problem(hook.command[0], hook.folder)) for index, hook in enumerate(hooks)]
     return [f"hooks[{index}].command: {flaw}" for index, flaw in found if flaw]
 
 
-def _program_problem(hook: HookConfig) -> str:
-    program = hook.command[0]
-    if "/" not in program:
-        return "" if shutil.which(program) else f"program {program!r} not found in PATH"
-    path = os.path.join(hook.folder, program)
-    if not os.path.exists(path):
-        return f"program {path!r} does not exist"
-    is_program = os.path.isfile(path) and os.access(path, os.X_OK)
-    return "" if is_program else f"{path!r} is not an executable file"
+def _event_variables(event: Mapping[str, object]) -> dict[str, str]:
+    """Convert an event to environment variables. Strings are passed unchanged, and other values as JSON."""
+    named = {"event" if name == "kind" else name: value for name, value in event.items()}
+    return {f"VBCAST_{name.upper()}": _text(value) for name, value in named.items()}
+
+
+def _text(value: object) -> str:
+    if value is None:
+        return ""
+    return value if isinstance(value, str) else _json(value)
+
+
+def _json(value: object) -> str:
+    return json.dumps(value, default=str)

@@ -97,11 +97,19 @@ class ManagerSnapshots:
         The result is empty if a manager cannot provide its data. As an optimization, tables are captured before the
         managers' own rows. A busy key-value store can then supply many of its rows without a lookup.
         """
-        names = sorted(self._managers)
+        names = sorted(self._managers.keys() - self._unused)
         parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
         tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
         dedup = SnapshotPart(DEDUP_PART, True, self._dedup.rows(), most=1)
         return () if self._disabled_reason else (*tables, *filter(None, parts), dedup)
+
+    @property
+    def _unused(self) -> set[str]:
+        """The managers that have never had a row and say so with ``is_unused``.
+
+        Snapshots and checksums leave them out, and so stay comparable with those of versions that lack these managers.
+        """
+        return {name for name, manager in self._managers.items() if getattr(manager, "is_unused", False)}
 
     @property
     def unscannable(self) -> str:
@@ -174,4 +182,4 @@ class ManagerSnapshots:
         """
         tables = (self.incremental | self._tables).items()
         known = {name: table for name, table in tables if not self._held_at_start[name.partition(OF_TABLE)[0]]}
-        return checksum_steps(known, seq)
+        return checksum_steps({name: known[name] for name in known.keys() - self._unused}, seq)

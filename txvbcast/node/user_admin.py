@@ -16,6 +16,7 @@ from txvbcast.wire.users import (
     USERS_MANAGER,
     AddToken,
     AddUser,
+    ChangeRoleActions,
     ChangeUser,
     Command,
     UserFailure,
@@ -81,6 +82,8 @@ class UserAdmin:
         has_bcrypt = isinstance(command, AddUser | ChangeUser) and is_bcrypt(command.password or b"")
         if has_bcrypt and (behind := self._node.behind(OPERATIONS_LEVEL)):
             raise NotChanged(f"bcrypt password hashes cannot be stored yet: {behind}")
+        if isinstance(command, ChangeRoleActions) and (behind := self._node.behind(OPERATIONS_LEVEL)):
+            raise NotChanged(f"roles cannot permit actions yet: {behind}")
         committed = await self._node.submit(USERS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         outcome: UserOutcome = decode_outcome(committed.result)
         if outcome.failure:

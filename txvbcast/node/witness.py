@@ -1,6 +1,6 @@
 """The stand-in for resource managers on a witness, a voter that stores the log but no client data.
 
-It votes yes on every transaction, and applies only changes to users and roles.
+It votes yes on every transaction, and applies only changes to users, roles and the runs of actions.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ class Witness(ResourceManagers):
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
         """Apply only the transactions for this witness's managers. Other nodes apply the rest and reply to clients."""
         flight = entry.flight
-        if flight is not None and not skipped and any(label.rm in self._managers for label in flight.labels):
+        if flight is None:
+            super().apply(entry, skipped)
+        elif not skipped and any(label.rm in self._managers for label in flight.labels):
             for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
                 if run.rm in self._managers:
                     finish(self._applier.apply_run(run))

@@ -88,6 +88,15 @@ class Access(Protocol):
         :raises Forbidden: if the caller lacks the permission.
         """
 
+    def may_run(self, auth: AuthContext, name: str) -> bool:
+        """Return whether the caller may run the cluster-wide action ``name``."""
+
+    def check_run(self, auth: AuthContext, name: str) -> None:
+        """Require permission to run the cluster-wide action ``name``.
+
+        :raises Forbidden: if the caller lacks the permission.
+        """
+
     def check_known(self, auth: AuthContext) -> None:
         """Require at least one permission of any kind, which is enough to see the node's status.
 
@@ -138,6 +147,13 @@ class Open:
 
     def check_some(self, auth: AuthContext, action: Action) -> None:
         """Permit every action."""
+
+    def may_run(self, auth: AuthContext, name: str) -> bool:
+        """Permit every cluster-wide action."""
+        return True
+
+    def check_run(self, auth: AuthContext, name: str) -> None:
+        """Permit every cluster-wide action."""
 
     def check_known(self, auth: AuthContext) -> None:
         """Accept every caller."""

@@ -69,12 +69,16 @@ class PermissionSet:
 
     :param built_in: the actions that the user's built-in roles permit, on all keys.
     :param permissions: the key range permissions of the user's other roles.
+    :param runnable: the names of the cluster-wide actions that those roles may run.
     """
 
-    __slots__ = ("may_admin", "may_operate", "read", "write")
+    __slots__ = ("may_admin", "may_operate", "read", "runnable", "write")
 
-    def __init__(self, built_in: Iterable[Action], permissions: Sequence[Permission]) -> None:
+    def __init__(
+        self, built_in: Iterable[Action], permissions: Sequence[Permission], runnable: Iterable[str] = ()
+    ) -> None:
         everywhere = set(built_in)
+        self.runnable = frozenset(runnable)
         self.may_admin = Action.ADMIN in everywhere
         self.may_operate = self.may_admin or Action.OPERATE in everywhere
         writes = self.may_admin or Action.WRITE in everywhere
@@ -89,7 +93,7 @@ class PermissionSet:
 
     def __bool__(self) -> bool:
         """Return whether the user has any permission at all."""
-        return self.may_operate or bool(self.read) or bool(self.write)
+        return self.may_operate or bool(self.read) or bool(self.write) or bool(self.runnable)
 
     def allow(self, action: Action, key_range: KeyRange) -> bool:
         """Return whether ``action`` is permitted on every key in ``key_range``."""

@@ -9,6 +9,7 @@ import attrs
 
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import Access, Action, AuthContext
+from txvbcast.wire.actions import ACTIONS_MANAGER
 from txvbcast.wire.key_names import key_of, range_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation
@@ -53,6 +54,8 @@ KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check
 ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.description}", ANY.check)
 ALARM: Final = Requirement(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
 OUTCOME: Final = Requirement(f"{ANY.description}; for another user's transaction, {WRITE_ALL.description}", ANY.check)
+RUN: Final = Requirement("`run` on the action", ANY.check)
+SEE_RUNS: Final = Requirement(f"{RUN.description}, or {OPERATE.description}", ANY.check)
 OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
 OWN_PASSWORD: Final = Requirement(
     f"{ADMIN.description}; to change your own password, the current password is enough", NOTHING.check
@@ -65,10 +68,12 @@ KeysOf = Callable[[int], Collection[str]]
 def check_manager(rm: str) -> None:
     """Reject a client transaction that targets one of the cluster's internal resource managers.
 
-    :raises ValueError: if the name ``rm`` is reserved for user management, corruption checks or the nodes themselves.
+    :raises ValueError: if the name ``rm`` is reserved for users, actions, corruption checks or the nodes themselves.
     """
     if rm == USERS_MANAGER:
         raise ValueError("to change users and roles, use /v1/users and /v1/roles, or 'vbcast user' and 'vbcast role'")
+    if rm == ACTIONS_MANAGER:
+        raise ValueError("to run an action, use /v1/actions or 'vbcast action run'")
     if rm == CHECK_MARKER:
         raise ValueError("to start a corruption check, use /v1/corruption-check or 'vbcast check-corruption'")
     if isinstance(rm, str) and rm.startswith(INTERNAL_PREFIX):

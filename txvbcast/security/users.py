@@ -78,11 +78,13 @@ class Users:
     :ivar users: the users, by name.
     :ivar roles: the permissions of each role that is not built in, by role name.
     :ivar revision: a number that increases with each change, or 0 below the feature level that replicates it.
+    :ivar actions: the names of the cluster-wide actions that each role may run. Roles without any are omitted.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
         self.users: dict[str, User] = dict(FIRST_USERS)
         self.roles: dict[str, tuple[Permission, ...]] = {}
+        self.actions: dict[str, tuple[str, ...]] = {}
         self.passwords = passwords or Passwords()
         self.revision = 0
         self._sessions = Sessions(self._password_of, wall_s)
@@ -149,6 +151,23 @@ class Users:
         if not auth.has_all_permissions and not self._permissions_of(auth.user).allow_some(action):
             raise self._deny(auth, action, None)
 
+    def may_run(self, auth: AuthContext, name: str) -> bool:
+        """Return whether the caller may run the cluster-wide action ``name``."""
+        return self.may(auth, Action.ADMIN) or name in self._permissions_of(auth.user).runnable
+
+    def check_run(self, auth: AuthContext, name: str) -> None:
+        """Require permission to run the cluster-wide action ``name``.
+
+        :raises Forbidden: if the caller lacks the permission.
+        """
+        if not self.may_run(auth, name):
+            self.check_known(auth)
+            quoted = repr(name[:_QUOTED_CHARS_MAX])
+            reason = f"user {auth.user} may not run action {quoted}"
+            if self._should_log((auth.user, "run")):
+                log.warn("permission denied: {reason}", reason=reason)
+            raise Forbidden(f"{reason}: permit one of the user's roles with 'vbcast role allow ROLE run ACTION'")
+
     def check_known(self, auth: AuthContext) -> None:
         """Require at least one permission of any kind, which is enough to see the node's status.
 
@@ -196,7 +215,8 @@ class Users:
             return NO_PERMISSIONS
         built_in = [BUILT_IN[role] for role in user.roles if role in BUILT_IN]
         permissions = [each for role in user.roles for each in self.roles.get(role, ())]
-        found = self._permissions[name] = PermissionSet(built_in, permissions)
+        runnable = [each for role in user.roles for each in self.actions.get(role, ())]
+        found = self._permissions[name] = PermissionSet(built_in, permissions, runnable)
         return found
 
     def _deny(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden:

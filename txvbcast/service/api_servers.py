@@ -233,6 +233,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         backups=Backups(config, node.driver, node.store, components.reactor),
         access=components.users,
         users=context.user_admin,
+        actions=node.actions,
         reload=context.reload,
         pages=node.viewer_tokens,
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),

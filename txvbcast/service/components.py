@@ -8,6 +8,7 @@ from typing import Any, cast
 import attrs
 
 from txvbcast import errors
+from txvbcast.actions.manager import ActionsManager
 from txvbcast.adapters.supervisor import AdapterSupervisor
 from txvbcast.config import Config, ProtocolConfig
 from txvbcast.interfaces import AdapterContext, IResourceManager, ResourceManager
@@ -70,8 +71,9 @@ class Components:
         self.external_managers = [manager for manager in loaded if isinstance(manager, ExternalManager)]
         self.users = Users()
         self.accounts = UsersManager(self.users)
+        self.actions = ActionsManager()
         # Accounts come first, so that a snapshot revokes permissions before the key-value store notifies watches.
-        self.managers = [self.accounts, *loaded, *(manager.state for manager in self.external_managers)]
+        self.managers = [self.accounts, self.actions, *loaded, *(manager.state for manager in self.external_managers)]
         _check_names(self.managers)
 
         self.member_ids = {member.name: member.id for member in config.members}
@@ -85,7 +87,7 @@ class Components:
         :raises TypeError: if a resource manager has no ``applied_seq``.
         """
         if self.config.protocol.witness:
-            return Witness([self.accounts])
+            return Witness([self.accounts, self.actions])
         modes = {each.name: arguments.mode(each.required_mode) for each in self.config.resource_managers}
         return ResourceManagers(self.managers, modes)
 

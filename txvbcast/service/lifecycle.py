@@ -39,6 +39,8 @@ async def shut_down(components: Components, started: Started | None) -> None:
     node, api = (None, None) if started is None else (started.node, started.api)
     if isinstance(node, Repair):
         await node.stop()
+    if isinstance(node, RunningNode):
+        await node.actions.stop()  # First, so that the results of running commands still reach the log.
     drained = succeed(None) if api is None else api.drain(f"node {node_id} is stopping")
     if components.expiry_monitor is not None:
         components.expiry_monitor.stop()

@@ -9,7 +9,7 @@ from txvbcast.config.reloading import Reloaded, differences, with_reloadable
 from txvbcast.security.credentials import Credentials
 from txvbcast.service.components import Components, load_credentials, protocol_config
 from txvbcast.service.lifecycle import Started
-from txvbcast.service.running_node import RunningNode, trace_flights
+from txvbcast.service.running_node import RunningNode, trace_flights, warn_about_actions
 
 
 def reload_config(components: Components, started: Started | None) -> Reloaded:
@@ -37,6 +37,8 @@ def reload_config(components: Components, started: Started | None) -> Reloaded:
             publisher.use(config.kv)
     if config.hooks != before.hooks:
         components.hooks.use(config.hooks)
+    if config.actions != before.actions:
+        warn_about_actions(config)
     components.config = config
     return Reloaded(changed, differences(config, on_disk))
 

@@ -10,6 +10,8 @@ import attrs
 import msgspec
 from twisted.logger import Logger
 
+from txvbcast.actions.machine import LocalMachine, action_problems
+from txvbcast.actions.service import ActionService
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.config import Config
 from txvbcast.core.inputs import StoredState
@@ -17,6 +19,7 @@ from txvbcast.kv.lessor import Lessor
 from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
+from txvbcast.node.command_process import node_variables
 from txvbcast.node.driver import Driver, LogStore
 from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
@@ -66,6 +69,7 @@ class RunningNode:
     limits_publishers: tuple[LimitsPublisher, ...]
     disk_monitor: DiskMonitor
     viewer_tokens: ViewerTokens
+    actions: ActionService
 
     def read_snapshot(self) -> Loaded | None:
         """Read and verify the latest snapshot, without changing any resource manager.
@@ -86,6 +90,8 @@ class RunningNode:
         self.driver.start(self.store.entries(RESTORE_BYTES, restored_seq))
         for publisher in self.limits_publishers:
             publisher.start(config.kv)
+        self.actions.start()
+        warn_about_actions(config)
         self.disk_monitor.start()
         log.info(
             "node {node_id} ({name}) of cluster {cluster} started: incarnation {incarnation}, last seq {last_seq}",
@@ -142,10 +148,26 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
             disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
             viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver)),
+            actions=_action_service(components, driver),
         )
     except BaseException:
         store.close()
         raise
+
+
+def _action_service(components: Components, driver: Driver) -> ActionService:
+    config = components.config
+    variables = {**node_variables(config), "VBCAST_NODE_ID": str(config.node_id), "VBCAST_NODE_NAME": config.node_name}
+    machine = LocalMachine(components.reactor, config.data_dir)
+    return ActionService(
+        driver, components.actions, components.clock, time.time, machine, lambda: components.config.actions, variables
+    )
+
+
+def warn_about_actions(config: Config) -> None:
+    """Log each program of an action that is missing or not executable."""
+    for problem in action_problems(config.actions):
+        log.warn("{problem}; the command will fail until that is fixed", problem=problem)
 
 
 def make_driver(

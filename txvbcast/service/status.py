@@ -27,6 +27,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "programs": [manager.to_json() for manager in components.external_managers],
         "adapters": components.adapters.documents(),
         "hooks": components.hooks.documents(),
+        "actions": node.actions.to_json() if isinstance(node, RunningNode) else [],
         "disk": None if disk is None else disk.to_json(),
         "configuration_differs": network.difference,
         "stopped": network.stopped(),

@@ -109,13 +109,22 @@ class ChangeRole(_Message, frozen=True, tag="role"):
     forbid: tuple[tuple[bytes, bytes | None], ...] = ()
 
 
+class ChangeRoleActions(ChangeRole, frozen=True, tag="role-actions"):
+    """A :class:`ChangeRole` that also grants and revokes the permission to run actions. It needs feature level 10."""
+
+    allow_actions: tuple[_Name, ...] = ()
+    forbid_actions: tuple[_Name, ...] = ()
+
+
 class RemoveRole(_Message, frozen=True, tag="role-"):
     """Removes a role, and revokes it from all users."""
 
     name: _Name
 
 
-Command = Union[AddUser, ChangeUser, RemoveUser, AddToken, RemoveToken, AddRole, ChangeRole, RemoveRole]
+Command = Union[
+    AddUser, ChangeUser, RemoveUser, AddToken, RemoveToken, AddRole, ChangeRole, ChangeRoleActions, RemoveRole
+]
 
 
 class UserFailure(StrEnum):
@@ -130,6 +139,7 @@ class UserFailure(StrEnum):
     BUILT_IN = "built-in"
     NOT_GRANTED = "not-granted"
     NOT_ALLOWED = "not-allowed"
+    ACTION_NOT_ALLOWED = "action-not-allowed"
     LAST_ADMIN = "last-admin"
     TOO_MANY = "too-many"
     MALFORMED = "malformed"
@@ -154,6 +164,7 @@ _REASONS: Final = {
     UserFailure.BUILT_IN: "role {name} is built in and cannot be changed; create your own with 'vbcast role add'",
     UserFailure.NOT_GRANTED: "the user does not have the role {name}; see 'vbcast user list'",
     UserFailure.NOT_ALLOWED: "role {name} has no permission for exactly these keys; see 'vbcast role list'",
+    UserFailure.ACTION_NOT_ALLOWED: "the role has no permission to run action {name}; see 'vbcast role list'",
     UserFailure.LAST_ADMIN: "user {name} is the last one with the role admin; grant it to another user first",
     UserFailure.TOO_MANY: "limit reached: {name}",
 }

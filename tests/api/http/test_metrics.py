@@ -114,7 +114,7 @@ class MetricsTests(unittest.SynchronousTestCase):
     def test_every_metric_with_data_has_samples(self) -> None:
         names = {name for name, *_ in self.samples()}
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
-        expected = {each.name for each in METRICS if "absences" in each.name}
+        expected = {each.name for each in METRICS if "absences" in each.name or "_action_" in each.name}
         expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
         self.assertEqual(lacking, expected | {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining")})
 

@@ -55,6 +55,11 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/inactive/history"): ("/v1/inactive/history", None),
     ("PATCH", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", {"expected_ms": 5}),
     ("DELETE", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", None),
+    ("GET", "/v1/actions"): ("/v1/actions", None),
+    ("POST", "/v1/actions/<name>/runs"): ("/v1/actions/deploy/runs", {}),
+    ("GET", "/v1/runs"): ("/v1/runs", None),
+    ("GET", "/v1/runs/<run>"): ("/v1/runs/x", None),
+    ("POST", "/v1/runs/<run>/retry"): ("/v1/runs/x/retry", None),
     ("POST", "/v1/master"): ("/v1/master", {"to": 1}),
     ("POST", "/v1/corruption-check"): ("/v1/corruption-check", None),
     ("POST", "/v1/reload"): ("/v1/reload", None),
@@ -156,6 +161,7 @@ class RoutePermissionTests(UsersCase):
             {route for route, need in needs.items() if need is NOTHING},
         )
         description = {route: need.description.partition(";")[0] for route, need in needs.items()}
+        description["POST", "/v1/actions/<name>/runs"] = "`admin`"  # none of these roles names the action
         refused = {route for route, status in (await self.statuses()).items() if status == 403}
         self.assertEqual(refused, set(needs) - free)
         refused = {route for route, status in (await self.statuses("elsewhere")).items() if status == 403}

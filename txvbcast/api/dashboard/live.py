@@ -166,6 +166,7 @@ def _view(status: dict[str, Any]) -> dict[str, Any]:
         "members": [_member(member, state_of(member, status.get("stopped", ()))) for member in status["members"]],
         "leases": status.get("leases"),
         "adapters": status["adapters"],
+        "actions": status["actions"],
         "disk": status.get("disk"),
         "versions": {**_VERSIONS, "level": status["level"]},
     }

@@ -16,9 +16,11 @@ from twisted.web.server import Request
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 from werkzeug.routing import BaseConverter
 
+from txvbcast.actions.service import ActionService
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http import parsing
 from txvbcast.api.http.absences import AbsenceRequests
+from txvbcast.api.http.actions import ActionRequests
 from txvbcast.api.http.backup import BackupStream
 from txvbcast.api.http.dashboard_keys import READ_SOME, KeyBrowser
 from txvbcast.api.http.dashboard_login import SESSION, describe_session, log_in
@@ -52,6 +54,8 @@ from txvbcast.security.requirements import (
     OUTCOME,
     OWN_PASSWORD,
     READ_KEYS,
+    RUN,
+    SEE_RUNS,
     TRANSACTION,
     WATCH,
     WRITE_KEYS,
@@ -105,6 +109,7 @@ class HttpApi:
         backups: BackupProvider | None = None,
         access: Access | None = None,
         users: UserAdmin | None = None,
+        actions: ActionService | None = None,
         reload: Callable[[], Reloaded] | None = None,
         pages: ViewerTokens | None = None,
         support: Support | None = None,
@@ -122,6 +127,7 @@ class HttpApi:
         self._keys = KeyRequests(node, kv, self._submitter, self._limits, clock, self.access)
         self._leases = LeaseRequests(self._keys, self._submitter, self.access)
         self._users = UserRequests(node, users)
+        self._actions = ActionRequests(node, actions, self.access)
         self._absences = AbsenceRequests(node)
         self._members = MemberRequests(node)
         self._dashboard = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())
@@ -344,6 +350,33 @@ class HttpApi:
     def delete_change(self, request: Request, change_id: int) -> bytes:
         """End an absence."""
         return self._absences.end(request, change_id)
+
+    # --- actions ---
+
+    @route("GET", "/v1/actions", ANY)
+    async def get_actions(self, request: Request) -> bytes:
+        """List the actions, with each host's pending runs and failures."""
+        return await self._actions.list_actions(request)
+
+    @route("POST", "/v1/actions/<name>/runs", RUN)
+    async def post_run(self, request: Request, name: str) -> bytes:
+        """Start a run of an action."""
+        return await self._actions.start(request, name)
+
+    @route("GET", "/v1/runs", SEE_RUNS)
+    async def get_runs(self, request: Request) -> bytes:
+        """List the recent runs of actions."""
+        return await self._actions.list_runs(request)
+
+    @route("GET", "/v1/runs/<run>", SEE_RUNS)
+    async def get_run(self, request: Request, run: str) -> bytes:
+        """Return a run, with each host's results."""
+        return await self._actions.look_up(request, run)
+
+    @route("POST", "/v1/runs/<run>/retry", RUN)
+    async def post_retry(self, request: Request, run: str) -> bytes:
+        """Repeat a run on the hosts where it has failed."""
+        return await self._actions.retry(request, run)
 
     # --- operations ---
 

@@ -152,6 +152,16 @@ def _alarms(sample: MetricsSample) -> Iterator[Sample]:
         yield from ((store["name"], kind.value, int(kind.value in raised)) for kind in AlarmKind)
 
 
+def _of_actions(name: str, help: str, read_host: Callable[[Mapping[str, Any]], int]) -> MetricSpec:
+    """Define a metric for each action and each host."""
+
+    def read(sample: MetricsSample) -> Iterator[Sample]:
+        for action in sample.status["actions"]:
+            yield from ((action["name"], host["node_id"], host["name"], read_host(host)) for host in action["hosts"])
+
+    return MetricSpec(name, help, ("action", "member", "name"), read)
+
+
 def _one_of(known: Collection[str], present: str) -> Iterator[tuple[str, int]]:
     return ((each, int(each == present)) for each in known)
 
@@ -288,6 +298,13 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
     _of_stores("txvbcast_kv_quota_bytes", "Quota of the key-value store; absent if it has none", "quota_bytes"),
     _of_stores("txvbcast_kv_history_size_bytes", "Size of the key history", "history_size_bytes"),
     MetricSpec("txvbcast_kv_alarm", "1 if the key-value store has this alarm, otherwise 0", ("rm", "alarm"), _alarms),
+    # actions
+    _of_actions("txvbcast_action_failed", "1 if the member has failed to apply a run of the action, otherwise 0",
+                lambda host: int(bool(host["failed_run"]))),
+    _of_actions("txvbcast_action_pending_runs", "Committed runs that the member has yet to apply",
+                lambda host: host["pending"]),
+    _of_actions("txvbcast_action_dropped_runs", "Missed runs that were dropped before the member could apply them",
+                lambda host: host["dropped"]),
     # disk, adapters, hooks and certificate
     _status("txvbcast_disk_free_bytes", "Free space on the data directory's disk", "disk", "free_bytes"),
     _status("txvbcast_disk_size_bytes", "Size of the data directory's disk", "disk", "size_bytes"),

@@ -70,6 +70,8 @@ def settings_of(config: Config, built_in: Collection[str]) -> tuple[dict[str, An
     document = attrs.asdict(config, value_serializer=_plain)
     for hook in document["hooks"]:
         hook["command"] = _without_arguments(hook["command"], words)
+    for action in document["actions"].values():
+        action.update({key: _without_arguments(action[key], words) for key in ("check", "apply", "abort")})
     for plugin in [*document["adapters"], *document["resource_managers"]]:
         is_known = plugin["plugin"] in built_in
         plugin["options"] = {

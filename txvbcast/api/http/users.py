@@ -14,12 +14,13 @@ from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
 from txvbcast.api.interfaces import ApiHost
+from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.config.validation import check_name
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Action
 from txvbcast.security.identity import check_user
 from txvbcast.security.permissions import BUILT_IN
-from txvbcast.security.users import Token, User
+from txvbcast.security.users import Token, User, Users
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import (
@@ -28,6 +29,7 @@ from txvbcast.wire.users import (
     AddUser,
     Allowed,
     ChangeRole,
+    ChangeRoleActions,
     ChangeUser,
     Command,
     Permission,
@@ -117,6 +119,22 @@ class RoleChangeBody(_Body, frozen=True):
 
     allow: tuple[PermissionBody, ...] = ()
     forbid: tuple[KeyRangeBody, ...] = ()
+    allow_actions: tuple[str, ...] = ()
+    forbid_actions: tuple[str, ...] = ()
+
+    def command(self, role: str) -> ChangeRole:
+        """Convert the body to a command for ``role``.
+
+        :raises Problem: if a key range or the name of an action is invalid.
+        """
+        forbid = tuple(each.key_range(f"forbid[{index}].") for index, each in enumerate(self.forbid))
+        for field in ("allow_actions", "forbid_actions"):
+            for name in getattr(self, field):
+                if not ACTION_NAME.match(name):
+                    raise bad_field(field, f"expected names of {ACTION_NAME_WANTED}, got {name[:80]!r}")
+        if self.allow_actions or self.forbid_actions:
+            return ChangeRoleActions(role, _allowed(self.allow), forbid, self.allow_actions, self.forbid_actions)
+        return ChangeRole(role, _allowed(self.allow), forbid)
 
 
 class UserRequests:
@@ -221,8 +239,8 @@ class UserRequests:
 
     async def list_roles(self, request: Request) -> bytes:
         """List the built-in roles, followed by the custom ones."""
-        roles = (await self._wait_until_current(request)).users.roles
-        return respond(request, {"roles": [_role(name, roles.get(name, ())) for name in (*BUILT_IN, *sorted(roles))]})
+        users = (await self._wait_until_current(request)).users
+        return respond(request, {"roles": [_role(name, users) for name in (*BUILT_IN, *sorted(users.roles))]})
 
     async def look_up_role(self, request: Request, name: str) -> bytes:
         """Return one role with its permissions."""
@@ -230,10 +248,10 @@ class UserRequests:
         return self._respond_role(request, name)
 
     def _respond_role(self, request: Request, name: str) -> bytes:
-        roles = self._admin.users.roles
-        if name not in BUILT_IN and name not in roles:
+        users = self._admin.users
+        if name not in BUILT_IN and name not in users.roles:
             raise Problem("not-found", f"role {name} not found", {"role": name})
-        return respond(request, _role(name, roles.get(name, ())))
+        return respond(request, _role(name, users))
 
     async def add_role(self, request: Request) -> bytes:
         """Add a role."""
@@ -247,9 +265,7 @@ class UserRequests:
 
     async def change_role(self, request: Request, name: str) -> bytes:
         """Grant or revoke a role's permissions."""
-        body = read_body(body_of(request), RoleChangeBody)
-        forbid = tuple(each.key_range(f"forbid[{index}].") for index, each in enumerate(body.forbid))
-        await self._submit(request, ChangeRole(name, _allowed(body.allow), forbid))
+        await self._submit(request, read_body(body_of(request), RoleChangeBody).command(name))
         return self._respond_role(request, name)
 
     async def remove_role(self, request: Request, name: str) -> bytes:
@@ -284,11 +300,13 @@ def _token(token: Token) -> dict[str, str]:
     return {"id": token.id, "note": token.note}
 
 
-def _role(name: str, permissions: tuple[Permission, ...]) -> dict[str, Any]:
+def _role(name: str, users: Users) -> dict[str, Any]:
+    permissions = users.roles.get(name, ())
     allows: list[Mapping[str, str]] = [
         {"right": each.allowed.value, **_key_range_json(KeyRange(each.key, each.end))} for each in permissions
     ]
-    return {"name": name, "built_in": name in BUILT_IN, "allows": allows}
+    actions = {"actions": users.actions[name]} if name in users.actions else {}
+    return {"name": name, "built_in": name in BUILT_IN, "allows": allows, **actions}
 
 
 def _key_range_json(key_range: KeyRange) -> dict[str, str]:

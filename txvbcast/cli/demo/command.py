@@ -58,7 +58,8 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
       (b) freezes a follower for 4 s, announced;
       (c) freezes a follower for 4 s, unannounced;
       (d) kills the master and restarts it;
-      (e) compares all logs, all keys and the clients' results.
+      (e) runs an action on all hosts, once vetoed and once during a freeze;
+      (f) compares all logs, all keys and the clients' results.
 
     Takes less than a minute. Exits with 0 if no write failed during the announced absences and no data was lost.
     Otherwise it prints the failed check and exits with 1. Ctrl-C stops the demo and all its nodes.
@@ -173,6 +174,7 @@ Try these commands:
   {vbcast} status --watch
   {vbcast} kv put greeting hello
   {vbcast} events --follow
+  echo hello | {vbcast} action run motd --input -
   {vbcast} inactive run --kind freeze --expect 4s -- {freeze}
 Stop it:
   kill {pids}"""

@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from txvbcast.cli.demo.action_step import ActionDemo
 from txvbcast.cli.demo.check import Comparison, State, changed_logs, compare, shortened
 from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, DemoLoad, DemoWrite, WriteOutcome
 from txvbcast.cli.demo.steps import CALM_S, AbsenceKind, DemoStep, StepCost, StepRunner
@@ -149,6 +150,11 @@ class Demo:
             self.results.append(result)
             self.broken += result.broken
         time.sleep(CALM_S)
+        self._view.title("(e) Stopping the load, and changing a file on every host or none, with an action.")
+        self.load.stop()
+        self.load.join()
+        cluster.wait_settled()
+        self.broken += ActionDemo(cluster, self._view).run()
         self._compare()
 
     def _start_nodes(self) -> None:
@@ -168,9 +174,7 @@ class Demo:
         return self._poller.master() == min(self._cluster.nodes) and self._cluster.settled()
 
     def _compare(self) -> None:
-        self._view.title("(e) Stopping the load, and comparing all logs, all keys and the clients' results.")
-        self.load.stop()
-        self.load.join()
+        self._view.title("(f) Comparing all logs, all keys and the clients' results.")
         self._cluster.wait_settled()
         self._logs = self._cluster.logs()
         states = {k: _state(node) for k, node in self._cluster.nodes.items()}

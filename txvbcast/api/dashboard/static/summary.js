@@ -24,13 +24,21 @@ export function renderSummary(model, feed, actions) {
   document.title = `${title(model)} · ${view.cluster}`;
 }
 
-/** Describe the connected node's disk and adapter problems. */
-function problemsOf({ name, disk, adapters }) {
+/** Describe the connected node's disk and adapter problems, and the actions that hosts have failed to apply. */
+function problemsOf({ name, disk, adapters, actions = [] }) {
   const disconnected = adapters.filter((adapter) => adapter.state === 'lost');
   return [
     ...(disk?.standing_ms ? [`Disk on ${name} is stalled.`] : []),
     ...(disk?.shortage ? [`Disk on ${name} is low on space: ${disk.shortage}.`] : []),
     ...disconnected.map((each) => `Adapter ${each.adapter} on ${name} is disconnected: ${each.problem}.`),
+    ...actions.flatMap((action) => action.hosts.flatMap((host) => actionProblems(action.name, host))),
+  ];
+}
+
+function actionProblems(action, { name, failed_run, problem, dropped }) {
+  return [
+    ...(failed_run ? [`Run ${failed_run} of action ${action} failed on ${name}: ${problem}.`] : []),
+    ...(dropped ? [`${name} was too far behind, and will not apply ${dropped} of its missed runs of action ${action}.`] : []),
   ];
 }
 

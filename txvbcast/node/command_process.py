@@ -1,10 +1,10 @@
-"""Run a hook's command for one cluster event: pass it the event, enforce its timeout, and collect its result."""
+"""Run the command of a hook or an action: pass it its input, enforce its limits, and collect its result."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Callable, Mapping
@@ -19,14 +19,15 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.config import HookConfig
-from txvbcast.config.units import format_duration
+from txvbcast.config import Config
+from txvbcast.config.addresses import reached_by
+from txvbcast.config.units import format_duration, format_size
 
 log = Logger()
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S: Final = 5.0
-#: Time to wait after SIGKILL, so that an unkillable command does not block later events.
+#: Time to wait after SIGKILL, so that an unkillable command does not block later ones.
 KILLED_S: Final = 2.0
 #: Interval at which a running command is checked.
 TICK_S: Final = 0.1
@@ -41,66 +42,81 @@ VARIABLE_CHARS_MAX: Final = 4096
 #: Variables from systemd that are meant only for the node.
 _SYSTEMD_VARIABLES: Final = (b"NOTIFY_SOCKET", b"WATCHDOG_PID", b"WATCHDOG_USEC")
 
-_LAUNCHER: Final = Path(__file__).with_name("hook_launcher.py")
+_LAUNCHER: Final = Path(__file__).with_name("command_launcher.py")
 
 
 @attrs.frozen
-class HookResult:
-    """The result of running a hook's command.
+class CommandSpec:
+    """A command to run.
+
+    :ivar words: the program and its arguments.
+    :ivar folder: the working directory.
+    :ivar stdin: the bytes to write to its standard input.
+    :ivar variables: environment variables in addition to the inherited ones.
+    :ivar output_bytes_max: the command is terminated if it prints more; None means no limit.
+    :ivar lock: a file that the command locks while it runs. If a command that a crashed node has left running still
+        holds the lock, that command is killed first.
+    """
+
+    words: tuple[str, ...]
+    folder: Path
+    timeout_s: float
+    stdin: bytes
+    variables: Mapping[str, str]
+    output_bytes_max: int | None = None
+    lock: Path | None = None
+
+
+@attrs.frozen
+class ProcessResult:
+    """The result of running a command.
 
     :ivar problem: why the command failed, or an empty string if it succeeded.
     :ivar printed: the end of its output.
+    :ivar exit_status: that of its main process; None if it was not started, or was terminated by a signal.
     """
 
     problem: str
     printed: str = ""
+    exit_status: int | None = None
 
 
-class HookProcess(ProcessProtocol):
-    """The child process that runs a hook's command for one event.
+class CommandProcess(ProcessProtocol):
+    """The child process that runs one command.
 
     The command is finished when its process group is empty. The timeout is counted in timer ticks, so that a pause of
     the whole VM does not use it up.
 
     :param reactor: provides processes and timers.
-    :param event: the event to pass to the command.
-    :param variables: environment variables in addition to those of the event.
     :param on_end: called once with the result, possibly before :meth:`start` returns.
     """
 
-    def __init__(
-        self,
-        reactor: Any,
-        config: HookConfig,
-        event: Mapping[str, object],
-        variables: Mapping[str, str],
-        on_end: Callable[[HookResult], None],
-    ) -> None:
+    def __init__(self, reactor: Any, command: CommandSpec, on_end: Callable[[ProcessResult], None]) -> None:
         self._reactor = reactor
-        self._config = config
-        self._event = event
-        self._variables = variables
+        self._command = command
         self._on_end = on_end
         self._process: Any = None
         self._group = 0
         self._printed = b""
-        self._read_bytes = 0
+        self._printed_bytes = 0
+        self._read_bytes = 0  # since the last tick
         self._exit: str | None = None  # how the first process failed; empty if it succeeded
+        self._exit_status: int | None = None
         self._overdue = ""
-        self._left_s = config.timeout_s
+        self._left_s = command.timeout_s
         self._signals = iter((("TERM", GRACE_S), ("KILL", KILLED_S)))
         self._ticks = LoopingCall(self._tick)
         self._ticks.clock = reactor
 
     def start(self) -> None:
         """Start the command."""
+        command = self._command
         # Given a working directory or a user, Twisted would fork, which takes 20 ms in a 500 MB node.
-        words = [sys.executable, "-I", "-S", str(_LAUNCHER), str(self._config.folder), *self._config.command]
-        environment = _environment({**_event_variables(self._event), **self._variables})
+        launcher = [sys.executable, "-I", "-S", str(_LAUNCHER), str(command.folder), str(command.lock or "")]
         try:
-            self._reactor.spawnProcess(self, words[0], words, environment)
+            self._reactor.spawnProcess(self, launcher[0], [*launcher, *command.words], _environment(command.variables))
         except (OSError, ValueError) as error:  # ValueError: the system encoding lacks a character
-            self._on_end(HookResult(f"cannot start the command: {error}"))
+            self._on_end(ProcessResult(f"cannot start the command: {error}"))
 
     def end(self, why: str) -> None:
         """Terminate the command as if it had timed out, and report ``why`` as the problem."""
@@ -108,13 +124,13 @@ class HookProcess(ProcessProtocol):
             self._overdue = why
             self._escalate()
 
-    # --- process events ------- ---------------------------------------------------------------
+    # --- process events -----------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Send the event to the command's standard input, and start the timeout."""
+        """Write the command's standard input, and start the timeout."""
         self._process = self.transport
         self._group = self._process.pid
-        self._process.write(f"{_json(self._event)}\n".encode())
+        self._process.write(self._command.stdin)
         self._process.closeStdin()
         self._ticks.start(TICK_S, now=False)
 
@@ -122,6 +138,10 @@ class HookProcess(ProcessProtocol):
         """Keep the tail of the command's output, and pause reading if the output exceeds the rate limit."""
         self._printed = (self._printed + data)[-PRINTED_BYTES_MAX:]
         self._read_bytes += len(data)
+        self._printed_bytes += len(data)
+        limit = self._command.output_bytes_max
+        if limit is not None and self._printed_bytes > limit:
+            self.end(f"printed more than {format_size(limit)}")
         if self._is_paused:
             self._process.pauseProducing()
 
@@ -135,6 +155,7 @@ class HookProcess(ProcessProtocol):
         Its children may still run, and output may be unread.
         """
         self._exit = _describe_exit(reason.value)
+        self._exit_status = getattr(reason.value, "exitCode", None)
         if self._ticks.running:
             self._ticks.reset()
 
@@ -154,7 +175,8 @@ class HookProcess(ProcessProtocol):
             return
         self._left_s -= TICK_S
         if self._left_s <= 0:
-            self._overdue = self._overdue or f"timed out after {format_duration(self._config.timeout_s)}"
+            cause = "" if self._exit is None else ", because it left a child process running"
+            self._overdue = self._overdue or f"timed out after {format_duration(self._command.timeout_s)}{cause}"
             self._escalate()
         reapAllProcesses()  # an embedding application may run the reactor without a SIGCHLD handler
 
@@ -177,13 +199,13 @@ class HookProcess(ProcessProtocol):
             with contextlib.suppress(ProcessExitedAlready):
                 self._process.signalProcess(name)  # the process has not created its group yet
         except PermissionError as error:  # it runs as another user, for example through sudo
-            log.warn("cannot terminate {program}: {error}", program=self._config.command[0], error=error)
+            log.warn("cannot terminate {program}: {error}", program=self._command.words[0], error=error)
 
     def _finish(self) -> None:
         self._ticks.stop()
         self._process.loseConnection()
         printed = self._printed.decode("utf-8", "replace").strip()
-        self._on_end(HookResult(self._overdue or self._exit or "", printed))
+        self._on_end(ProcessResult(self._overdue or self._exit or "", printed, self._exit_status))
 
 
 def _describe_exit(error: BaseException | None) -> str:
@@ -207,27 +229,11 @@ def _is_empty(group: int) -> bool:
     return False
 
 
-# --- environment --- -----------------------------------------------------------------------------
-
-
-def _event_variables(event: Mapping[str, object]) -> dict[str, str]:
-    """Convert an event to environment variables. Strings are passed unchanged, and other values as JSON."""
-    named = {"event" if name == "kind" else name: value for name, value in event.items()}
-    return {f"VBCAST_{name.upper()}": _text(value) for name, value in named.items()}
-
-
-def _text(value: object) -> str:
-    if value is None:
-        return ""
-    return value if isinstance(value, str) else _json(value)
-
-
-def _json(value: object) -> str:
-    return json.dumps(value, default=str)
+# --- environment ---------------------------------------------------------------------------------
 
 
 def _environment(variables: Mapping[str, str]) -> dict[bytes, bytes]:
-    """Return a hook's environment: the inherited variables plus ``variables``.
+    """Return a command's environment: the inherited variables plus ``variables``.
 
     Inherited systemd and ``VBCAST_`` variables are removed, because they are meant for the node.
     """
@@ -241,3 +247,20 @@ def _environment(variables: Mapping[str, str]) -> dict[bytes, bytes]:
         for name, value in variables.items()
     }
     return {**inherited, **added}
+
+
+def program_problem(program: str, folder: Path) -> str:
+    """Return why ``program`` cannot be run in ``folder``, or an empty string if no problem is apparent."""
+    if "/" not in program:
+        return "" if shutil.which(program) else f"program {program!r} not found in PATH"
+    path = os.path.join(folder, program)
+    if not os.path.exists(path):
+        return f"program {path!r} does not exist"
+    is_program = os.path.isfile(path) and os.access(path, os.X_OK)
+    return "" if is_program else f"{path!r} is not an executable file"
+
+
+def node_variables(config: Config) -> dict[str, str]:
+    """Return the environment variable that makes ``vbcast`` in a command contact this node."""
+    loopback = "::1" if ":" in config.listen.http.host else "127.0.0.1"
+    return {"VBCAST_NODE": reached_by(str(config.listen.http), loopback)}

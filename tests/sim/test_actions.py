@@ -1,0 +1,348 @@
+"""Simulation tests of actions: scripted situations, and random runs under faults."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+
+import attrs
+from twisted.internet.defer import Deferred, succeed
+from twisted.trial import unittest
+
+from tests.tiers import THOROUGH, cpu_bound, extended
+from txvbcast.actions import decider, runner, state
+from txvbcast.actions.hosts import present_hosts
+from txvbcast.config import HEARTBEAT_PRESETS, HeartbeatConfig, ProtocolConfig, QueueConfig
+from txvbcast.errors import Aborted
+from txvbcast.node.driver import Driver
+from txvbcast.sim.action_checks import Execution
+from txvbcast.sim.actions import SimActions, SimMachine
+from txvbcast.sim.options import LOSSY_FAULT, Options
+from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.world import World
+from txvbcast.store.memory import Disk
+from txvbcast.wire.actions import HostState, RunRecord, RunState
+from txvbcast.wire.messages import NEW_DISK, ChangeMember, MemberChange, Role, Standing
+
+#: Few heartbeats make virtual time cheap.
+CONFIG = ProtocolConfig(1, (), heartbeat=HeartbeatConfig(interval_s=0.25, timeout_s=1.0))
+
+
+class ActionCase(unittest.SynchronousTestCase):
+    """A simulated cluster in which every command succeeds after 0.1 s, unless a test says otherwise."""
+
+    def start(self, nodes: int = 3, config: ProtocolConfig = CONFIG, witnesses: frozenset[int] = frozenset()) -> None:
+        self.actions = SimActions()
+        self.behaviour: dict[tuple[int, str], tuple[float, str]] = {}
+        self.actions.behave = lambda each: self.behaviour.get((each.node.node_id, each.kind), (0.1, ""))
+        self.world = World(1, nodes, config=config, watchers=(self.actions,), witnesses=witnesses)
+        self.until(lambda: self.world.quiet() and self.world.master() == 1)
+
+    def until(self, condition: Callable[[], object], within_s: float = 60) -> None:
+        self.world.run_until(lambda: bool(condition()), within_s, "the test's condition", 0.02)
+
+    def result(self, deferred: Deferred[None]) -> Deferred[None]:
+        """Wait until a coroutine's Deferred has a result, and return that Deferred."""
+        self.until(lambda: deferred.called)
+        return deferred
+
+    def propose(self, action: str = "all", node_id: int = 1, dry_run: bool = False) -> str:
+        run_id, proposed = self.actions.propose(node_id, action, dry_run)
+        self.successResultOf(self.result(proposed))
+        return run_id
+
+    def record(self, run_id: str) -> RunRecord:
+        return self.actions.checks.runs[run_id]
+
+    def outcome(self, run_id: str, node_id: int = 1) -> str:
+        """Wait until the present hosts have finished a run, and return its outcome."""
+        service = self.actions.services[node_id]
+        self.until(lambda: service.run_to_json(service.state.runs[run_id])["outcome"] != "running")
+        return service.run_to_json(service.state.runs[run_id])["outcome"]
+
+    def run_action(self, action: str = "all") -> str:
+        run_id = self.propose(action)
+        self.assertEqual(self.outcome(run_id), "applied")
+        return run_id
+
+    def commands(self, node_id: int, action: str = "all") -> list[str]:
+        return [f"{each.kind} {each.run}" for each in self.actions.checks.executions[node_id, action]]
+
+    def running(self, node_id: int, kind: str) -> list[Execution]:
+        return [each for each in self.actions.checks.executions[node_id, "all"] if each.kind == kind]
+
+    def take_down(self, node_id: int) -> None:
+        self.world.crash(node_id)
+        self.until(lambda: node_id not in present_hosts(self.world.nodes[1].driver))
+
+    def events(self, node_id: int, kind: str) -> list[dict[str, object]]:
+        return [event for _, by, event in self.world.events if by == node_id and event["kind"] == kind]
+
+
+class VotingTests(ActionCase):
+    def test_idle_cluster_writes_no_entry_for_actions(self) -> None:
+        self.start()
+        self.world.run(3)
+        self.assertEqual([entry for entry in self.world.applied if entry.flight is not None], [])
+
+    def test_refusal_vetoes_and_hosts_that_passed_run_abort(self) -> None:
+        self.start()
+        self.behaviour = {(2, "check"): (0.1, "exited with code 1"), (3, "check"): (1.0, "")}
+        self.assertEqual(self.outcome(self.propose()), "vetoed")
+        self.assertEqual(self.record("run1").reason, "node 2 refused: exited with code 1")
+        passed = ["check run1", "abort run1"]
+        self.assertEqual([self.commands(each) for each in (1, 2, 3)], [passed, ["check run1"], passed])
+
+    def test_host_without_the_action_refuses(self) -> None:
+        self.start()
+        self.actions.configs[3] = {}
+        self.assertEqual(self.outcome(self.propose()), "vetoed")
+        self.assertIn("node 3 refused: this host has no action all", self.record("run1").reason)
+
+    def test_dry_run_is_applied_nowhere(self) -> None:
+        self.start()
+        self.assertEqual(self.outcome(self.propose(dry_run=True)), "passed")
+        self.assertEqual(self.commands(2), ["check run1", "abort run1"])
+
+    def test_witness_takes_no_part(self) -> None:
+        self.start(witnesses=frozenset({3}))
+        self.assertEqual([host.node_id for host in self.record(self.run_action()).hosts], [1, 2])
+
+    def test_second_run_is_busy_during_the_vote_and_waits_during_the_apply(self) -> None:
+        self.start()
+        self.behaviour = {(3, "apply"): (2.0, "exited with code 1")}
+        self.propose()
+        busy = self.failureResultOf(self.result(self.actions.propose(2, "all")[1]), Aborted)
+        self.assertIn("action all is busy", busy.getErrorMessage())
+        self.until(lambda: self.running(3, "apply"))
+        self.behaviour = {}
+        self.run_action()
+        self.assertEqual(self.commands(3), ["check run1", "apply run1", "check run3", "apply run3"])
+
+    def test_new_master_decides_after_the_proposing_master_crashes(self) -> None:
+        self.start()
+        run_id = self.propose()
+        self.world.crash(1)
+        self.until(lambda: run_id in self.actions.services[2].state.runs)
+        self.assertEqual(self.outcome(run_id, 2), "applied")
+        self.world.restart(1)
+        self.actions.finish()
+        self.assertEqual(self.actions.checks.applied(1, "all"), [run_id])
+
+    def test_host_that_announces_an_absence_during_its_check_is_not_waited_for(self) -> None:
+        self.start()
+        self.behaviour = {(3, "check"): (4.0, "")}
+        run_id = self.propose()
+        self.until(lambda: self.running(3, "check"))
+        announced = self.world.nodes[3].driver.absences.begin("migrate_out", 30.0)
+        self.assertEqual(self.outcome(run_id), "applied")
+        self.assertIsNone(self.running(3, "check")[0].problem)
+        self.world.run(5)
+        self.assertEqual(self.commands(3), ["check run1"])
+        self.world.nodes[3].driver.absences.end(self.successResultOf(announced).change_id)
+        self.actions.finish()
+        self.assertEqual(self.commands(3), ["check run1", "apply run1"])
+
+    def test_host_that_is_removed_during_the_vote_is_not_waited_for(self) -> None:
+        self.start()
+        self.behaviour = {(3, "check"): (1000.0, "")}
+        run_id = self.propose()
+        self.world.change_member(1, ChangeMember(MemberChange.REMOVE, 3))
+        self.assertEqual(self.outcome(run_id), "applied")
+        self.assertIs(self.record(run_id).hosts[2].state, HostState.REMOVED)
+
+    def test_vote_is_aborted_if_a_normal_host_never_votes(self) -> None:
+        self.start()
+        self.behaviour = {(3, "check"): (1000.0, "")}
+        run_id = self.propose()
+        self.until(lambda: self.record(run_id).state is RunState.ABORTED)
+        self.assertEqual(self.record(run_id).reason, "node 3 did not vote within 45s")
+
+    def test_no_run_is_proposed_below_feature_level_10(self) -> None:
+        self.start()
+        self.patch(self.world.nodes[1].driver, "behind", lambda level: "node 2 runs an older version" * (level == 10))
+        self.failureResultOf(self.result(self.actions.propose(1, "all")[1]), Aborted)
+        self.assertEqual([entry for entry in self.world.applied if entry.flight is not None], [])
+
+
+class AbsenceTests(ActionCase):
+    def test_returning_host_applies_what_its_policy_chooses_even_from_a_snapshot(self) -> None:
+        self.start(config=attrs.evolve(CONFIG, state_bytes=500, queue=QueueConfig(max_bytes=500)))
+        self.take_down(3)
+        runs = {action: [self.run_action(action) for _ in range(3)] for action in ("all", "latest", "skip")}
+        self.assertGreater(self.world.nodes[1].driver.replica.journal.begin, len(self.world.disks[3].entries))
+        self.world.restart(3)
+        self.actions.finish()
+        applied = {action: self.actions.checks.applied(3, action) for action in runs}
+        self.assertEqual(applied, {"all": runs["all"], "latest": runs["latest"][-1:], "skip": []})
+
+    def test_refusal_after_an_absence_is_a_failure_until_it_is_retried(self) -> None:
+        self.start()
+        self.take_down(3)
+        run_id = self.run_action()
+        self.behaviour = {(3, "check"): (0.1, "exited with code 1")}
+        self.world.restart(3)
+        self.actions.finish()
+        self.assertEqual(self.outcome(run_id), "failed")
+        (event,) = self.events(1, "action_failed")
+        self.assertEqual((event["node_id"], event["run"], event["reason"]), (3, run_id, "check: exited with code 1"))
+        self.behaviour = {}
+        self.successResultOf(self.result(Deferred.fromCoroutine(self.actions.services[1].retry(run_id, 2))))
+        self.assertEqual(self.outcome(run_id), "applied")
+        self.assertEqual(self.commands(3), ["check run1", "check run1", "apply run1"])
+        self.assertEqual((self.commands(2), self.actions.checks.state.alarms), (["check run1", "apply run1"], {}))
+
+    def test_runs_beyond_the_limit_are_dropped_and_reported(self) -> None:
+        self.patch(state, "RUNS_KEPT", 2)
+        self.start()
+        self.take_down(3)
+        runs = [self.run_action() for _ in range(4)]
+        self.world.restart(3)
+        self.actions.finish()
+        self.assertEqual(self.actions.checks.applied(3, "all"), runs[2:])
+        self.assertEqual([(e["node_id"], e["dropped"]) for e in self.events(2, "action_dropped")], [(3, 1), (3, 2)])
+        self.assertEqual(self.actions.services[3].to_json()[0]["hosts"][2]["dropped"], 2)
+
+    def test_wiped_host_applies_only_the_runs_without_a_recorded_result(self) -> None:
+        self.start()
+        self.run_action()
+        self.take_down(3)
+        self.run_action()
+        self.world.change_disk(3, Disk(f"{NEW_DISK}wiped"))
+        self.world.restart(3)
+        self.actions.finish()
+        self.assertEqual(self.actions.checks.applied(3, "all"), ["run1", "run2"])
+
+    def test_new_member_applies_an_earlier_run_only_if_it_is_retried(self) -> None:
+        self.start()
+        run_id = self.run_action()
+        self.world.change_member(1, ChangeMember(MemberChange.ADD, 4, "node4", "127.0.0.1:8404", Role.MEMBER))
+        self.until(lambda: self.world.nodes[1].driver.replica.journal.applied_table[4].standing is Standing.NORMAL)
+        self.actions.finish()
+        self.assertEqual(self.commands(4), [])
+        self.result(Deferred.fromCoroutine(self.actions.services[1].retry(run_id, 2)))
+        self.actions.finish()
+        self.assertEqual(self.commands(4), ["check run1", "apply run1"])
+
+
+class RestartTests(ActionCase):
+    def applying(self, duration_s: float) -> Execution:
+        """Start a run, and return the ``apply`` command of node 3 once it is running."""
+        self.start()
+        self.behaviour = {(3, "apply"): (duration_s, "")}
+        self.propose()
+        self.until(lambda: self.running(3, "apply"))
+        return self.running(3, "apply")[0]
+
+    def restart(self) -> None:
+        self.world.crash(3)
+        self.world.network.heal()
+        self.world.restart(3)
+        self.actions.finish()
+
+    def stop(self) -> None:
+        self.result(Deferred.fromCoroutine(self.actions.services[3].stop()))
+
+    def test_crash_during_the_command_repeats_it(self) -> None:
+        self.applying(1.0)
+        self.restart()
+        self.assertEqual(self.commands(3), ["check run1", "apply run1", "apply run1"])
+
+    def test_result_that_has_not_reached_the_log_survives_a_restart(self) -> None:
+        execution = self.applying(1.0)
+        self.world.network.cut |= {(3, 1), (3, 2), (1, 3), (2, 3)}
+        self.until(lambda: execution.is_saved)
+        self.stop()
+        self.assertIs(self.record("run1").hosts[2].state, HostState.CHECKED)
+        self.restart()
+        self.assertEqual((self.commands(3), self.outcome("run1")), (["check run1", "apply run1"], "applied"))
+
+    def test_clean_shutdown_waits_for_apply_and_its_report(self) -> None:
+        self.applying(3.0)
+        self.stop()
+        self.assertIs(self.record("run1").hosts[2].state, HostState.APPLIED)
+
+    def test_clean_shutdown_fails_a_long_apply_instead_of_repeating_it(self) -> None:
+        self.patch(runner, "STOP_S", 1.0)
+        self.applying(1000.0)
+        self.stop()
+        self.restart()
+        self.assertEqual((self.commands(3), self.outcome("run1")), (["check run1", "apply run1"], "failed"))
+
+    def test_clean_shutdown_during_a_check_does_not_veto(self) -> None:
+        self.start()
+        self.behaviour = {(3, "check"): (3.0, "")}
+        run_id = self.propose()
+        self.until(lambda: self.running(3, "check"))
+        self.stop()
+        self.take_down(3)
+        self.assertEqual(self.outcome(run_id), "applied")
+
+
+def simulate(seed: int, *faults: str) -> SimActions:
+    """Run actions at random under the faults of a seed, or under the given ones."""
+    drawn = Options.draw(seed)
+    options = attrs.evolve(
+        drawn,
+        nodes=min(drawn.nodes, 5),
+        seconds=15.0,
+        preset="lan" if HEARTBEAT_PRESETS[drawn.preset].timeout_s > 1 else drawn.preset,
+        faults=faults or tuple(each for each in drawn.faults if each != LOSSY_FAULT),
+        rate=2.0,
+        programs=0,
+        state_bytes=min(drawn.state_bytes, 10_000),
+    )
+    actions = SimActions()
+    swarm = Swarm(seed, options, (actions,))
+    actions.start_load(Random(f"actions {seed}"), runs_per_s=4.0)
+    swarm.run()
+    actions.finish()
+    return actions
+
+
+@extended
+@cpu_bound
+class RandomRunTests(unittest.SynchronousTestCase):
+    CRASHES = ("all_crashed", "crashed", "set_back", "wiped")
+
+    def test_invariants_hold_under_random_faults(self) -> None:
+        seen: Counter[object] = Counter()
+        for seed in range(300 if THOROUGH else 24):
+            try:
+                runs = simulate(seed, *(self.CRASHES if seed % 4 == 0 else ())).checks.runs.values()
+            except Violation as violation:
+                self.fail(f"seed {seed}: {violation}")
+            seen.update(run.state for run in runs)
+            seen.update((host.state, host.missed, bool(host.retries)) for run in runs for host in run.hosts)
+        for expected in (
+            RunState.COMMITTED, RunState.VETOED, RunState.PASSED, (HostState.APPLIED, True, False),
+            (HostState.APPLIED, False, True), (HostState.SKIPPED, True, False), (HostState.ABORTED, False, False),
+        ):  # fmt: skip
+            self.assertIn(expected, seen)
+
+    def assert_detected(self, text: str, *faults: str) -> None:
+        with self.assertRaisesRegex(Violation, text):
+            for seed in range(40):
+                simulate(seed, *faults)
+
+    def test_master_that_does_not_wait_for_every_host_is_detected(self) -> None:
+        self.patch(decider, "present_hosts", lambda driver: present_hosts(driver)[:1])
+        self.assert_detected("has committed without node")
+
+    def test_host_that_forgets_its_saved_result_is_detected(self) -> None:
+        self.patch(SimMachine, "load", lambda machine: {})
+        self.assert_detected("again, although it had finished", "all_crashed", "isolated")
+
+    def test_host_that_acts_on_a_stale_log_is_detected(self) -> None:
+        def without_barrier(driver: Driver) -> None:
+            delegate(driver)
+            barrier = driver.read_barrier
+            driver.read_barrier = lambda timeout_s=5.0: succeed(0) if timeout_s == 1.5 else barrier(timeout_s)
+
+        delegate = Driver._delegate
+        self.patch(runner, "REQUEST_S", 1.5)  # tells the runner's barriers from the others
+        self.patch(Driver, "_delegate", without_barrier)
+        self.patch(runner.Runner, "_is_present", True)
+        self.assert_detected("again, although", *self.CRASHES)

@@ -1,0 +1,161 @@
+"""The actions of one node: it starts and retries runs, performs this host's steps, and reports failures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from txvbcast.actions import views
+from txvbcast.actions.decider import Decider
+from txvbcast.actions.hosts import all_hosts, present_hosts
+from txvbcast.actions.manager import ActionsManager
+from txvbcast.actions.runner import Machine, Runner
+from txvbcast.config.actions import ActionConfig
+from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown
+from txvbcast.node.driver import Driver
+from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.wire.actions import (
+    ACTIONS_MANAGER,
+    ActionCommand,
+    HostAlarm,
+    ProposeRun,
+    RetryRun,
+    RunRecord,
+    RunRequest,
+    encode_command,
+)
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Mode
+
+#: A vote is aborted after this many times the action's timeout, plus the margin. That is enough for a host to check and
+#: apply the previous run before it checks this one.
+VOTE_TIMEOUTS: Final = 3
+VOTE_MARGIN_S: Final = 30.0
+
+
+class ActionService:
+    """Connects the replicated state of actions to a node. While no run is in progress, it has no timers.
+
+    :param wall_s: returns the wall-clock time in seconds, which is only displayed.
+    :param configs: returns this host's actions by name, as of the latest reload.
+    :param variables: the environment variables that identify this host to its commands.
+    :ivar state: this node's copy of the replicated state.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        manager: ActionsManager,
+        clock: Clock,
+        wall_s: Callable[[], float],
+        machine: Machine,
+        configs: Callable[[], Mapping[str, ActionConfig]],
+        variables: Mapping[str, str],
+    ) -> None:
+        self.state = manager.state
+        self.configs = configs
+        self._driver = driver
+        self._manager = manager
+        self._clock = clock
+        self._wall_s = wall_s
+        self._decider = Decider(driver, self.state, clock)
+        self._runner = Runner(driver, self.state, clock, machine, configs, variables)
+        self._alarms: dict[str, tuple[HostAlarm, ...]] = {}  # as of the last events
+        self._timer: Timer | None = None
+
+    def start(self) -> None:
+        """Resume the unfinished runs, and follow the log. Call this after the driver has replayed the log."""
+        self._alarms = dict(self.state.alarms)
+        self._manager.on_change = self._on_change
+        if self.state.runs:
+            self._on_change()
+
+    async def stop(self) -> None:
+        """Wait for the running commands and stop. Call this before the driver stops, so that their results commit."""
+        await self._runner.stop()
+        self._manager.on_change = lambda: None
+        self._decider.stop()
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+
+    # --- requests ---
+
+    async def propose(self, request: RunRequest, config: ActionConfig, user: str, timeout_s: float) -> None:
+        """Open the vote on a run. Repeating a request with the same run ID has no further effect.
+
+        :param config: this node's settings for the action.
+        :raises Aborted: the action is busy, or this node cannot propose runs.
+        :raises SubmissionError: the proposal was not committed, or its outcome is unknown.
+        :raises ValueError: the proposal exceeds ``limits.payload``.
+        """
+        await self._driver.read_barrier(timeout_s)  # the feature level and the standings must be current
+        vote_timeout_ms = round((VOTE_TIMEOUTS * config.timeout_s + VOTE_MARGIN_S) * 1000)
+        began_unix_ms = max(0, round(self._wall_s() * 1000))
+        proposal = ProposeRun(request, user, began_unix_ms, vote_timeout_ms, present_hosts(self._driver))
+        await self._submit(proposal, timeout_s)
+
+    async def retry(self, run_id: str, timeout_s: float) -> None:
+        """Repeat a run on the hosts where it has failed, and on those that joined after it.
+
+        :raises Aborted: a later run has committed, or there is nothing to retry.
+        :raises SubmissionError: the retry was not committed, or its outcome is unknown.
+        """
+        await self._submit(RetryRun(run_id, tuple(all_hosts(self._driver))), timeout_s)
+
+    def check_writable(self) -> None:
+        """Raise :class:`~txvbcast.errors.Aborted` if this node is a witness, which submits no transactions."""
+        if self._driver.config.witness:
+            raise Aborted("this node is a witness and takes no part in actions; use another node")
+
+    async def _submit(self, command: ActionCommand, timeout_s: float) -> None:
+        self.check_writable()
+        if behind := self._driver.behind(OPERATIONS_LEVEL):
+            raise Aborted(f"actions cannot run yet: {behind}")
+        committed = await self._driver.submit(ACTIONS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
+        if committed.result:
+            raise Aborted(committed.result.decode())
+        if self._driver.applied < committed.seq:  # an absent node has had the command forwarded
+            try:
+                await self._driver.read_barrier(timeout_s)
+            except NoQuorum as error:
+                raise OutcomeUnknown(f"the request has committed, but this node is behind: {error}") from error
+
+    # --- JSON objects ---
+
+    def to_json(self) -> list[dict[str, Any]]:
+        """Describe all actions, for ``status`` and ``GET /v1/actions``."""
+        return views.actions_to_json(self.state, self.configs(), all_hosts(self._driver))
+
+    def run_to_json(self, run: RunRecord, has_results: bool = True) -> dict[str, Any]:
+        """Describe a run; see :func:`txvbcast.actions.views.run_to_json`."""
+        config = self.configs().get(run.action)
+        document = views.run_to_json(run, all_hosts(self._driver), has_results)
+        return {**document, "missed": None if config is None else config.missed}
+
+    # --- following the log ---
+
+    def _on_change(self) -> None:
+        if self.state.alarms != self._alarms:
+            self._emit_events()
+        # The driver is applying an entry, so the work begins in a later reactor turn.
+        if self._timer is None or not self._timer.active():
+            self._timer = self._clock.callLater(0, self._wake)
+
+    def _wake(self) -> None:
+        self._decider.poll()
+        if not self._driver.config.witness:
+            self._runner.wake()
+
+    def _emit_events(self) -> None:
+        """Emit an event for each failure and each dropped run that is new since the last call."""
+        known, self._alarms = self._alarms, dict(self.state.alarms)
+        for action, alarms in sorted(self._alarms.items()):
+            earlier = {alarm.node_id: alarm for alarm in known.get(action, ())}
+            for alarm in alarms:
+                before = earlier.get(alarm.node_id, HostAlarm(alarm.node_id))
+                if alarm.failed_run not in ("", before.failed_run):
+                    facts = {"action": action, "run": alarm.failed_run}
+                    self._driver.emit_event("action_failed", alarm.problem, facts, alarm.node_id)
+                if alarm.dropped > before.dropped:
+                    reason = "the host is too far behind, and will not apply the oldest runs that it missed"
+                    counts = {"action": action, "dropped": alarm.dropped}
+                    self._driver.emit_event("action_dropped", reason, counts, alarm.node_id)

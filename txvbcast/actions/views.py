@@ -1,0 +1,113 @@
+"""Describe actions and their runs as the JSON objects of the HTTP API."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from txvbcast.actions.state import ActionState
+from txvbcast.config.actions import ActionConfig
+from txvbcast.core.membership_table import Member
+from txvbcast.wire.actions import CommandResult, HostAlarm, HostRecord, HostState, RunRecord, RunState
+from txvbcast.wire.messages import Standing
+
+#: The members other than witnesses, by node ID.
+Hosts = Mapping[int, Member]
+
+
+def outcome_of(run: RunRecord, hosts: Hosts) -> str:
+    """Return ``running`` while the vote is open or a normal host has not finished, and otherwise the run's result."""
+    records = [host for host in run.hosts if host.node_id in hosts]
+    present = [host for host in records if hosts[host.node_id].standing is Standing.NORMAL]
+    if run.state is RunState.VOTING or any(map(run.is_pending, present)):
+        return "running"
+    if run.state is RunState.COMMITTED:
+        return "failed" if any(map(run.has_failed, records)) else "applied"
+    return run.state.value
+
+
+def run_to_json(run: RunRecord, hosts: Hosts, has_results: bool = True) -> dict[str, Any]:
+    """Describe a run and each host's progress.
+
+    :param has_results: whether to include the exit status and the output of the hosts' commands.
+    """
+    request = run.proposal.request
+    # A host that was absent at the proposal has no record before the commit, but may still have to vote.
+    late = hosts if run.state is RunState.VOTING else ()
+    records = {node_id: HostRecord(node_id) for node_id in late} | {host.node_id: host for host in run.hosts}
+    return {
+        "id": run.id,
+        "action": run.action,
+        "seq": run.seq,
+        "user": run.proposal.user,
+        "began": run.proposal.began_unix_ms / 1000,
+        "dry_run": request.dry_run,
+        "args": dict(request.args),
+        "input_bytes": len(request.input),
+        "state": run.state.value,
+        "reason": run.reason,
+        "outcome": outcome_of(run, hosts),
+        "hosts": [_host(run, records[each], hosts.get(each), has_results) for each in sorted(records)],
+    }
+
+
+def _host(run: RunRecord, host: HostRecord, member: Member | None, has_results: bool) -> dict[str, Any]:
+    is_pending = run.is_pending(host)
+    document = {
+        "node_id": host.node_id,
+        "name": f"node{host.node_id}" if member is None else member.name,
+        "standing": None if member is None else member.standing.value,
+        "kind": (member.kind or None) if member is not None and member.standing is Standing.INACTIVE else None,
+        "state": (HostState.REMOVED if member is None and is_pending else host.state).value,
+        "pending": is_pending and member is not None,
+        "missed": host.missed,
+        "retries": host.retries,
+    }
+    if not has_results:
+        return document
+    applied, aborted = (host.result, None) if run.state is RunState.COMMITTED else (None, host.result)
+    return {**document, "check": _result(host.check), "apply": _result(applied), "abort": _result(aborted)}
+
+
+def _result(result: CommandResult | None) -> dict[str, Any] | None:
+    return None if result is None else msgspec.structs.asdict(result)
+
+
+def actions_to_json(state: ActionState, configs: Mapping[str, ActionConfig], hosts: Hosts) -> list[dict[str, Any]]:
+    """Describe each action that this node has configured or that has runs.
+
+    The result has no commands, argument values or output, because every user may see it.
+    """
+    return [_action(name, configs.get(name), state, hosts) for name in sorted({*configs, *state.actions})]
+
+
+def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts) -> dict[str, Any]:
+    runs = state.runs_of(name)
+    committed = [run for run in runs if run.state is RunState.COMMITTED]
+    pending = [host.node_id for run in committed for host in run.hosts if run.is_pending(host)]
+    alarms = {alarm.node_id: alarm for alarm in state.alarms.get(name, ())}
+    return {
+        "name": name,
+        "configured": config is not None,
+        "missed": None if config is None else config.missed,
+        "args": {} if config is None else dict(config.args),
+        "last_run": runs[-1].id if runs else None,
+        "last_outcome": outcome_of(runs[-1], hosts) if runs else None,
+        "hosts": [
+            _backlog(member, pending.count(node_id), alarms.get(node_id, HostAlarm(node_id)))
+            for node_id, member in hosts.items()
+        ],
+    }
+
+
+def _backlog(member: Member, pending: int, alarm: HostAlarm) -> dict[str, Any]:
+    return {
+        "node_id": member.node_id,
+        "name": member.name,
+        "pending": pending,
+        "dropped": alarm.dropped,
+        "failed_run": alarm.failed_run or None,
+        "problem": alarm.problem,
+    }

@@ -1,0 +1,99 @@
+"""Format actions and their runs as text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from txvbcast.cli.session import printable
+
+Document = Mapping[str, Any]
+
+#: The description of a host's final states, other than those in which a command has failed.
+_STATES: Final = {
+    "checked": "checked",
+    "applied": "checked  applied",
+    "aborted": "checked  aborted",
+    "dropped": "DROPPED: the host was too far behind",
+    "unknown": "UNKNOWN: the cluster was restored or recovered before the host had finished",
+    "removed": "no longer a host",
+}
+#: What an absent host will do about a run that committed without its vote, by ``missed`` policy.
+_WHEN_BACK: Final = {"latest": "will apply the latest run when it is back", "skip": "will skip this run"}
+
+
+def host_lines(run: Document, host: Document, all_output: bool = False) -> list[str]:
+    """Return the line that describes a host's progress in a run, followed by the output of its failed command.
+
+    :param all_output: also include the output of commands that succeeded.
+    """
+    width = max(len(each["name"]) for each in run["hosts"])
+    lines = [f"{host['name']:{width}}  {_progress(run, host)}"]
+    for command in ("check", "apply", "abort"):
+        result = host.get(command)
+        if result and (all_output or result["problem"]):
+            label = f"{command}: " if all_output else ""
+            lines += [f"    {label}{line.expandtabs()}" for line in result["output"].splitlines()]
+    return [printable(line) for line in lines]
+
+
+def _progress(run: Document, host: Document) -> str:
+    if host["pending"]:
+        return _pending(run, host)
+    for command, words in (("check", "REFUSED"), ("apply", "checked  FAILED"), ("abort", "checked  ABORT FAILED")):
+        if host.get(command) and host[command]["problem"]:
+            return f"{words}: {host[command]['problem']}"
+    if host["state"] == "skipped":
+        return "skipped" if run["state"] == "committed" else "not checked"
+    return str(_STATES.get(host["state"], host["state"]))
+
+
+def _pending(run: Document, host: Document) -> str:
+    has_checked, is_committed = host["state"] == "checked", run["state"] == "committed"
+    checked = "checked  " if has_checked else ""
+    if host["standing"] == "normal":
+        if has_checked and run["state"] != "voting":
+            return f"{checked}{'applying' if is_committed else 'aborting'}"
+        return checked.strip() or "checking"
+    absence = host["standing"].replace("_", " ") + (f" ({host['kind']})" if host["kind"] else "")
+    if not is_committed:
+        return f"{checked}{absence}: not waited for"
+    policy = None if has_checked or host["retries"] else run.get("missed")
+    return f"{checked}{absence}: {_WHEN_BACK.get(str(policy), 'will apply when it is back')}"
+
+
+def verdict(run: Document) -> str:
+    """Summarize the outcome of a run in one line."""
+    subject, outcome = f"run {run['id']} of {run['action']}", run["outcome"]
+    if outcome in ("vetoed", "aborted"):
+        return printable(f"{subject} was {outcome}, and no host applies it: {run['reason']}")
+    if outcome == "failed":
+        done = ("applied", "skipped", "removed")
+        names = ", ".join(host["name"] for host in run["hosts"] if not host["pending"] and host["state"] not in done)
+        return printable(f"{subject} failed on {names}; fix the cause, then run: vbcast action retry {run['id']}")
+    words = {"applied": "is applied on all present hosts", "passed": "passed its checks (dry run)"}
+    return printable(f"{subject} {words.get(outcome, 'is still running')}")
+
+
+def alarms(actions: object) -> Iterator[tuple[str, str, str]]:
+    """Yield the action's name, a description and advice for each host that has failed to apply an action.
+
+    :param actions: the ``actions`` field of a node's status, which older versions lack.
+    """
+    for action in actions if isinstance(actions, list) else ():
+        for host in action["hosts"]:
+            if run := host["failed_run"]:
+                advice = f"see vbcast action show {run}; fix the cause, then run vbcast action retry {run}"
+                yield action["name"], f"run {run} failed on {host['name']}: {host['problem']}", advice
+            if host["dropped"]:
+                detail = f"{host['name']} was too far behind, and will not apply {host['dropped']} of its missed runs"
+                yield (
+                    action["name"],
+                    detail,
+                    "bring that host up to date, then run the action again while it is present",
+                )
+
+
+def backlog(action: Document) -> str:
+    """Describe the committed runs of an action that hosts have yet to apply, or return an empty string."""
+    return ", ".join(f"{host['name']}: {host['pending']}" for host in action["hosts"] if host["pending"])

@@ -1,0 +1,187 @@
+"""The invariants of actions (``docs/design/actions.md``), checked against the commands that simulated hosts run."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+import attrs
+from msgspec import UNSET
+
+from txvbcast.actions.state import ActionState
+from txvbcast.core.membership_table import initial, with_members, with_standing
+from txvbcast.node.resource_managers import runs_of
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.violations import Violation
+from txvbcast.wire.actions import (
+    ACTIONS_MANAGER,
+    ActionCommand,
+    HostReport,
+    HostState,
+    RunRecord,
+    RunState,
+    decode_command,
+)
+from txvbcast.wire.labels import labels_of
+from txvbcast.wire.messages import Entry
+
+
+@attrs.define(eq=False)
+class Execution:
+    """One execution of a command on a simulated host.
+
+    :ivar kind: ``check``, ``apply`` or ``abort``.
+    :ivar problem: None while the command runs or if its node has died, and empty if it succeeded.
+    :ivar retries: the host's number of retries of the run, according to the log.
+    :ivar is_saved: whether the result has reached the host's disk.
+    """
+
+    node: SimNode
+    action: str
+    kind: str
+    run: str
+    stdin: bytes
+    problem: str | None = None
+    retries: int = 0
+    is_saved: bool = False
+
+
+class ActionChecks:
+    """Follows the committed log, and fails the simulation if a host runs a command that it must not run.
+
+    :ivar state: the state after all entries that any node has applied.
+    :ivar runs: the latest record of every run, including those that the state no longer keeps.
+    :ivar executions: the commands that each host has started, by node ID and action.
+    """
+
+    def __init__(self, world: Cluster) -> None:
+        self.state = ActionState()
+        self.runs: dict[str, RunRecord] = {}
+        self.executions: dict[tuple[int, str], list[Execution]] = defaultdict(list)
+        self._world = world
+        self._seq = 0
+        self._table = initial(world.disks)
+        self._always_normal: dict[str, set[int]] = {}  # by open run: the hosts that were normal throughout its vote
+        self._refused: set[str] = set()
+
+    @property
+    def _hosts(self) -> set[int]:
+        return {member.node_id for member in self._table.members} - self._world.witnesses
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every vote has ended, and every host has finished every run."""
+        runs, hosts = self.state.runs.values(), self._hosts
+        pending = (run.is_pending(host) for run in runs for host in run.hosts if host.node_id in hosts)
+        return not any(pending) and all(run.state is not RunState.VOTING for run in runs)
+
+    def applied(self, node_id: int, action: str) -> list[str]:
+        """Return the IDs of the runs for which a host has started ``apply``, in order."""
+        return [each.run for each in self.executions[node_id, action] if each.kind == "apply"]
+
+    def _require(self, condition: object, otherwise: str) -> None:
+        if not condition:
+            self._world.violated(Violation(f"actions: {otherwise}"))
+
+    def _has_passed(self, node_id: int, run: RunRecord) -> bool:
+        own = self.executions[node_id, run.action]
+        return any((each.kind, each.run, each.problem) == ("check", run.id, "") for each in own)
+
+    # --- the log ---
+
+    def on_apply(self, entry: Entry, is_fenced: bool) -> None:
+        """Follow a committed entry, when the first node applies it."""
+        if entry.seq <= self._seq:
+            return
+        self._seq = entry.seq
+        if entry.standing is not None:
+            self._table = with_standing(self._table, entry.seq, entry.standing)
+        elif entry.members:
+            self._table = with_members(self._table, entry.seq, entry.members)
+            if entry.members.min_revision is not UNSET:
+                self.state.forget_pending()
+        elif entry.flight is not None and not is_fenced:
+            for _, batch in runs_of(entry.flight, entry.seq, labels_of(entry.flight), frozenset()):
+                for command in map(decode_command, batch.payloads if batch.rm == ACTIONS_MANAGER else ()):
+                    assert command is not None
+                    self._on_command(command, entry.seq)
+        self._follow_state()
+
+    def _on_command(self, command: ActionCommand, seq: int) -> None:
+        if (
+            isinstance(command, HostReport)
+            and command.state is HostState.REFUSED
+            and command.run in self._always_normal
+        ):
+            self._refused.add(command.run)
+        self.state.apply(command, seq)
+        self._follow_state()
+
+    def _follow_state(self) -> None:
+        for run_id in sorted(self.state.changed_runs & self.state.runs.keys()):
+            run = self.runs[run_id] = self.state.runs[run_id]
+            if run.state is RunState.VOTING:
+                self._always_normal.setdefault(run_id, self._hosts)
+            elif (voters := self._always_normal.pop(run_id, None)) is not None and not run.reason:
+                self._require(run_id not in self._refused, f"{run_id} has committed despite a refusal")
+                for node_id in voters:
+                    self._require(self._has_passed(node_id, run), f"{run_id} has committed without node {node_id}")
+        self.state.changed_runs.clear()
+        for voters in self._always_normal.values():
+            voters &= self._table.normal
+
+    # --- the hosts ---
+
+    def on_start(self, execution: Execution) -> None:
+        """Check that a host may start a command now."""
+        node_id, run = execution.node.node_id, self.runs[execution.run]
+        host, earlier = run.host(node_id), self.executions[node_id, execution.action]
+        what = f"node {node_id} started {execution.kind} for {run.id}"
+        execution.retries = 0 if host is None else host.retries
+        self._require(execution.stdin == run.id.encode(), f"{what} with the wrong input")
+        is_busy = earlier and earlier[-1].node is execution.node and earlier[-1].problem is None
+        self._require(not is_busy, f"{what} while another command of that action was running")
+        for other in earlier:
+            if (other.kind, other.run, other.retries) == (execution.kind, run.id, execution.retries):
+                is_known = other.node is execution.node or (other.is_saved and other.node.disk is execution.node.disk)
+                self._require(not is_known, f"{what} again, although it had finished")
+        if execution.kind == "check":
+            for before in self.state.runs_of(run.action):
+                own = before.host(node_id)
+                is_unfinished = own is not None and before.is_pending(own) and before.state is RunState.COMMITTED
+                self._require(before.seq >= run.seq or not is_unfinished, f"{what} before it had finished {before.id}")
+        else:
+            self._require(self._has_passed(node_id, run), f"{what} without a successful check")
+            is_committed = run.state is RunState.COMMITTED
+            is_due = run.state is not RunState.VOTING and is_committed == (execution.kind == "apply")
+            self._require(is_due, f"{what}, whose state is {run.state}")
+        recorded = None if host is None else host.check if execution.kind == "check" else host.result
+        self._require(recorded is None, f"{what} again, although its result is in the log")
+        if execution.kind == "apply":
+            for other_id in self.applied(node_id, run.action)[-1:]:
+                self._require(self.runs[other_id].seq <= run.seq, f"{what} after the later {other_id}")
+        earlier.append(execution)
+
+    def on_saved(self, node: SimNode, action: str) -> None:
+        """Record that the result of a host's last command has reached its disk."""
+        for execution in self.executions[node.node_id, action][-1:]:
+            execution.is_saved |= execution.node is node
+
+    def on_end(self, states: Mapping[int, ActionState]) -> None:
+        """Check that all nodes have the same state, and that each host has applied what its policy requires.
+
+        :raises Violation: they do not.
+        """
+        for node_id, state in states.items():
+            if (state.runs, state.alarms) != (self.state.runs, self.state.alarms):
+                raise Violation(f"actions: the state of node {node_id} differs from that of the log")
+        for run in self.runs.values():
+            for host in run.hosts if run.state is RunState.COMMITTED else ():
+                if host.node_id not in states:
+                    continue
+                is_last = self.state.latest_commit(run.action) == run
+                may_skip = host.missed and (run.action == "skip" or (run.action == "latest" and not is_last))
+                is_excused = run.has_failed(host) or (host.state is HostState.SKIPPED and may_skip)
+                if not is_excused and run.id not in self.applied(host.node_id, run.action):
+                    raise Violation(f"actions: node {host.node_id} has not applied {run.id}, and is {host.state}")
