@@ -256,7 +256,7 @@ def _run_absence(cluster: LocalCluster, plan: AbsencePlan) -> Timeline:
     home = min(cluster.nodes)
     node = cluster[home if plan.who == "master" else max(cluster.nodes)]
     left_s = time.monotonic()
-    change_id = _announce(node, plan) if plan.how == "announced" else None
+    change_id = announce(node, plan.freeze_s) if plan.how == "announced" else None
     applied_before = _field(node, "applied")
     node.freeze()
     frozen_s = time.monotonic()
@@ -272,9 +272,12 @@ def _run_absence(cluster: LocalCluster, plan: AbsencePlan) -> Timeline:
     return Timeline(left_s, frozen_s, thawed_s, normal_s, restored_s, applied_before, applied_after, committed)
 
 
-def _announce(node: LocalNode, plan: AbsencePlan) -> int:
-    """Announce the absence, and return its change ID."""
-    expected_ms = round(plan.freeze_s * 1000)
+def announce(node: LocalNode, freeze_s: float) -> int:
+    """Announce a freeze, and return its change ID.
+
+    :raises CommandError: if the cluster does not confirm it.
+    """
+    expected_ms = round(freeze_s * 1000)
     body = {"kind": "freeze", "expected_ms": expected_ms, "wait_ms": round(CONFIRM_S * 1000)}
     response = node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
     if not response.field("confirmed", bool):

@@ -8,11 +8,12 @@ import json
 import os
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,8 @@ from txvbcast.bench.load_nats import STREAM
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.init_files import DEFAULT_HOST
 from txvbcast.cli.local_cluster import POLL_INTERVAL_S, TIMEOUT_S, claim_base_port
+from txvbcast.security.cert_dir import ADMIN, CertDirectory
+from txvbcast.security.client_credentials import ClientCredentials
 
 #: etcd's storage quota. The default of 2 GiB can be too small for runs with large values.
 ETCD_QUOTA_BYTES = 16 << 30
@@ -45,14 +48,19 @@ class BaselineCluster:
     """A running etcd or NATS cluster.
 
     :ivar version: the first line of the executable's ``--version`` output.
-    :ivar leader: a function that returns the current leader's address, or None if there is no leader.
+    :ivar tls: the context for connecting to etcd, or None if it does not use TLS.
     """
 
     name: str
     version: str
     servers: Sequence[BaselineServer]
     directory: Path
-    leader: Callable[[], str | None]
+    tls: ssl.SSLContext | None = None
+
+    def leader(self) -> str | None:
+        """Return the current leader's address, or None if there is no leader."""
+        addresses = [server.address for server in self.servers]
+        return _etcd_leader(addresses, self.tls) if self.name == "etcd" else _nats_leader(addresses)
 
 
 def found(names: Sequence[str]) -> dict[str, str]:
@@ -64,9 +72,10 @@ def found(names: Sequence[str]) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running(name: str, program: str, nodes: int) -> Iterator[BaselineCluster]:
+def running(name: str, program: str, nodes: int, certs: CertDirectory | None = None) -> Iterator[BaselineCluster]:
     """Run a local etcd or NATS cluster for the duration of the ``with`` block.
 
+    :param certs: for etcd, the certificates of a txvbcast cluster of the same size, which enable TLS for all traffic.
     :raises CommandError: if the cluster does not start.
     """
     with contextlib.ExitStack() as undo:
@@ -75,15 +84,18 @@ def running(name: str, program: str, nodes: int) -> Iterator[BaselineCluster]:
         undo.callback(claim.close)
         ports = [(base + 10 * k, base + 10 * k + 1) for k in range(1, nodes + 1)]
         servers = []
-        for k, command in enumerate(_COMMANDS[name](program, directory, ports), start=1):
+        if name == "etcd":
+            commands = _etcd_commands(program, directory, ports, certs)
+        else:
+            commands = _nats_commands(program, directory, ports)
+        for k, command in enumerate(commands, start=1):
             log = undo.enter_context((directory / f"{k}.log").open("wb"))
             process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
             undo.callback(_terminate, process)
             servers.append(BaselineServer(f"{name} {k}", f"{DEFAULT_HOST}:{ports[k - 1][1]}", process))
         version = subprocess.run([program, "--version"], capture_output=True, text=True).stdout.partition("\n")[0]
-        cluster = BaselineCluster(
-            name, version.strip(), servers, directory, lambda: _LEADERS[name]([each.address for each in servers])
-        )
+        tls = None if certs is None else ClientCredentials(cert=certs.files(ADMIN).certificate).context
+        cluster = BaselineCluster(name, version.strip(), servers, directory, tls)
         _wait_for_leader(cluster, directory)
         yield cluster
 
@@ -117,26 +129,35 @@ def _wait_for_leader(cluster: BaselineCluster, directory: Path) -> None:
 # --- etcd --------------------------------------------------------------------------------
 
 
-def _etcd_commands(program: str, directory: Path, ports: Sequence[tuple[int, int]]) -> list[list[str]]:
-    members = ",".join(f"n{k}=http://{DEFAULT_HOST}:{peer}" for k, (peer, _) in enumerate(ports))
+def _etcd_commands(
+    program: str, directory: Path, ports: Sequence[tuple[int, int]], certs: CertDirectory | None
+) -> list[list[str]]:
+    base = f"{'http' if certs is None else 'https'}://{DEFAULT_HOST}"
+    members = ",".join(f"n{k}={base}:{peer}" for k, (peer, _) in enumerate(ports))
     return [
         [
             program,
             *("--name", f"n{k}", "--data-dir", str(directory / f"n{k}"), "--log-level", "warn", "--logger", "zap"),
-            *("--listen-peer-urls", f"http://{DEFAULT_HOST}:{peer}"),
-            *("--initial-advertise-peer-urls", f"http://{DEFAULT_HOST}:{peer}"),
-            *("--listen-client-urls", f"http://{DEFAULT_HOST}:{client}"),
-            *("--advertise-client-urls", f"http://{DEFAULT_HOST}:{client}"),
+            *("--listen-peer-urls", f"{base}:{peer}", "--initial-advertise-peer-urls", f"{base}:{peer}"),
+            *("--listen-client-urls", f"{base}:{client}", "--advertise-client-urls", f"{base}:{client}"),
             *("--initial-cluster", members, "--initial-cluster-state", "new"),
             *("--quota-backend-bytes", str(ETCD_QUOTA_BYTES)),
+            *(() if certs is None else _etcd_tls_flags(certs, k + 1)),
         ]
         for k, (peer, client) in enumerate(ports)
     ]
 
 
-def _etcd_leader(addresses: Sequence[str]) -> str | None:
+def _etcd_tls_flags(certs: CertDirectory, node_id: int) -> Iterator[str]:
+    files = certs.files(f"node{node_id}")
+    for side in ("--", "--peer-"):
+        yield from (f"{side}cert-file={files.certificate}", f"{side}key-file={files.key}")
+        yield from (f"{side}trusted-ca-file={files.ca}", f"{side}client-cert-auth")
+
+
+def _etcd_leader(addresses: Sequence[str], tls: ssl.SSLContext | None) -> str | None:
     try:
-        statuses = {address: _etcd_status(address) for address in addresses}
+        statuses = {address: _etcd_call(address, "status", {}, tls) for address in addresses}
         leaders = {status["leader"] for status in statuses.values()}
     except (OSError, http.client.HTTPException, ValueError, KeyError):
         return None  # still starting
@@ -146,23 +167,37 @@ def _etcd_leader(addresses: Sequence[str]) -> str | None:
 
 def etcd_revision(address: str) -> int:
     """Return etcd's revision, which is the number of writes plus one."""
-    return int(_etcd_status(address)["header"]["revision"])
+    return int(_etcd_call(address, "status", {}, None)["header"]["revision"])
 
 
-def _etcd_status(address: str) -> dict[str, Any]:
-    """Fetch an etcd server's status from its JSON gateway.
+def move_etcd_leader(cluster: BaselineCluster) -> None:
+    """Transfer etcd's leadership to another member, as ``etcdctl move-leader`` does.
+
+    :raises CommandError: if that fails.
+    """
+    leader = cluster.leader()
+    other = next(server.address for server in cluster.servers if server.address != leader)
+    target = _etcd_call(other, "status", {}, cluster.tls)["header"]["member_id"]
+    if leader is None or "code" in _etcd_call(leader, "transfer-leadership", {"targetID": target}, cluster.tls):
+        raise CommandError("unreachable", f"cannot move etcd's leader to {other}")
+
+
+def _etcd_call(address: str, method: str, request: Mapping[str, object], tls: ssl.SSLContext | None) -> dict[str, Any]:
+    """Call a method of an etcd server's Maintenance service through its JSON gateway.
 
     :raises OSError: if the server is unreachable.
     :raises http.client.HTTPException: if the response is not valid HTTP.
     :raises ValueError: if the response is not valid JSON.
     """
-    connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
-    try:
-        connection.request("POST", "/v3/maintenance/status", "{}")
+    connection = (
+        http.client.HTTPConnection(address, timeout=TIMEOUT_S)
+        if tls is None
+        else http.client.HTTPSConnection(address, timeout=TIMEOUT_S, context=tls)
+    )
+    with contextlib.closing(connection):
+        connection.request("POST", f"/v3/maintenance/{method}", json.dumps(request))
         document: dict[str, Any] = json.loads(connection.getresponse().read())
         return document
-    finally:
-        connection.close()
 
 
 # --- NATS --------------------------------------------------------------------------------
@@ -235,11 +270,6 @@ def _nats_request(address: str, subject: str, document: Mapping[str, object]) ->
 
 
 _PROGRAMS = {"etcd": "etcd", "nats": "nats-server"}
-_COMMANDS: dict[str, Callable[[str, Path, Sequence[tuple[int, int]]], list[list[str]]]] = {
-    "etcd": _etcd_commands,
-    "nats": _nats_commands,
-}
-_LEADERS: dict[str, Callable[[Sequence[str]], str | None]] = {"etcd": _etcd_leader, "nats": _nats_leader}
 NAMES = tuple(_PROGRAMS)
 #: The package that provides each baseline, for error messages.
 WHERE = {

@@ -9,6 +9,7 @@ import click
 COMMANDS: dict[str, tuple[str, str]] = {
     "rate": ("txvbcast.bench.rate", "rate"),
     "absence": ("txvbcast.bench.absence", "absence"),
+    "freeze": ("txvbcast.bench.freeze", "freeze"),
     "tls": ("txvbcast.bench.tls", "tls"),
     "copy": ("txvbcast.bench.copy_baseline", "copy"),
     "floods": ("txvbcast.bench.floods", "floods"),
@@ -17,6 +18,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "joining": ("txvbcast.bench.joining", "joining"),
     "size": ("txvbcast.bench.size", "size"),
     "etcd-api": ("txvbcast.bench.etcd_api", "etcd_api"),
+    "kubernetes": ("txvbcast.bench.kubernetes", "kubernetes"),
     "targets": ("txvbcast.bench.targets", "targets"),
 }
 #: The command names of earlier releases, and the commands that they run.
