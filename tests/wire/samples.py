@@ -213,6 +213,7 @@ TYPICAL: dict[str, m.Message] = {
     "QuorumCheckReply": m.QuorumCheckReply(epoch=EPOCH, nonce=9),
     "QuorumCheckReply.disk": m.QuorumCheckReply(epoch=EPOCH, nonce=9, disk_id="new-d3"),
     "Read": m.Read(nonce=9),
+    "Read.confirming": m.Read(nonce=9, epoch=EPOCH, disk_id="d2"),
     "ReadAt": m.ReadAt(nonce=9, seq=43),
 }
 

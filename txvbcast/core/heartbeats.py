@@ -233,7 +233,9 @@ class Heartbeats:
     def on_read(self, peer: int, message: Read) -> None:
         """Queue a node's request for a read index: the seq that it must apply before serving a linearizable read."""
         term = self.mastership.core.term
-        if term is not None:
-            self.checks.on_read(term, peer, message.nonce)
-        else:
+        if term is None:
             self.context.reach(CoverageProbe.READ_ASKED_OF_NO_MASTER)
+        elif message.epoch == term.epoch and self.disks.accepts(peer, message.disk_id or ""):
+            self.checks.on_confirming_read(term, peer, message.nonce)
+        else:
+            self.checks.on_read(term, peer, message.nonce)

@@ -1,7 +1,8 @@
 """Linearizable reads, using the approach of Raft's ReadIndex.
 
 The master confirms with a majority that no higher epoch has been promised, which needs neither clocks nor leases. All
-waiting reads share one round.
+waiting reads share one round. A follower's request counts as its own confirmation, so with up to three voters a read on
+any node takes a single round trip.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import is_quorum
-from txvbcast.wire.messages import QuorumCheck, QuorumCheckReply, Read, ReadAt
+from txvbcast.wire.messages import OPERATIONS_LEVEL, QuorumCheck, QuorumCheckReply, Read, ReadAt
 
 
 @attrs.define(eq=False)
@@ -56,6 +57,21 @@ class QuorumChecks:
         self.asked.append((peer, nonce))
         self.begin(term)
 
+    def on_confirming_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
+        """Serve a read whose sender has promised no later epoch, at once if the sender and this node form a quorum.
+
+        The sender sent the request after its clients' reads began. No later epoch can therefore have committed anything
+        before they began, which is all that a round would prove.
+        """
+        if term.opened and not self.proving and is_quorum(self.journal.table.voters, (self.context.me, peer)):
+            self._respond(term, peer, nonce, self.journal.committed)
+        else:
+            self.on_read(term, peer, nonce)
+
+    def _respond(self, term: MasterTerm, peer: int, nonce: int, seq: int) -> None:
+        self.context.send(peer, ReadAt(nonce, seq))
+        term.notify_now(peer)  # the peer must apply up to that seq before it serves the read
+
     def prove(self, term: MasterTerm) -> None:
         """Start a new round to confirm mastership after this node was paused."""
         if self.round is not None:
@@ -93,8 +109,7 @@ class QuorumChecks:
         self.round = None
         self.proving = False
         for peer, nonce in done.reads:
-            self.context.send(peer, ReadAt(nonce, done.seq))
-            term.notify_now(peer)  # the peer must apply up to that seq before it serves the read
+            self._respond(term, peer, nonce, done.seq)
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
@@ -146,7 +161,12 @@ class Reads:
         self.nonce += 1
         self.batches[self.nonce] = ReadBatch(self.gathering)
         self.gathering = {}
-        self.context.send(self.master, Read(self.nonce))
+        self.context.send(self.master, self._request(self.nonce))
+
+    def _request(self, nonce: int) -> Read:
+        if self.master == self.context.me or self.journal.table.level < OPERATIONS_LEVEL:
+            return Read(nonce)
+        return Read(nonce, self.journal.promised, self.context.disk_id)
 
     def on_master(self, master: int) -> None:
         """Record the new master (0 for none), and send it all unanswered requests."""
@@ -162,7 +182,7 @@ class Reads:
         for nonce, batch in self.batches.items():
             if batch.seq is None:
                 self.context.reach(CoverageProbe.READ_ASKED_AGAIN)
-                self.context.send(peer, Read(nonce))
+                self.context.send(peer, self._request(nonce))
 
     def on_read_at(self, answer: ReadAt) -> None:
         """Record the read index that the master has returned for a batch of reads."""

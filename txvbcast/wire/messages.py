@@ -1195,9 +1195,14 @@ class Read(msgspec.Struct, frozen=True):
     """Asks the master for the seq that a linearizable read must wait for (Raft's ReadIndex).
 
     :ivar nonce: a number that the response echoes.
+    :ivar epoch: the highest epoch that the sender has promised, from feature level 10 on. The message then also serves
+        as the sender's :class:`QuorumCheckReply` for this read.
+    :ivar disk_id: with ``epoch``, the ID of the disk that holds the sender's promises.
     """
 
     nonce: Count
+    epoch: Count | UnsetType = UNSET
+    disk_id: str | UnsetType = UNSET
 
 
 class ReadAt(msgspec.Struct, frozen=True):
