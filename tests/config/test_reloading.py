@@ -7,7 +7,16 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.config import Config, EtcdConfig, HookConfig, KvConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
+from txvbcast.config import (
+    Config,
+    EtcdConfig,
+    HookConfig,
+    KvConfig,
+    LimitsConfig,
+    LogConfig,
+    ProtocolConfig,
+    SecurityConfig,
+)
 from txvbcast.config.file import parse
 from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, with_reloadable
 

@@ -65,7 +65,7 @@ class WebSocket:
 
     def received(self, data: bytes) -> None:
         """Process bytes from the client, and stop reading while the client does not read the responses."""
-        if self._socket.state is not ConnectionState.OPEN:
+        if not self._is_open():
             return
         self._socket.receive_data(data)
         for event in self._socket.events():
@@ -75,11 +75,14 @@ class WebSocket:
                 self._send_event(event.response())
             elif isinstance(event, events.CloseConnection):
                 self._close(event.code)
-            if self._socket.state is not ConnectionState.OPEN:
+            if not self._is_open():
                 self.lost()
                 return
         if self.is_full:
             self._transport.pauseProducing()
+
+    def _is_open(self) -> bool:
+        return self._socket.state is ConnectionState.OPEN
 
     def _on_fragment(self, fragment: events.Message[Any]) -> None:
         self._message += fragment.data.encode() if isinstance(fragment.data, str) else fragment.data
