@@ -20,6 +20,9 @@ data_dir: d
 insecure: true
 """
 
+#: The sections whose documented defaults cannot be appended to a file as they are.
+NOT_LITERAL = ("cluster", "node", "advertise", "insecure", "actions")
+
 
 def known_keys() -> set[str]:
     """Return every configuration key, as listed in the loader's error messages."""
@@ -59,9 +62,9 @@ class ConfigurationTests(unittest.TestCase):
         sections: dict[str, list[str]] = {}
         for key, _, default, _ in self.table:
             name, _, inner = key.partition(".")
-            if default.startswith("`") and "[]" not in name and name not in ("node", "insecure", "actions"):
+            if default.startswith("`") and "[]" not in name and name not in NOT_LITERAL:
                 sections.setdefault(name, []).append(f"{inner}: {default.strip('`')}")
-        self.assertEqual(sum(map(len, sections.values())), 35)
+        self.assertEqual(sum(map(len, sections.values())), 31)
         top_level = ("snapshot_every", "corruption_check_interval")
         text = LEAST + "".join(f"{key}{sections.pop(key)[0]}\n" for key in top_level)
         text += "".join(f"{name}: {{{', '.join(pairs)}}}\n" for name, pairs in sections.items())
