@@ -168,6 +168,12 @@ class PauseDetectionTests(PauseCase):
         self.assertRegex(text, r"^this node was paused for about 2\.[56] s: a timer fired 2\.[56] s late$")
         self.assertEqual(self.sink.of("paused"), [])
 
+    def test_slow_startup_is_not_logged_as_a_pause(self) -> None:
+        self.begin()
+        self.clock.advance(0.9)
+        self.advance()
+        self.assertEqual(self.logged, [])
+
     def test_system_suspend_is_reported(self) -> None:
         self.begin()
         self.advance()
@@ -883,6 +889,7 @@ class SignalTests(ProcessCase):
 
     async def stop_for_a_while(self) -> None:
         """Send SIGSTOP and wait. The caller sends SIGCONT."""
+        await self.child.next_line("connected")  # the second poll, by which the startup is over
         self.process.signalProcess(signal.SIGSTOP)
         waiting: Deferred[None] = Deferred()
         reactor.callLater(STOPPED_S, waiting.callback, None)

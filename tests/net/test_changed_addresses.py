@@ -97,6 +97,7 @@ class MovedClusterTests(LoggedMembersCase):
     async def test_member_that_lists_only_itself_is_contacted_by_a_lower_one(self) -> None:
         self.patch(self_probe, "CONTACT_DELAY_S", 0.0)
         await self.assert_all_link({2: (2,), 1: (1, 2)})
+        self.assertFalse(self.log_has("may dial"))
 
     async def test_members_that_have_swapped_addresses_link(self) -> None:
         old = members(3)

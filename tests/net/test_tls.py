@@ -318,7 +318,8 @@ class UnauthenticatedPeerTests(ModesCase):
         _, listed = await self.node_1()
         probe = await self.linked(listed[0].peer)
         await self.end(probe)
-        for _ in range(link_manager.WITHOUT_TLS_MIN):
+        for patience_s in (60.0, 60.0, 0.0):
+            self.patch(link_manager, "WITHOUT_TLS_S", patience_s)
             peer = await self.linked(listed[0].peer)
             self.assertEqual(peer.got, [HelloRefused(DEMAND.format(1), node_id=1, tls=True)])
             self.assertEqual(self.logged, [])

@@ -149,6 +149,10 @@ class PauseAdapter:
         self._schedule_tick()
         self._poller = Poller(self._reactor, self._poll, self._settings.read_interval_s, _POLL_TIMEOUT_S, sink.lost)
         self._poller.start()  # the first poll runs immediately
+        if self._next is not None and self._next.active():
+            # Measure from the next reactor turn on, because the rest of the process's startup is not a pause.
+            self._next.cancel()
+            self._next = self._reactor.callLater(0, self._schedule_tick)
         self._report_legacy_change()
 
     def stop(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
@@ -275,7 +276,8 @@ class BootstrapTests(ConformanceCase):
         if not start.founding:
             self.fail("the Start of a bootstrap has no `founding`")
         expected = cluster.founding_entry()
-        self.assertEqual(set(start.founding.rows), set(expected.rows))
+        rows = [{replace(row, advertised=UNSET) for row in each.rows} for each in (start.founding, expected)]
+        self.assertEqual(*rows)  # recording the advertised addresses is optional
         self.assertEqual((start.founding.founding, start.founding.starts_chain), (True, expected.starts_chain))
 
         cluster.wait_until("the members to have the entry", lambda: prompt.acknowledged[1] and slow.log.last)

@@ -8,7 +8,6 @@ lets a joining node, which usually has the highest ID, reach all the others by i
 from __future__ import annotations
 
 import random
-from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -49,9 +48,9 @@ SETTLED_S: Final = 1.0
 #: How long the link to a removed member stays open.
 REMOVAL_GRACE_S: Final = 0.5
 
-#: How many connections in a row a host must close without starting TLS before it is reported as lacking TLS. A node
-#: that supports TLS does the same once in a while, when it gives up a connection that was slow to open.
-WITHOUT_TLS_MIN: Final = 3
+#: How long a host must keep closing connections without starting TLS before it is reported as lacking TLS. A node that
+#: supports TLS does the same for a moment, when it gives up connections that were slow to open.
+WITHOUT_TLS_S: Final = 2.0
 
 #: The maximum number of distinct link problems that are remembered to avoid repeated warnings.
 PROBLEMS_MAX: Final = 256
@@ -161,7 +160,7 @@ class LinkManager:
         self._page_keys: dict[int, str] = {}
         self._stopped: set[int] = set()
         self._problems: dict[tuple[str, str], None] = {}
-        self._left_without_tls: Counter[str] = Counter()  # by host, since its last link
+        self._left_without_tls: dict[str, float] = {}  # by host, the first time since its last link
         self._refused: set[int] = set()  # peers whose link was rejected, until a later one has lasted
         self._settling: dict[int, IDelayedCall] = {}
         self._removal_timers: dict[Link, IDelayedCall] = {}
@@ -361,8 +360,11 @@ class LinkManager:
             )
         reason = check_hello(ours, theirs)
         if reason is None and dialled is None and theirs.node_id < ours.node_id:
-            return f"node {theirs.node_id} dialled node {ours.node_id}, but only the member with the higher id may dial"
+            return self._only_higher_dials(theirs.node_id)
         return reason or self.receiver.rejection_reason(theirs.node_id, identity_of(theirs))
+
+    def _only_higher_dials(self, peer: int) -> str:
+        return f"node {peer} dialled node {self.node_id}, but only the member with the higher id may dial"
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
         """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
@@ -524,6 +526,8 @@ class LinkManager:
     def refused(self, link: Link, reason: str) -> None:
         """Log and record that either side has rejected ``link``, and report it as down."""
         self._strangers.pop(link, None)
+        if reason == self._only_higher_dials(link.claimed_id):
+            return  # see _was_contact
         self._log_problem(link.peer_name, reason)
         known = link.dialled or link.claimed_id
         if known in self.book.listed:
@@ -539,18 +543,22 @@ class LinkManager:
         self._unflushed.pop(link, None)
         if link.left_without_tls:
             self._on_left_without_tls(link, reason)
-        elif link.up_since_s is None and self.is_running and not link.was_connect_probe:
+        elif link.up_since_s is None and self.is_running and not self._was_contact(link, reason):
             self._log_problem(link.peer_name, reason)
         try:
             self._down(link, reason)
         finally:  # the member is dialled again whatever the receiver raises
             self._reconnect(link)
 
+    def _was_contact(self, link: Link, reason: str) -> bool:
+        """Return whether a connection was not meant to become a link: a probe, or a lower member making contact."""
+        return link.was_connect_probe or reason == self._only_higher_dials(link.claimed_id)
+
     def _on_left_without_tls(self, link: Link, reason: str) -> None:
         if len(self._left_without_tls) >= PROBLEMS_MAX:
             self._left_without_tls.clear()
-        self._left_without_tls[link.host] += 1
-        if self._left_without_tls[link.host] >= WITHOUT_TLS_MIN and self.is_running:
+        now_s = self.reactor.seconds()
+        if now_s - self._left_without_tls.setdefault(link.host, now_s) >= WITHOUT_TLS_S and self.is_running:
             self._log_problem(link.peer_name, reason)
             self._attribute_rejection(link.host, reason)
 
