@@ -174,11 +174,7 @@ class DebianTests(unittest.TestCase):
     def test_package_can_be_installed_run_upgraded_removed_and_purged(self) -> None:
         run = self.machine.run
         self.install(self.before)
-        run(
-            "cd /root; vbcast init cluster --nodes 1 --data /var/lib/txvbcast;"
-            "tar -C cluster -cf node1.tar node1.yaml certs/ca.pem certs/node1.pem certs/node1-key.pem;"
-            "tar -C /etc/txvbcast -xf node1.tar; chown txvbcast: /etc/txvbcast/certs/node1-key.pem"
-        )
+        self.assertIn("systemctl enable --now txvbcast@node1", run("vbcast create --host 127.0.0.1"))
         for words, completed in (("vbcast stat", "status"), ("vbcast kv pu", "put")):
             asked = f"COMP_WORDS=({words}) COMP_CWORD={words.count(' ')}; _vbcast_completion vbcast"
             script = f"source /usr/share/bash-completion/completions/vbcast; {asked}; echo ${{COMPREPLY[*]}}"

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from twisted.internet import reactor
+from twisted.trial.unittest import SkipTest
 
 from tests.cli.test_commands import CliCase, until
 from tests.node.test_backup_format import packed, pieces, run, title
@@ -120,6 +121,21 @@ class RestoreTests(BackupCase):
         self.assertEqual([each.flight and each.flight.items for each in log[:-1]], self.items(entries(1, 300)))
         found = inspect(self.data_dir())
         self.assertEqual((found["committed"], found["last_seq"], found["begin"]), (300, 301, 0))
+
+    async def test_files_that_root_restores_get_the_owner_of_the_parent_directory(self) -> None:
+        self.data_dir().joinpath("bootstrap-permit").unlink()
+        self.data_dir().rmdir()
+        try:
+            os.chown(self.new, 840, 841)
+        except OSError:
+            raise SkipTest("only root can give files away") from None
+        await self.text("restore", self.backup, str(self.new))
+        owners = {(path.stat().st_uid, path.stat().st_gid) for path in (self.data_dir(), *self.data_dir().rglob("*"))}
+        self.assertEqual(owners, {(840, 841)})
+
+    async def test_either_a_host_or_a_directory_is_required(self) -> None:
+        for words in ((), (str(self.new), "--host", "a"), ("--host", "a", "--node", "1")):
+            await self.refused(self.backup, *words, code=2, says="specify either --host")
 
     def items(self, log: tuple[Entry, ...]) -> list[object]:
         """Return the payloads of each entry in ``log``."""

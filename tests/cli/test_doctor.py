@@ -206,6 +206,13 @@ class SecurityTests(DoctorCase):
         self.change("tls")
         await self.expect(OK, "security", "nodes must present a certificate")
 
+    async def test_expiring_ca_and_missing_address_are_reported_with_their_remedies(self) -> None:
+        document = {"mode": "tls", "valid_until": "2030-01-01", "valid_ms": 86_400_000}
+        self.change_status(security={**document, "expiring_ca": "CN=below"})
+        await self.expect(WARNING, "certificate", "its CA, CN=below, expires on", "vbcast cert rotate")
+        self.change_status(security={**document, "valid_ms": None, "missing_hosts": ["192.0.2.9"]})
+        await self.expect(WARNING, "certificate", "lacks the address 192.0.2.9", "vbcast cert renew --host 192.0.2.9")
+
     async def test_insecure_node_is_a_warning(self) -> None:
         self.change("plain", valid_days=None)
         await self.expect(WARNING, "security", "anyone who can connect has full access", "docs/operations/security.md")

@@ -26,7 +26,7 @@ from txvbcast.cli.init_files import (
     write_cluster,
     write_nodes,
 )
-from txvbcast.cli.init_join import _kv_limits
+from txvbcast.cli.init_join import _data_of_others, _kv_limits
 from txvbcast.cli.unit import package_unit
 from txvbcast.config import Address, Config, KvConfig
 from txvbcast.config.file import load
@@ -113,6 +113,20 @@ class WriteTests(unittest.TestCase):
         self.assertGreater(shown, 20)
         path.write_text(re.sub(r"estimates:\n(  .*\n)*", "", text))
         self.assertEqual(load(path), config)
+
+    def test_same_ports_gives_every_host_the_ports_of_node_1(self) -> None:
+        arguments = (DEFAULT_PORT, "rack", True)
+        error = self.assertRaises(ConfigError, write_cluster, self.directory, 2, ["a"], *arguments, same_ports=True)
+        self.assertIn("needs a different --host for each", str(error))
+        config = load(write_cluster(self.directory, 2, ["a", "b"], *arguments, same_ports=True)[1])
+        self.assertEqual([str(member.peer) for member in config.members], ["a:8410", "b:8410"])
+        self.assertEqual(config.listen.http, Address("b", 8412))
+
+    def test_joining_node_follows_the_data_folder_of_the_others(self) -> None:
+        self.assertIsNone(_data_of_others(self.directory))
+        for name, data in (("inside", None), ("outside", Path("/var/lib/txvbcast"))):
+            write_cluster(self.directory / name, 1, ["a"], DEFAULT_PORT, "rack", True, data=data)
+            self.assertEqual(_data_of_others(self.directory / name), data)
 
     def test_new_cluster_has_a_quota_of_2_gib(self) -> None:
         self.assertEqual({config.kv for config in self.write()}, {KvConfig(quota_bytes=2 << 30)})
@@ -235,7 +249,13 @@ class SystemdTests(unittest.TestCase):
         self.assertEqual(sorted(units), ["vbcast-node1.service", "vbcast-node2.service"])
         for number in (1, 2):
             text = units[f"vbcast-node{number}.service"]
-            for line in ("Type=notify", "User=vbcast", "Restart=on-failure", "After=network-online.target"):
+            for line in (
+                "Type=notify",
+                "User=vbcast",
+                "Restart=on-failure",
+                "RestartPreventExitStatus=78",
+                "After=network-online.target",
+            ):
                 self.assertIn(f"\n{line}\n", text)
             self.assertRegex(text, rf'\nExecStart="?/.+/twistd"? -n vbcast --config {directory}/node{number}\.yaml\n')
 

@@ -22,6 +22,7 @@ TARGETS: Final = (
     "http2",
     "entrances",
     "logins",
+    "joins",
     "datagrams",
     "config",
 )

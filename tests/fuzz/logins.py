@@ -56,7 +56,7 @@ class _RecordingResource(Resource):
         return b"{}"
 
 
-class _Port:
+class Port:
     """The HTTP API of a TLS-only node, without the TLS layer."""
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class _Port:
         self.logged.append(formatEvent(event))
 
 
-_port: Final = _Port()
+_port: Final = Port()
 
 
 def check(data: bytes) -> None:

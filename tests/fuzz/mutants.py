@@ -17,7 +17,7 @@ from txvbcast.config import schema, units
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net import link
 from txvbcast.net import tls as encryption
-from txvbcast.security import sealing, sessions, users
+from txvbcast.security import invitations, sealing, sessions, users
 from txvbcast.security.access import OPEN
 from txvbcast.wire import bodies, codec, datagram
 from txvbcast.wire.bodies import Family
@@ -177,6 +177,14 @@ def _login_leaks() -> None:
     _replace(users.Users, "_password_of", leaky)
 
 
+# --- joins -------------------------------------------------------------------------------
+
+
+def _secret_unchecked() -> None:
+    """Accept any secret for the first invitation."""
+    _replace(invitations.Invitations, "find", lambda found, digest: next(iter(found.by_node.values())))
+
+
 # --- datagrams ---------------------------------------------------------------------------
 
 
@@ -258,6 +266,7 @@ MUTANTS: Final = {
     "hello leaks": Mutant("entrances", _hello_leaks, hidden=True),
     "proof unchecked": Mutant("logins", _proof_unchecked),
     "login leaks": Mutant("logins", _login_leaks, hidden=True),
+    "secret unchecked": Mutant("joins", _secret_unchecked),
     "cluster unchecked": Mutant("datagrams", _cluster_unchecked),
     "trailing ignored": Mutant("datagrams", _trailing_ignored),
     "datagram leaks": Mutant("datagrams", _datagram_leaks, hidden=True),

@@ -15,7 +15,7 @@ import msgspec
 
 from tests.api.grpc import in_memory_port
 from tests.config.test_file import FULL, LEAST, REFUSED
-from tests.fuzz import CORPUS, bodies, entrances, etcd_snapshots, frames, http2, logins, strangers
+from tests.fuzz import CORPUS, bodies, entrances, etcd_snapshots, frames, http2, joins, logins, strangers
 from tests.wire import samples as wire_samples
 from tests.wire.samples import CLUSTER_ID, enveloped, framed
 from txvbcast.api.etcd.proto.messages import WatchCreateRequest, WatchRequest
@@ -398,6 +398,34 @@ def _bad_logins() -> Iterator[tuple[str, bytes]]:
     yield "path", b"GET /%ff HTTP/1.0\r\n\r\n"
 
 
+# --- joins -------------------------------------------------------------------------------
+
+
+def _good_joins() -> Iterator[tuple[str, bytes]]:
+    yield "invited", joins.body()
+    yield "ipv6", joins.body(peer="[fe80::1%eth0]:8410")
+    yield "name", joins.body(peer="node_9.example.:8410")
+    yield "unknown", joins.body(secret=base64.b64encode(bytes(16)).decode())
+    yield "token", joins.TOKEN.encode().encode()
+
+
+def _bad_joins() -> Iterator[tuple[str, bytes]]:
+    for name, fields in (
+        ("secret-short", {"secret": "AAAA"}),
+        ("secret-number", {"secret": 5}),
+        ("csr-empty", {"csr": ""}),
+        ("csr-surrogate", {"csr": "\ud800"}),
+        ("peer-wildcard", {"peer": "0.0.0.0:8410"}),
+        ("peer-control", {"peer": "\x1b[2J\u202e:1"}),
+        ("identity", {"node_id": 1}),
+    ):
+        yield name, joins.body(**fields)
+    yield "nothing", b""
+    yield "deep", b"[" * 2000
+    yield "not-utf8", b'{"peer": "\xff"}'
+    yield "token-cut", joins.TOKEN.encode().encode()[:-5]
+
+
 # --- datagrams ---------------------------------------------------------------------------
 
 
@@ -459,6 +487,7 @@ _MAKERS: Final = {
     "http2": (_good_http2, _bad_http2),
     "entrances": (_good_entrances, _bad_entrances),
     "logins": (_good_logins, _bad_logins),
+    "joins": (_good_joins, _bad_joins),
     "datagrams": (_good_datagrams, _bad_datagrams),
     "config": (_good_files, _bad_files),
     "etcd_snapshots": (etcd_snapshots.good, etcd_snapshots.bad),

@@ -40,7 +40,7 @@ MUTANT_SECONDS = 240
 #: Minimum number of executions per target.
 RUNS_MIN = {
     "frames": 10_000, "strangers": 2_000, "client_frames": 5_000, "http2": 5_000, "entrances": 2_000,
-    "logins": 2_000,
+    "logins": 2_000, "joins": 1_000,
     "datagrams": 10_000, "config": 1_000, "etcd_snapshots": 1_000,
 }  # fmt: skip
 

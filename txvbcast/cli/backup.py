@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -17,7 +18,9 @@ from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapsh
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.backup_from_etcd import EtcdImport
 from txvbcast.cli.backup_source import choose_source
+from txvbcast.cli.create import INVITE_OTHERS, create_from_backup, first_node, keep_the_ca, port_option
 from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.host import Host, hand_over, home_option, refusing, start_option
 from txvbcast.cli.http_client import STREAM_SILENCE_S
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command, printable
@@ -25,6 +28,7 @@ from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.backup_format import BackupHeader, mark_without_quorum, unpack
+from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restore import reject_used_directory
 from txvbcast.store.restore import restore as restore_to
@@ -33,6 +37,8 @@ from txvbcast.store.verify import verify as verify_directory
 
 #: Number of bytes read from a file at a time.
 CHUNK_BYTES = 1 << 18
+
+_EXISTING_DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 
 _WITHOUT_QUORUM = "Warning: this backup was taken without a quorum, so it may be stale and lack acknowledged writes."
 
@@ -71,30 +77,93 @@ def backup(session: CommandSession, file: str) -> None:
 
 @click.command(short_help="Restore a backup into a new cluster.")
 @click.argument("file", metavar="FILE", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
-@click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option("--node", "node_id", metavar="ID", type=NODE_ID, help="Node to restore to. Default: the lowest id.")
+@click.argument("directory", metavar="[DIR]", type=_EXISTING_DIRECTORY, required=False)
+@click.option("--host", "address", metavar="H", help="Without DIR: this host's name or address.")
+@click.option(
+    "--certs",
+    metavar="FOLDER",
+    type=_EXISTING_DIRECTORY,
+    help="Without DIR: the folder with the old cluster's ca.pem and ca-key.pem. Default: this host's, if it has them.",
+)
+@port_option
+@home_option
+@start_option
+@click.option(
+    "--node", "node_id", metavar="ID", type=NODE_ID, help="With DIR: node to restore to. Default: the lowest id."
+)
 @click.option("--skip-hash-check", is_flag=True, help="Accept an etcd database without a valid SHA-256 at its end.")
 @json_command
-def restore(file: str, directory: Path, node_id: int | None, skip_hash_check: bool, as_json: bool) -> None:
+@refusing()
+def restore(
+    file: str,
+    directory: Path | None,
+    address: str | None,
+    certs: Path | None,
+    port: int | None,
+    home: Path | None,
+    no_start: bool,
+    node_id: int | None,
+    skip_hash_check: bool,
+    as_json: bool,
+) -> None:
     """Restore the backup in FILE, or on stdin (-), into a new cluster.
+
+    With --host, this host becomes the cluster's only node, as with vbcast create; then invite the other hosts. If the
+    old cluster's CA is available, its client certificates remain valid.
+
+    With DIR, a directory that vbcast init wrote and whose nodes have never run, the backup is written to one node's
+    data directory. The cluster resumes once all its nodes are up.
+
+    The cluster continues with the keys, versions and request results from the backup. The key-value store's revision
+    jumps ahead and its history counts as compacted, so fencing tokens keep rising.
 
     FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
     restored, and the output says what could not be carried over.
 
-    DIR is the directory that vbcast init wrote for the new cluster. The cluster can have any number of nodes, but none
-    may have been started. The backup is written to one node's data directory. Then start all nodes: once all are up,
-    the cluster resumes with the keys, versions and request results from the backup. The key-value store's revision
-    jumps ahead and its history counts as compacted, so fencing tokens keep rising.
-
     Nothing is overwritten. If FILE is corrupt or the command is interrupted, nothing is restored and you can run it
     again.
     """
-    config = _config(directory, node_id)
+    if directory is not None and not (address or certs or port or no_start):
+        _restore_into(directory, node_id, file, not skip_hash_check, as_json)
+        return
+    if directory is not None or address is None or node_id is not None:
+        raise click.UsageError(
+            "specify either --host H to restore on this host, or DIR with no other option than --node"
+        )
+    host = Host.at(home)
+    node, defaults = first_node(host, address, port)
+    kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
+    with _restoring(file), _read_backup(file, defaults, not skip_hash_check) as (chunks, from_etcd):
+        config, header = create_from_backup(chunks, host, node, kept)
+    details, text = _describe(header, from_etcd, end=".")
+    about_ca = "The CA was kept, so existing client certificates remain valid."
+    if kept is None:
+        about_ca = f"The cluster has a new CA, so its clients need new certificates.\n{keep_the_ca(host)}"
+    summary = f"Restored to {printable(str(config.data_dir))}: {text}\n{about_ca}"
+    host.start(config, no_start, as_json, summary, INVITE_OTHERS, **details, kept_ca=kept is not None)
+
+
+@contextmanager
+def _restoring(file: str) -> Iterator[None]:
     try:
-        with _read_backup(file, config, not skip_hash_check) as (chunks, from_etcd):
-            header = restore_to(chunks, config)
+        yield
     except StoreError as error:
         raise _refused(f"cannot restore {file}: {error}") from error
+
+
+def _restore_into(directory: Path, node_id: int | None, file: str, checks_hash: bool, as_json: bool) -> None:
+    """Restore to a node that ``vbcast init`` has configured.
+
+    Files that root restores get the owner of the data directory or, if that is new, of its parent.
+    """
+    config = _config(directory, node_id)
+    owner = next(path for path in (config.data_dir, *config.data_dir.parents) if path.exists()).stat()
+    with _restoring(file), _read_backup(file, config, checks_hash) as (chunks, from_etcd):
+        try:
+            header = restore_to(chunks, config)
+        finally:
+            if os.geteuid() == 0 != owner.st_uid and config.data_dir.exists():
+                hand_over(config.data_dir.resolve(), owner.st_uid, owner.st_gid)
     details, text = _describe(header, from_etcd, end=".")
     if as_json:
         click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **details}))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,13 +12,25 @@ import click
 from cryptography import x509
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.host import Host, home_option, refusing
+from txvbcast.cli.init_files import bare
+from txvbcast.cli.renew import local_api, renew_node
 from txvbcast.cli.session import json_command, printable, text_argument
 from txvbcast.cli.tables import console, table
+from txvbcast.config import Config
+from txvbcast.config.addresses import parse_address
 from txvbcast.config.file import load as load_config
 from txvbcast.errors import ConfigError
-from txvbcast.security.ca import REPLACE_CA
+from txvbcast.security.ca import REPLACE_CA, hosts_of
 from txvbcast.security.cert_dir import CertDirectory
-from txvbcast.security.credentials import EXPIRY_WARNING, format_time, load, read_authorities, subject_of
+from txvbcast.security.credentials import (
+    EXPIRY_WARNING,
+    CredentialFiles,
+    format_time,
+    load,
+    read_authorities,
+    subject_of,
+)
 from txvbcast.security.files import read_certificates
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
@@ -35,25 +46,18 @@ _STATE_TEXTS: Final = {"in order": "valid"}
 
 @click.group(short_help="Show, renew and issue certificates.")
 def cert() -> None:
-    """Manage the certificates that vbcast init created for a cluster.
+    """Manage a cluster's certificates.
 
-    These commands work on local files and do not contact any node. Copy the files that they write to the machines that
-    need them. A node reads them when it starts, or on vbcast reload.
+    DIR is the certs directory that vbcast create or vbcast init wrote. Commands with a DIR work on local files and do
+    not contact any node. Copy the files that they write to the machines that need them. A node reads them when it
+    starts, or on vbcast reload.
     """
-
-
-@contextmanager
-def _refusing() -> Iterator[None]:
-    try:
-        yield
-    except ConfigError as error:
-        raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
 
 
 @cert.command(short_help="List certificates with their owners and expiry dates.")
 @_DIRECTORY
 @json_command
-@_refusing()
+@refusing()
 def show(directory: Path, as_json: bool) -> None:
     """List the certificates in DIR with their owners, expiry dates and any problems.
 
@@ -79,20 +83,43 @@ def show(directory: Path, as_json: bool) -> None:
 
 
 @cert.command(short_help="Renew certificates.")
-@_DIRECTORY
+@click.argument("directory", metavar="[DIR]", type=click.Path(path_type=Path), required=False)
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @_DAYS
 @click.option("--host", "hosts", metavar="H", multiple=True, help="The node's new host name or address; repeatable.")
 @click.option("--new-key", "with_new_key", is_flag=True, help="Also generate a new key. Default: keep the key.")
+@click.option(
+    "--signer", metavar="HOST:PORT", help="The signer's HTTP address. Default: look for it among the members."
+)
+@home_option
 @json_command
-@_refusing()
+@refusing()
 def renew(
-    directory: Path, names: tuple[str, ...], days: int | None, hosts: tuple[str, ...], with_new_key: bool, as_json: bool
+    directory: Path | None,
+    names: tuple[str, ...],
+    days: int | None,
+    hosts: tuple[str, ...],
+    with_new_key: bool,
+    signer: str | None,
+    home: Path | None,
+    as_json: bool,
 ) -> None:
-    """Renew the named certificates in DIR, such as node1 or admin, or all of them.
+    """Renew the certificate of this host's node, or certificates in DIR.
 
-    Each certificate keeps its identity, and the old one stays valid until it expires. DIR must contain the CA's key.
+    Without DIR, the signer issues the certificate, and the running node reloads it. It is valid for the addresses in
+    the node's configuration, and for those of the old certificate or those given with --host.
+
+    With DIR, which must contain the CA's key, renews the named certificates, such as node1 or admin, or all of them.
+
+    Each certificate keeps its identity, and the old one stays valid until it expires.
     """
+    if directory is None:
+        if days is not None:
+            raise click.UsageError("--days requires DIR")
+        _renew_own(Host.at(home).config(), hosts, with_new_key, signer, as_json)
+        return
+    if signer is not None:
+        raise click.UsageError("--signer applies only without DIR")
     certs = CertDirectory(directory)
     if hosts and len(names) != 1:
         raise click.UsageError("--host applies to a single node: specify exactly one NAME")
@@ -107,12 +134,37 @@ def renew(
     _print_files(written, "Renewed. Copy these files to the machines of their nodes and users:", as_json)
 
 
+def _renew_own(config: Config, hosts: Sequence[str], with_new_key: bool, signer: str | None, as_json: bool) -> None:
+    try:
+        address = None if signer is None else str(parse_address(signer))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--signer") from error
+    written = renew_node(config, [bare(host) for host in hosts], with_new_key, address)
+    assert config.security is not None
+    renewed = load(CredentialFiles(config.security.ca, config.security.cert, config.security.key), _now())
+    try:
+        local_api(config).send("POST", "/v1/reload")
+        problem = ""
+    except CommandError as failed:
+        problem = failed.message
+    until = format_time(renewed.first_to_expire.not_valid_after_utc)
+    if renewed.first_to_expire != renewed.chain[0]:
+        _warn_shortened(config.security.cert, until)
+    if as_json:
+        click.echo(json.dumps({"files": [str(path) for path in written], "until": until, "reloaded": not problem}))
+        return
+    click.echo(printable(f"Renewed {config.security.cert} until {until}, for {', '.join(hosts_of(renewed.chain[0]))}."))
+    click.echo(
+        printable(f"The node will use it from its next start or reload: {problem}" if problem else "The node uses it.")
+    )
+
+
 @cert.command("add-client", short_help="Issue a certificate for an operator or an application.")
 @_DIRECTORY
 @click.argument("name", metavar="NAME")
 @_DAYS
 @json_command
-@_refusing()
+@refusing()
 def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> None:
     """Issue a certificate for the user NAME, an operator or an application.
 
@@ -130,7 +182,7 @@ def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> N
 @_DIRECTORY
 @click.argument("config", metavar="CONFIG", type=click.Path(path_type=Path))
 @json_command
-@_refusing()
+@refusing()
 def add_nodes(directory: Path, config: Path, as_json: bool) -> None:
     """Issue certificates for the nodes of a cluster that have none in DIR yet.
 
@@ -150,7 +202,7 @@ def add_nodes(directory: Path, config: Path, as_json: bool) -> None:
 @_DIRECTORY
 @click.option("--finish", is_flag=True, help="Stop trusting the old CA.")
 @json_command
-@_refusing()
+@refusing()
 def rotate(directory: Path, finish: bool, as_json: bool) -> None:
     """Replace the certificate authority (CA) in DIR while the cluster keeps running.
 
@@ -175,8 +227,11 @@ def _warn_if_shortened(certs: CertDirectory, written: Sequence[Path]) -> None:
     end = certs.authority().certificate.not_valid_after_utc
     for path in (certs.files(name).certificate for name in certs.names()):
         if path in written and read_certificates(path)[0].not_valid_after_utc == end:
-            warning = f"warning: {path} is valid only until its CA expires on {format_time(end)}; {REPLACE_CA}"
-            click.echo(printable(warning), err=True)
+            _warn_shortened(path, format_time(end))
+
+
+def _warn_shortened(path: Path, until: str) -> None:
+    click.echo(printable(f"warning: {path} is valid only until its CA expires on {until}; {REPLACE_CA}"), err=True)
 
 
 def _print_files(written: Sequence[Path], heading: str, as_json: bool) -> None:

@@ -37,7 +37,9 @@ from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
 from txvbcast.core.absence_stats import Prediction
 from txvbcast.core.estimator import PAST_MIN
+from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
+from txvbcast.security.expiry import renewal_advice
 from txvbcast.store.space import format_approximate_size
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
@@ -239,7 +241,7 @@ def _member(member: dict[str, Any]) -> Finding:
 
 
 def _security(document: object) -> list[Finding]:
-    """Check whether the node requires TLS, and whether its certificate expires soon.
+    """Check whether the node requires TLS, and whether its certificate expires soon or lacks its address.
 
     The check is skipped for older versions, which do not report this information.
     """
@@ -250,8 +252,13 @@ def _security(document: object) -> list[Finding]:
     if isinstance(valid_ms, int) and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
         has_expired = valid_ms <= 0
         detail = f"{'expired' if has_expired else 'expires'} on {document.get('valid_until')}"
-        advice = "renew it with vbcast cert renew, copy it to this node, and run vbcast reload there"
+        advice = "run vbcast cert renew on the node's host; see docs/operations/security.md"
+        if document.get("expiring_ca"):
+            detail, advice = f"its CA, {document['expiring_ca']}, {detail}", REPLACE_CA
         found.append(Finding(PROBLEM if has_expired else WARNING, "certificate", detail, advice))
+    if missing := document.get("missing_hosts"):
+        detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject this node"
+        found.append(Finding(WARNING, "certificate", detail, renewal_advice(missing)))
     return found
 
 

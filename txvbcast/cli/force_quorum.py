@@ -53,7 +53,7 @@ def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
         click.echo(json.dumps({"node_id": node.node_id, "seq": found.seq, "cluster_id": cluster_id}))
         return
     click.echo(f"node {node.node_id} is the only member of cluster {cluster_id}, with data up to seq {found.seq}")
-    click.echo("Start it, then add nodes with: vbcast init DIR --join HOST:PORT")
+    click.echo("Start it, then add nodes with 'vbcast members invite' or 'vbcast init DIR --join HOST:PORT'.")
 
 
 def _describe_only(node: Config, found: Survivor) -> None:

@@ -53,6 +53,7 @@ from txvbcast.security.cert_dir import CertDirectory
     default=DEFAULT_PORT,
     help=f"Node k uses four consecutive ports, starting at P + 10k. Default: {DEFAULT_PORT}.",
 )
+@click.option("--same-ports", is_flag=True, help="Give every node the ports of node 1, for one node per host.")
 @click.option("--name", metavar="CLUSTER", help=f"Name of the new cluster. Default: {DEFAULT_NAME}.")
 @click.option(
     "--insecure", is_flag=True, help="Disable TLS and authentication: anyone who can connect has full access."
@@ -61,7 +62,8 @@ from txvbcast.security.cert_dir import CertDirectory
     "--data",
     metavar="FOLDER",
     type=click.Path(path_type=Path),
-    help="Parent of each node's data directory, such as /var/lib/txvbcast. Default: DIR.",
+    help="Parent of each node's data directory, such as /var/lib/txvbcast. Default: DIR; with --join, as for the "
+    "other nodes in DIR.",
 )
 @click.option("--systemd", is_flag=True, help="Also write a systemd unit for each node.")
 @partial(credential_options, hidden=True)
@@ -75,6 +77,7 @@ def init(
     learner: bool,
     hosts: tuple[str, ...],
     base_port: int,
+    same_ports: bool,
     name: str | None,
     insecure: bool,
     data: Path | None,
@@ -90,7 +93,7 @@ def init(
     --nodes wrote, so that the node also gets a certificate. Then copy the files to the new machine, given with --host.
     Once started, the node catches up and then becomes a voter.
 
-    Existing files are never overwritten.
+    Existing files are never overwritten. To set up hosts without copying files, use vbcast create and vbcast join.
     """
     if (nodes is None) == (joined is None):
         raise click.UsageError("specify either --nodes N to create a cluster, or --join HOST:PORT to join one")
@@ -112,11 +115,14 @@ def init(
                 systemd,
                 witness,
                 data,
+                same_ports,
             )
         else:
             host = hosts[0] if hosts else ""
-            role = _role(witness, learner)
-            request = JoinRequest(_api(joined), directory, host, base_port, node_id or 0, role, systemd, insecure, data)
+            role = role_of(witness, learner)
+            request = JoinRequest(
+                _api(joined), directory, host, base_port, node_id or 0, role, systemd, insecure, data, same_ports
+            )
             files = [join(request)]
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
@@ -134,7 +140,8 @@ def init(
         click.echo(_COPIED.format(name=name, data=folder, certs=certs, http=http))
 
 
-def _role(witness: bool, learner: bool) -> str:
+def role_of(witness: bool, learner: bool) -> str:
+    """Return the role that the options ``--witness`` and ``--learner`` select."""
     if witness and learner:
         raise click.UsageError("cannot combine --witness and --learner: a witness votes and a learner does not")
     return "witness" if witness else "learner" if learner else "member"

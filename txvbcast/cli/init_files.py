@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import attrs
+import yaml
 
 from txvbcast.cli.unit import unit, unit_name
 from txvbcast.config import Address, KvConfig
@@ -38,12 +39,17 @@ CERTS: Final = "certs"
 
 #: The name and text of the file in a data directory that allows a node without data to bootstrap a new cluster.
 PERMIT: Final = "bootstrap-permit"
-_PERMIT_TEXT: Final = (
+PERMIT_TEXT: Final = (
     "This file allows the node to start a new, empty cluster. The node deletes it once it has joined one.\n"
 )
 _PERMIT_KEY: Final = """\
   # Without data, this node starts a new cluster only if this file exists. It is deleted after the first start.
   bootstrap_permit: {path}
+"""
+
+_GENERATION_KEY: Final = """\
+  # Distinguishes this cluster from the one whose data it was recovered from. The same on every node.
+  generation: {generation}
 """
 
 #: The security section of a configuration, for each ``mode`` that a node's status can report.
@@ -73,12 +79,16 @@ class NodeSpec:
 
     :ivar number: the node id, starting at 1.
     :ivar witness: whether the node is a witness, which votes but serves no data.
+    :ivar same_ports: whether the node uses the ports of node 1, whatever its id.
+    :ivar is_signer: whether the node gets the CA key, and issues the certificates of joining nodes.
     """
 
     number: int
     host: str
     base_port: int
     witness: bool = False
+    same_ports: bool = False
+    is_signer: bool = False
 
     @property
     def name(self) -> str:
@@ -87,7 +97,13 @@ class NodeSpec:
 
     def address(self, offset: int) -> str:
         """Return HOST:PORT for one of the node's ports. The offsets are 0 for peer, 1 client, 2 http and 3 etcd."""
-        return str(Address(self.host, self.base_port + PORTS_PER_NODE * self.number + offset))
+        slot = 1 if self.same_ports else self.number
+        return str(Address(self.host, self.base_port + PORTS_PER_NODE * slot + offset))
+
+    @property
+    def member(self) -> MemberSpec:
+        """The node's entry in ``members``."""
+        return MemberSpec(self.number, self.name, self.address(0))
 
 
 class MemberSpec(NamedTuple):
@@ -115,6 +131,7 @@ class ClusterSpec:
     :ivar is_new: whether the cluster has yet to be bootstrapped.
     :ivar kv: the limits of the key-value store.
     :ivar generation: the cluster's generation, which is 0 unless it was restored.
+    :ivar settings: further settings, by top-level YAML key.
     """
 
     name: str
@@ -125,6 +142,7 @@ class ClusterSpec:
     is_new: bool = False
     kv: KvConfig = KvConfig(quota_bytes=QUOTA_BYTES)
     generation: int = 0
+    settings: Mapping[str, object] = attrs.field(factory=dict)
 
 
 def write_cluster(
@@ -137,6 +155,7 @@ def write_cluster(
     systemd: bool = False,
     witness: bool = False,
     data: Path | None = None,
+    same_ports: bool = False,
 ) -> list[Path]:
     """Write a configuration file and a data directory for each node of a new cluster. Create ``directory`` if needed.
 
@@ -149,6 +168,7 @@ def write_cluster(
     :param witness: make the last node a witness.
     :param data: the directory in which each node creates its data directory on startup. If None, the data directories
         are created now, in ``directory``.
+    :param same_ports: give every node the ports of node 1.
     :return: the paths of the configuration files, in node order.
     :raises ConfigError: if an argument is invalid, or a file already exists or cannot be written. Existing files are
         never changed.
@@ -159,8 +179,8 @@ def write_cluster(
         raise ConfigError(f"invalid cluster name: {error}") from error
     if directory.parts[:1] == ("~",):
         raise ConfigError(f"{directory}: ~ is not expanded here; specify the full path")
-    specs = _nodes(nodes, [bare(host) for host in hosts], base_port, witness)
-    members = [MemberSpec(node.number, node.name, node.address(0)) for node in specs]
+    specs = _nodes(nodes, [bare(host) for host in hosts], base_port, witness, same_ports)
+    members = [node.member for node in specs]
     cluster = ClusterSpec(name, secrets.token_hex(16), members, "plain" if insecure else "tls", is_new=True)
     if insecure:
         return write_nodes(directory, specs, cluster, systemd, data)
@@ -192,10 +212,11 @@ def write_nodes(
     """
     if data is not None and not data.is_absolute():
         raise ConfigError(f"--data must be an absolute path, such as /var/lib/txvbcast, got {data}")
-    configs = {directory / f"{node.name}.yaml": _yaml(node, cluster, data) for node in nodes}
+    needs_permit = cluster.is_new and data is None
+    configs = {directory / f"{node.name}.yaml": config_text(node, cluster, data, needs_permit) for node in nodes}
     units = _units(directory.absolute(), nodes, cluster.mode, data) if systemd else {}
     folders = [directory / node.name for node in nodes] if data is None else []
-    permits = {folder / PERMIT: _PERMIT_TEXT for folder in folders if cluster.is_new}
+    permits = {folder / PERMIT: PERMIT_TEXT for folder in folders if cluster.is_new}
     try:
         _reject_existing([*configs, *folders, *units])
         directory.mkdir(parents=True, exist_ok=True)
@@ -222,7 +243,7 @@ def _units(directory: Path, nodes: Sequence[NodeSpec], mode: str, data: Path | N
     }
 
 
-def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> list[NodeSpec]:
+def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool, same_ports: bool) -> list[NodeSpec]:
     if not 1 <= nodes <= NODES_MAX:
         raise ConfigError(f"the number of nodes must be from 1 to {NODES_MAX}, got {nodes}")
     if witness and nodes < 3:
@@ -231,14 +252,19 @@ def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> l
         raise ConfigError(
             f"got {len(hosts)} hosts for {nodes} nodes: specify --host once for all nodes, or once per node"
         )
-    last_port = base_port + PORTS_PER_NODE * nodes + 3
+    if same_ports and len(set(hosts)) < nodes:
+        raise ConfigError(f"--same-ports needs a different --host for each of the {nodes} nodes")
+    last_port = base_port + PORTS_PER_NODE * (1 if same_ports else nodes) + 3
     if base_port + PORTS_PER_NODE < 1 or last_port > 65535:
         raise ConfigError(
             f"with base port {base_port}, {nodes} nodes need the ports {base_port + PORTS_PER_NODE} to {last_port}: "
             "choose a base port that keeps them between 1 and 65535"
         )
     each = list(hosts) * (nodes if len(hosts) == 1 else 1)
-    return [NodeSpec(number, host, base_port, witness and number == nodes) for number, host in enumerate(each, 1)]
+    return [
+        NodeSpec(number, host, base_port, witness and number == nodes, same_ports)
+        for number, host in enumerate(each, 1)
+    ]
 
 
 def bare(host: str) -> str:
@@ -265,14 +291,25 @@ def _reject_existing(paths: Sequence[Path]) -> None:
         raise ConfigError(f"{', '.join(existing)}: already exists; choose another directory, or remove the old files")
 
 
-def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
+def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_permit: bool) -> str:
+    """Return the text of a node's configuration file.
+
+    :param data: the parent of the data directory, or None for the directory of the configuration file.
+    :param needs_permit: whether the node may bootstrap a cluster only if its data directory has a permit.
+    """
+
+    def path(relative: str) -> str:
+        return relative if data is None else json.dumps(str(data / relative), ensure_ascii=False)
+
     lines = "\n".join(
         f"  - id: {member.node_id}\n    name: {_text(member.name)}\n    peer: {json.dumps(member.peer)}"
         for member in cluster.members
     )
     files = {"ca": "ca.pem", "cert": f"{node.name}.pem", "key": f"{node.name}-key.pem"}
+    if node.is_signer:
+        files["ca_key"] = "ca-key.pem"
     security = ", ".join(f"{key}: {CERTS}/{file}" for key, file in files.items())
-    return _TEMPLATE.format(
+    text = _TEMPLATE.format(
         node=node,
         peer=json.dumps(node.address(0)),
         client=json.dumps(node.address(1)),
@@ -286,10 +323,14 @@ def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
-        generation=f"  generation: {cluster.generation}\n" if cluster.generation else "",
-        permit=_PERMIT_KEY.format(path=f"{node.name}/{PERMIT}") if cluster.is_new and data is None else "",
-        data_dir=node.name if data is None else json.dumps(str(data / node.name), ensure_ascii=False),
+        generation=_GENERATION_KEY.format(generation=cluster.generation) if cluster.generation else "",
+        permit=_PERMIT_KEY.format(path=path(f"{node.name}/{PERMIT}")) if needs_permit else "",
+        data_dir=path(node.name),
     )
+    if not cluster.settings:
+        return text
+    settings = yaml.safe_dump(dict(cluster.settings), allow_unicode=True, sort_keys=False)
+    return f"{text}\n# Settings that this node took over from the cluster when it joined.\n{settings}"
 
 
 def _kv_section(kv: KvConfig) -> str:
@@ -331,7 +372,7 @@ listen:
   http: {http}      # status, transactions, key-value store
   {is_served}etcd: {etcd}      # etcd clients
 
-# The initial members, including this node, and their peer addresses. The same on every node.
+# The members when this file was written, including this node, and their peer addresses.
 # The lowest id is the preferred master. After bootstrap, change the membership with 'vbcast members'.
 members:
 {members}

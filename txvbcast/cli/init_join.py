@@ -7,6 +7,7 @@ import shutil
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -29,6 +30,7 @@ from txvbcast.cli.init_files import (
 from txvbcast.cli.status_text import kv_stores
 from txvbcast.cli.unit import unit_name
 from txvbcast.config import HEARTBEAT_PRESETS, KvConfig
+from txvbcast.config.file import load
 from txvbcast.config.units import format_duration
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
@@ -50,7 +52,9 @@ class JoinRequest:
         ``api``.
     :ivar node_id: the new node's id, or 0 for the next free one.
     :ivar insecure: whether the node runs without a certificate.
-    :ivar data: the directory in which the node creates its data directory on startup, or None for ``directory``.
+    :ivar data: the directory in which the node creates its data directory on startup, or None to follow the other
+        nodes in ``directory``.
+    :ivar same_ports: whether the node uses the ports of node 1.
     """
 
     api: Api
@@ -62,10 +66,11 @@ class JoinRequest:
     systemd: bool
     insecure: bool
     data: Path | None = None
+    same_ports: bool = False
 
     def node(self, node_id: int, host: str) -> NodeSpec:
         """Return the new node's settings for the given id and host."""
-        return NodeSpec(node_id, host, self.base_port, self.role == "witness")
+        return NodeSpec(node_id, host, self.base_port, self.role == "witness", self.same_ports)
 
 
 def join(request: JoinRequest) -> Path:
@@ -81,9 +86,9 @@ def join(request: JoinRequest) -> Path:
     _wait_for_master(request.api)
     response = request.api.get("/v1/members")
     members = response.objects("members")
-    host = bare(request.host) if request.host else _own_address(request.api.url)
+    host = bare(request.host) if request.host else own_address(request.api.url)
     node = _node(request, host, members, response.field("removed", list))
-    line = MemberSpec(node.number, node.name, node.address(0))
+    line = node.member
     others = [
         MemberSpec(each["node_id"], each["name"], each["peer"]) for each in members if each["node_id"] != node.number
     ]
@@ -97,7 +102,8 @@ def join(request: JoinRequest) -> Path:
     if has_ca:
         certs.check_cluster(cluster.cluster_id)
         certs.authority().check_valid(datetime.datetime.now(datetime.UTC))
-    (path,) = write_nodes(request.directory, [node], cluster, request.systemd, request.data)
+    data = request.data or _data_of_others(request.directory)
+    (path,) = write_nodes(request.directory, [node], cluster, request.systemd, data)
     body = {"node_id": line.node_id, "name": line.name, "peer": line.peer, "role": request.role}
     try:
         request.api.send("POST", "/v1/members", body=body, wait_s=CHANGE_S)
@@ -107,6 +113,16 @@ def join(request: JoinRequest) -> Path:
     if has_ca:
         certify(request.directory, [node], cluster)
     return path
+
+
+def _data_of_others(directory: Path) -> Path | None:
+    """Return the ``--data`` with which the first node in ``directory`` was written, or None if there was none."""
+    with suppress(ConfigError):
+        for path in sorted(directory.glob("node*.yaml"))[:1]:
+            data_dir = load(path).data_dir
+            if data_dir.name == path.stem and data_dir.parent != directory.absolute():
+                return data_dir.parent
+    return None
 
 
 def _mode(api: Api, insecure: bool) -> str:
@@ -157,7 +173,7 @@ def _kv_limits(api: Api) -> KvConfig:
     return KvConfig()
 
 
-def _own_address(url: str) -> str:
+def own_address(url: str) -> str:
     """Return the local address from which this machine reaches the node at ``url``."""
     parts = urlsplit(url)
     try:

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 #: The module and attribute of each command, in the order in which the help lists them.
 COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("txvbcast.cli.demo.command", "demo"),
+    "create": ("txvbcast.cli.create", "create"),
+    "join": ("txvbcast.cli.join", "join"),
+    "reset": ("txvbcast.cli.reset", "reset"),
     "init": ("txvbcast.cli.init", "init"),
     "check-config": ("txvbcast.cli.check_config", "check_config"),
     "reload": ("txvbcast.cli.reload", "reload"),

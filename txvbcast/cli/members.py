@@ -9,9 +9,12 @@ import click
 from txvbcast.cli.force_quorum import force_quorum
 from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.init_join import CHANGE_S
+from txvbcast.cli.invite import invitations, invite, revoke
 from txvbcast.cli.session import NODE_ID, CommandSession, node_command, printable, single_node_command
 from txvbcast.cli.status_text import absence_text, fetch, master_of, standing
 from txvbcast.cli.tables import console, table
+from txvbcast.config.addresses import parse_address
+from txvbcast.security.expiry import renewal_advice
 
 #: Client timeout for the election after a disk is replaced. The node's own timeout is shorter.
 ELECTION_S = 60.0
@@ -19,7 +22,7 @@ ELECTION_S = 60.0
 
 @click.group()
 def members() -> None:
-    """List, add and remove members."""
+    """List, invite, add and remove members."""
 
 
 @members.command(name="list")
@@ -47,7 +50,8 @@ def list_members(session: CommandSession) -> None:
     console().print(table((">id", "name", "address", "standing", "vote", "absence", "vms"), rows))
 
 
-members.add_command(force_quorum)
+for command in (invite, invitations, revoke, force_quorum):
+    members.add_command(command)
 
 
 def _vote_text(member: dict[str, Any]) -> str:
@@ -66,7 +70,7 @@ def _vote_text(member: dict[str, Any]) -> str:
 def add(session: CommandSession, node_id: int, address: str, name: str | None, learner: bool) -> None:
     """Add a member whose peer address (listen.peer) is HOST:PORT.
 
-    Use this if you write the node's configuration yourself; vbcast init --join does both steps. Then start the node
+    Use this if you write the node's configuration yourself; otherwise see vbcast members invite. Then start the node
     with an empty data directory. It catches up and then becomes a voter.
 
     Only one node can join at a time. The id of a removed node cannot be reused.
@@ -106,10 +110,12 @@ def set_address(session: CommandSession, node_id: int, address: str) -> None:
     """Change a member's peer address (listen.peer) to HOST:PORT.
 
     Established links stay up. Afterwards stop the node, change listen.peer in its configuration, and start it at the
-    new address.
+    new address. If the host changes, also renew the node's certificate with vbcast cert renew.
     """
     response = session.nodes.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
-    _print(session, response, f"the peer address of node {node_id} is now {address}")
+    advice = renewal_advice([parse_address(address).host], f"the host of node {node_id}")
+    text = f"the peer address of node {node_id} is now {address}; if its certificate lacks that address, {advice}"
+    _print(session, response, text)
 
 
 def _print(session: CommandSession, response: ApiResponse, text: str) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from txvbcast.daemon.exit_status import REMOVED
 from txvbcast.errors import ConfigError
 
 #: The system user that the per-node units run as.
@@ -39,12 +40,12 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
         unit=shlex.quote(str(config.with_name(unit_name(node_name)))),
     )
     command = " ".join([_quoted(words[0]), *(_quoted(word).replace("$", "$$") for word in words[1:])])
-    return head + _UNIT.format(name=node_name, user=USER, command=command)
+    return head + _UNIT.format(name=node_name, user=USER, command=command, removed=REMOVED)
 
 
 def package_unit(twistd: Path, configs: Path, user: str) -> str:
     """Return the text of a template unit, whose instance NAME runs the node configured in ``configs/NAME.yaml``."""
-    return _UNIT.format(name="%i", user=user, command=f"{twistd} -n vbcast --config {configs}/%i.yaml")
+    return _UNIT.format(name="%i", user=user, command=f"{twistd} -n vbcast --config {configs}/%i.yaml", removed=REMOVED)
 
 
 def _quoted(word: str) -> str:
@@ -78,6 +79,8 @@ ExecStart={command}
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
 RestartSec=2
+# A node that was removed from its cluster can never start again.
+RestartPreventExitStatus={removed}
 # Replaying a long log takes time, and the node waits up to a minute for its addresses to become available.
 TimeoutStartSec=10min
 # Restart the node if its event loop stalls for this long. An announced absence extends the limit.

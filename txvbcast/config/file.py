@@ -212,7 +212,11 @@ _FILE: Final = section(
             required=True,
         ),
         "data_dir": Key(_path_of("directory"), required=True),
-        "security": Key(section({name: Key(_path_of("file"), required=True) for name in ("ca", "cert", "key")})),
+        "security": Key(
+            section(
+                {name: Key(_path_of("file"), required=name != "ca_key") for name in ("ca", "cert", "key", "ca_key")}
+            )
+        ),
         "insecure": Key(BOOLEAN),
         "heartbeat": Key(
             section(

@@ -275,11 +275,13 @@ class SecurityConfig:
     :ivar ca: the trusted CA certificates.
     :ivar cert: the node's certificate.
     :ivar key: the private key of that certificate.
+    :ivar ca_key: the CA's private key, which makes this node a signer, or None.
     """
 
     ca: Path
     cert: Path
     key: Path
+    ca_key: Path | None = None
 
 
 #: The values of ``log.level``, from least to most severe.

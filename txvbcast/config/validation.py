@@ -320,6 +320,8 @@ def _action(path: str, action: ActionConfig) -> Iterator[ConfigProblem]:
 def _security(config: Config) -> Iterator[ConfigProblem]:
     if not config.insecure and config.security is None:
         yield ConfigProblem("security", SECURITY_REQUIRED)
+    if config.security is not None and config.security.ca_key is not None and config.protocol.witness:
+        yield ConfigProblem("security.ca_key", "a witness cannot be a signer; give the key to another node")
 
 
 def _log(config: Config) -> Iterator[ConfigProblem]:

@@ -253,8 +253,8 @@ class DiskRegistry:
             context.reach(CoverageProbe.NEWER_LOG_OF_NON_MEMBER)
             return None
         return (
-            f"node {peer} is not a member of this cluster: add it with 'vbcast members add', or run "
-            "'vbcast init --join' on its machine"
+            f"node {peer} is not a member of this cluster: add it with 'vbcast members add', or invite "
+            "its machine with 'vbcast members invite'"
         )
 
     def removal_notice(self, peer: int) -> str | None:
@@ -263,7 +263,7 @@ class DiskRegistry:
             return None
         return (
             f"node {peer} was removed from this cluster, and its id cannot be reused: to rejoin, set up that machine "
-            "as a new node with 'vbcast init --join'"
+            "as a new node with 'vbcast reset' and 'vbcast join'"
         )
 
     def on_link(self, peer: int, identity: Identity) -> None:

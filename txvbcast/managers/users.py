@@ -1,4 +1,4 @@
-"""The built-in resource manager for the cluster's users and roles. Every node has it, regardless of configuration."""
+"""The built-in resource manager for users, roles and invitations. Every node has it, regardless of configuration."""
 
 from __future__ import annotations
 
@@ -10,12 +10,21 @@ import attrs
 import msgspec
 from zope.interface import implementer
 
-from txvbcast.interfaces import IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows, Tx
+from txvbcast.interfaces import (
+    IBoundedResourceManager,
+    IIncrementalResourceManager,
+    ILevelManager,
+    IRevisionedResourceManager,
+    IScannableRows,
+    Tx,
+)
+from txvbcast.security.invitations import Changes, Invitation
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
 from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
     USERS_MANAGER,
+    AddInvitation,
     AddRole,
     AddToken,
     AddUser,
@@ -23,11 +32,14 @@ from txvbcast.wire.users import (
     ChangeRole,
     ChangeRoleActions,
     ChangeUser,
+    ClaimInvitation,
     Command,
+    InvitationCommand,
     Permission,
     RemoveRole,
     RemoveToken,
     RemoveUser,
+    RevokeInvitation,
     UserFailure,
     UserOutcome,
     decode_command,
@@ -43,15 +55,17 @@ PERMISSIONS_MAX: Final = 1000
 
 _USER: Final = "user "
 _ROLE: Final = "role "
+_INVITATION: Final = "invitation "
 _REVISION: Final = "revision"
 _ACTIONS: Final = "actions "
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
-    """The snapshot row of a user or a role.
+    """The snapshot row of a user, a role or an invitation.
 
     A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``. A role that may
-    run actions has a second row, which lists them in ``roles``.
+    run actions has a second row, which lists them in ``roles``. An invitation is encoded in ``password``, because
+    another field would keep nodes from comparing their checksums with those of earlier versions.
     """
 
     roles: tuple[str, ...] = ()
@@ -68,9 +82,11 @@ class _Rejected(Exception):
         self.outcome = UserOutcome(failure, name)
 
 
-@implementer(IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows)
+@implementer(
+    IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager, IScannableRows
+)
 class UsersManager:
-    """The resource manager that applies user and role commands to ``users``."""
+    """The resource manager that applies user, role and invitation commands to ``users``."""
 
     name = USERS_MANAGER
     row_type = AccountRow
@@ -90,9 +106,10 @@ class UsersManager:
             ChangeRole: self._change_role,
             ChangeRoleActions: self._change_role_actions,
             RemoveRole: self._remove_role,
+            **dict.fromkeys((AddInvitation, ClaimInvitation, RevokeInvitation), self._change_invitation),
         }
 
-    # --- IResourceManager, IBoundedResourceManager, ILevelManager ---
+    # --- IResourceManager, IBoundedResourceManager, ILevelManager, IRevisionedResourceManager ---
 
     @property
     def objection(self) -> str:
@@ -107,6 +124,10 @@ class UsersManager:
                 self._put_user(name, user)
         if level >= OPERATIONS_LEVEL and not self._users.revision:
             self._advance_revision()
+
+    def jump_revision(self, min_revision: int, seq: int) -> None:
+        """Revoke all invitations after a recovery, because the lost entries may have used or revoked them."""
+        self._changed.update(_invitation_rows(self._users.invitations.revoke_all()))
 
     def prepare(self, tx: Tx) -> bool:
         """Vote yes; the command is validated when it is applied."""
@@ -144,12 +165,12 @@ class UsersManager:
     # --- IIncrementalResourceManager ---
 
     def changed_rows(self) -> dict[str, AccountRow | None]:
-        """Return the users and roles that have changed since the last call."""
+        """Return the rows that have changed since the last call."""
         changed, self._changed = self._changed, {}
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, AccountRow]]:
-        """Return all users and roles as snapshot rows.
+        """Return all users, roles and invitations as snapshot rows.
 
         The result is empty while the cluster's feature level does not support users; :meth:`restore_rows` relies on
         that.
@@ -160,10 +181,14 @@ class UsersManager:
         roles = ((_ROLE + name, _role_row(permissions)) for name, permissions in self._users.roles.copy().items())
         revision = [(_REVISION, _revision_row(self._users.revision))] if self._users.revision else []
         actions = ((_ACTIONS + name, AccountRow(names)) for name, names in self._users.actions.copy().items())
-        return chain(users, roles, revision, actions)
+        invitations = [
+            (f"{_INVITATION}{node_id}", _invitation_row(each))
+            for node_id, each in self._users.invitations.by_node.items()
+        ]
+        return chain(users, roles, revision, actions, invitations)
 
     def restore_rows(self, rows: dict[str, AccountRow], seq: int) -> None:
-        """Replace all users and roles with ``rows``, or with the initial users if there are no rows."""
+        """Replace all data with ``rows``, or with the initial users if there are no rows."""
         users = self._users
         for name in tuple(users.users):
             users.put(name, None)
@@ -176,6 +201,8 @@ class UsersManager:
         )
         users.revision = int(rows[_REVISION].roles[0]) if _REVISION in rows else 0
         users.actions = {key.removeprefix(_ACTIONS): row.roles for key, row in rows.items() if key.startswith(_ACTIONS)}
+        invitations = [_invitation(row) for key, row in rows.items() if key.startswith(_INVITATION)]
+        users.invitations.by_node = {each.node_id: each for each in invitations}
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
@@ -301,6 +328,11 @@ class UsersManager:
         del self._users.roles[command.name]
         self._changed[_ROLE + command.name] = None
 
+    # --- invitations ---
+
+    def _change_invitation(self, command: InvitationCommand) -> None:
+        self._changed.update(_invitation_rows(self._users.invitations.apply(command)))
+
 
 def _check_limit(count: int, count_max: int, what: str) -> None:
     """Reject the command if ``count`` has reached its limit."""
@@ -336,6 +368,20 @@ def _role_row(permissions: Iterable[Permission]) -> AccountRow:
 def _revision_row(revision: int) -> AccountRow:
     # A new field would change the encoding of every row, and with it the checksums that older nodes compare.
     return AccountRow(roles=(str(revision),))
+
+
+def _invitation_row(invitation: Invitation) -> AccountRow:
+    return AccountRow(password=msgspec.msgpack.encode(invitation))
+
+
+def _invitation_rows(changes: Changes) -> dict[str, AccountRow | None]:
+    return {
+        f"{_INVITATION}{node_id}": None if each is None else _invitation_row(each) for node_id, each in changes.items()
+    }
+
+
+def _invitation(row: AccountRow) -> Invitation:
+    return msgspec.msgpack.decode(row.password, type=Invitation)
 
 
 def _user(row: AccountRow) -> User:

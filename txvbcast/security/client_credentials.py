@@ -26,6 +26,28 @@ if TYPE_CHECKING:
 TOKEN_CHARS_MAX = 1024
 
 
+def client_context(authorities: Sequence[x509.Certificate]) -> ssl.SSLContext:
+    """Return a TLS context that trusts only these CAs. Call :func:`check_server` after each handshake."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(cadata=b"".join(each.public_bytes(Encoding.DER) for each in authorities))
+    return context
+
+
+def check_server(connection: ssl.SSLObject | ssl.SSLSocket, cluster_id: str | None) -> None:
+    """Verify that the server of an established TLS connection is a node of a cluster, or of any if that is None.
+
+    :raises ssl.SSLError: if it is not.
+    """
+    presented = connection.getpeercert(binary_form=True) or b""
+    try:
+        check_peer(crypto.load_certificate(crypto.FILETYPE_ASN1, presented), cluster_id, nodes_only=True)
+    except SSL.Error as error:
+        raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, str(error)) from error
+
+
 class _LoadedFiles:
     """The contents of the credential files at one point in time, and the TLS contexts built from them.
 
@@ -41,11 +63,7 @@ class _LoadedFiles:
     @cached_property
     def context(self) -> ssl.SSLContext:
         """The TLS context for the standard library's ``ssl`` module."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        context.load_verify_locations(cadata=b"".join(each.public_bytes(Encoding.DER) for each in self._authorities))
+        context = client_context(self._authorities)
         if self.own is not None:
             context.load_cert_chain(self.own.files.certificate, self.own.files.key)
         return context
@@ -133,13 +151,7 @@ class ClientCredentials:
         :raises ssl.SSLError: if the server is not a node, or belongs to a different cluster than the client's
             certificate.
         """
-        presented = connection.getpeercert(binary_form=True) or b""
-        try:
-            check_peer(
-                crypto.load_certificate(crypto.FILETYPE_ASN1, presented), self._loaded.cluster_id, nodes_only=True
-            )
-        except SSL.Error as error:
-            raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, str(error)) from error
+        check_server(connection, self._loaded.cluster_id)
 
     def _latest(self) -> _LoadedFiles:
         """Return the credential files' contents, reloading them if the files have changed.

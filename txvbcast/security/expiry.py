@@ -26,15 +26,16 @@ def client_hosts(config: Config) -> list[str]:
     """Return the host names and addresses by which clients reach a node, and which its certificate should contain."""
     own = [member.peer for member in config.members if member.id == config.node_id]
     addresses = [config.listen.client, config.listen.http, config.listen.etcd]
+    addresses += [config.advertise.client, config.advertise.http, config.advertise.etcd]
     hosts = [address.host for address in addresses if address is not None]
     return list(dict.fromkeys(own[0].host if is_wildcard(host) else host for host in hosts))
 
 
-def renewal_advice(hosts: Sequence[str]) -> str:
+def renewal_advice(hosts: Sequence[str], where: str = "the node's host") -> str:
     """Return the advice for a node whose certificate lacks some of its addresses."""
     options = " ".join(f"--host {host}" for host in hosts)
     return (
-        f"run 'vbcast cert renew {options}' on this host, or 'vbcast cert renew DIR NODE {options}' where the CA key is"
+        f"run 'vbcast cert renew {options}' on {where}, or 'vbcast cert renew DIR NODE {options}' where the CA key is"
     )
 
 

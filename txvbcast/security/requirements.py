@@ -35,6 +35,10 @@ ANY: Final = Requirement("any permission", lambda access, auth: access.check_kno
 WATCH: Final = Requirement(f"{ANY.description}, on this node or on the node that served the dashboard", NOTHING.check)
 OPERATE: Final = Requirement("`operate`", lambda access, auth: access.check(auth, Action.OPERATE))
 ADMIN: Final = Requirement("`admin`", lambda access, auth: access.check(auth, Action.ADMIN))
+INVITED: Final = Requirement("the secret of an invitation", NOTHING.check)
+NODE: Final = Requirement(
+    f"{ADMIN.description}; the caller must also be a member, with its own certificate", ADMIN.check
+)
 READ_ALL: Final = Requirement("`read` on all keys", lambda access, auth: access.check(auth, Action.READ))
 WRITE_ALL: Final = Requirement("`write` on all keys", lambda access, auth: access.check(auth, Action.WRITE))
 WRITE_SOME: Final = Requirement(

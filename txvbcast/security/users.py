@@ -13,6 +13,7 @@ from twisted.logger import Logger
 
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import OPEN, Action, AuthContext, Trust, Unauthenticated
+from txvbcast.security.invitations import Invitations
 from txvbcast.security.log_once import LogOnce
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_PERMISSIONS, PermissionSet
@@ -77,6 +78,7 @@ class Users:
 
     :ivar users: the users, by name.
     :ivar roles: the permissions of each role that is not built in, by role name.
+    :ivar invitations: the invitations with which hosts can join the cluster.
     :ivar revision: a number that increases with each change, or 0 below the feature level that replicates it.
     :ivar actions: the names of the cluster-wide actions that each role may run. Roles without any are omitted.
     """
@@ -85,6 +87,7 @@ class Users:
         self.users: dict[str, User] = dict(FIRST_USERS)
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.actions: dict[str, tuple[str, ...]] = {}
+        self.invitations = Invitations()
         self.passwords = passwords or Passwords()
         self.revision = 0
         self._sessions = Sessions(self._password_of, wall_s)

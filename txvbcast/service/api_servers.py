@@ -19,6 +19,7 @@ from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.fd_limits import share
 from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.enrolment import EnrolmentRequests
 from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.support import Support
 from txvbcast.api.interfaces import HttpLimits
@@ -34,6 +35,7 @@ from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.managers.external.grace import ReturnGrace
 from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.node.drain import Drain
+from txvbcast.node.enrolment import Enrolment
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import RunningNode
@@ -224,6 +226,7 @@ def _native_connections(context: ApiContext, clients_max: int) -> ClientConnecti
 
 def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
     components, node, config = context.components, context.node, context.components.config
+    enrolment = Enrolment(node.driver, context.user_admin, lambda: components.credentials)
     return HttpApi(
         node.driver,
         config.node_id,
@@ -234,6 +237,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         access=components.users,
         users=context.user_admin,
         actions=node.actions,
+        enrolment=EnrolmentRequests(node.driver, enrolment, lambda: components.config, components.reactor),
         reload=context.reload,
         pages=node.viewer_tokens,
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),

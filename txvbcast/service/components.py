@@ -23,7 +23,7 @@ from txvbcast.node.witness import Witness
 from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
 from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.security import credentials, identity
-from txvbcast.security.expiry import ExpiryMonitor, now
+from txvbcast.security.expiry import ExpiryMonitor, client_hosts, now
 from txvbcast.security.users import Users
 from txvbcast.wire import arguments
 
@@ -32,7 +32,8 @@ def load_credentials(config: Config) -> credentials.Credentials | None:
     """Load the node's TLS credentials and verify them as its peers will.  Return None if TLS is not configured."""
     if config.security is None:
         return None
-    files = credentials.CredentialFiles(config.security.ca, config.security.cert, config.security.key)
+    security = config.security
+    files = credentials.CredentialFiles(security.ca, security.cert, security.key, security.ca_key)
     return credentials.load(files, now(), identity.NodeIdentity(config.cluster_id, config.node_id))
 
 
@@ -63,7 +64,9 @@ class Components:
         self.events = EventLog()
         self.memory_bytes = memory_limit_bytes()
         self.credentials = load_credentials(config)
-        self.expiry_monitor = None if self.credentials is None else ExpiryMonitor(self.credentials, reactor)
+        self.expiry_monitor = (
+            None if self.credentials is None else ExpiryMonitor(self.credentials, reactor, client_hosts(config))
+        )
 
         configured = () if config.protocol.witness else config.resource_managers
         loaded = [*cast(Iterable[IResourceManager], managers), *map(loader.load, configured)]

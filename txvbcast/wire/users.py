@@ -1,4 +1,4 @@
-"""Encode and decode the commands that change users and roles, and their results.
+"""Encode and decode the commands that change users, roles and invitations, and their results.
 
 Commands never contain a password or a token: the node that receives the request hashes them first.
 """
@@ -9,6 +9,8 @@ from enum import StrEnum
 from typing import Annotated, Final, Union
 
 import msgspec
+
+from txvbcast.wire.messages import NODE_ID_MAX, Role
 
 #: The name of the built-in resource manager for users and roles.
 USERS_MANAGER: Final = "(users)"
@@ -122,8 +124,47 @@ class RemoveRole(_Message, frozen=True, tag="role-"):
     name: _Name
 
 
+class AddInvitation(_Message, frozen=True, tag="invitation+"):
+    """Invites a host to join the cluster. Like the other invitation commands, it needs ``OPERATIONS_LEVEL``.
+
+    :ivar is_exact: whether the node must get ``node_id``. Otherwise that is the lowest id that it may get.
+    :ivar digest: the SHA-256 of the token's secret.
+    :ivar now_s: the Unix time of the request, by which earlier invitations count as expired.
+    """
+
+    node_id: Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX + 1)]
+    is_exact: bool
+    role: Role
+    digest: _Digest
+    now_s: int
+    expires_s: int
+
+
+class ClaimInvitation(_Message, frozen=True, tag="invitation"):
+    """Binds an unused invitation to the public key whose SHA-256 is ``key``."""
+
+    digest: _Digest
+    key: _Digest
+
+
+class RevokeInvitation(_Message, frozen=True, tag="invitation-"):
+    """Revokes an invitation."""
+
+    digest: _Digest
+
+
+InvitationCommand = Union[AddInvitation, ClaimInvitation, RevokeInvitation]
 Command = Union[
-    AddUser, ChangeUser, RemoveUser, AddToken, RemoveToken, AddRole, ChangeRole, ChangeRoleActions, RemoveRole
+    AddUser,
+    ChangeUser,
+    RemoveUser,
+    AddToken,
+    RemoveToken,
+    AddRole,
+    ChangeRole,
+    ChangeRoleActions,
+    RemoveRole,
+    InvitationCommand,
 ]
 
 

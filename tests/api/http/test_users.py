@@ -20,7 +20,7 @@ from txvbcast.api.native.queries import _READS
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, AuthContext, Trust
-from txvbcast.security.requirements import KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
+from txvbcast.security.requirements import INVITED, KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
 from txvbcast.security.users import User
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
@@ -69,6 +69,12 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("DELETE", "/v1/members/<int:member>"): ("/v1/members/2", None),
     ("POST", "/v1/members/<int:member>/promote"): ("/v1/members/2/promote", None),
     ("POST", "/v1/members/<int:member>/replace"): ("/v1/members/2/replace", None),
+    ("GET", "/v1/invitations"): ("/v1/invitations", None),
+    ("POST", "/v1/invitations"): ("/v1/invitations", {}),
+    ("DELETE", "/v1/invitations/<int:member>"): ("/v1/invitations/2", None),
+    ("GET", "/v1/ca"): ("/v1/ca", None),
+    ("POST", "/v1/join"): ("/v1/join", {}),
+    ("POST", "/v1/certificates"): ("/v1/certificates", {}),
     ("GET", "/v1/backup"): ("/v1/backup", None),
     ("GET", "/v1/support"): ("/v1/support", None),
     ("GET", "/v1/events"): ("/v1/events?follow=0", None),
@@ -140,12 +146,14 @@ class RoutePermissionTests(UsersCase):
             found[route], _, _ = await self.ask(route[0], path, body)
         return found
 
-    async def test_anonymous_caller_gets_only_health_checks_and_static_files(self) -> None:
+    async def test_anonymous_caller_gets_only_health_checks_static_files_and_the_routes_for_joining(self) -> None:
         self.authenticate_as(NOBODY)
         for (method, _), (path, body) in REQUESTS.items():
             code, document, headers = await self.ask(method, path, body)
             if path in ("/healthz", "/readyz", "/", "/page/main.js") or (method, path) == ("GET", "/page/session"):
                 self.assertEqual(code, 200)
+            elif path in ("/v1/ca", "/v1/join"):
+                self.assertIn("cannot enrol hosts", document["detail"])
             else:
                 self.assertEqual(code, 401, path)
                 self.assertEqual(document["type"], "urn:txvbcast:error:unauthenticated")
@@ -158,7 +166,7 @@ class RoutePermissionTests(UsersCase):
         needs = HttpApi.route.needs
         of_keys, free = (
             {READ_KEYS, WRITE_KEYS, KEYS, KEEP, TRANSACTION},
-            {route for route, need in needs.items() if need is NOTHING},
+            {route for route, need in needs.items() if need in (NOTHING, INVITED)},
         )
         description = {route: need.description.partition(";")[0] for route, need in needs.items()}
         description["POST", "/v1/actions/<name>/runs"] = "`admin`"  # none of these roles names the action

@@ -25,6 +25,7 @@ from txvbcast.api.http.backup import BackupStream
 from txvbcast.api.http.dashboard_keys import READ_SOME, KeyBrowser
 from txvbcast.api.http.dashboard_login import SESSION, describe_session, log_in
 from txvbcast.api.http.dashboard_routes import DashboardRequests
+from txvbcast.api.http.enrolment import EnrolmentRequests
 from txvbcast.api.http.events import EventStream
 from txvbcast.api.http.kv import WITNESS, KeyRequests
 from txvbcast.api.http.leases import LeaseRequests
@@ -47,8 +48,10 @@ from txvbcast.security.access import Access, Open
 from txvbcast.security.requirements import (
     ADMIN,
     ANY,
+    INVITED,
     KEEP,
     KEYS,
+    NODE,
     NOTHING,
     OPERATE,
     OUTCOME,
@@ -110,6 +113,7 @@ class HttpApi:
         access: Access | None = None,
         users: UserAdmin | None = None,
         actions: ActionService | None = None,
+        enrolment: EnrolmentRequests | None = None,
         reload: Callable[[], Reloaded] | None = None,
         pages: ViewerTokens | None = None,
         support: Support | None = None,
@@ -130,6 +134,7 @@ class HttpApi:
         self._actions = ActionRequests(node, actions, self.access)
         self._absences = AbsenceRequests(node)
         self._members = MemberRequests(node)
+        self._optional_enrolment = enrolment
         self._dashboard = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())
         self._key_browser = KeyBrowser(self._keys, self.access)
         self._user_admin = users
@@ -442,6 +447,44 @@ class HttpApi:
     async def post_replacement(self, request: Request, member: int) -> bytes:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
         return await self._members.replace_disk(request, member)
+
+    # --- invitations and certificates ---
+
+    @property
+    def _enrolment(self) -> EnrolmentRequests:
+        if self._optional_enrolment is None:
+            raise Problem("not-found", "this node has no configuration, so it cannot enrol hosts")
+        return self._optional_enrolment
+
+    @route("GET", "/v1/invitations", ADMIN)
+    async def get_invitations(self, request: Request) -> bytes:
+        """List the invitations."""
+        return await self._enrolment.list_all(request)
+
+    @route("POST", "/v1/invitations", ADMIN)
+    async def post_invitation(self, request: Request) -> bytes:
+        """Invite a host."""
+        return await self._enrolment.invite(request)
+
+    @route("DELETE", "/v1/invitations/<int:member>", ADMIN)
+    async def delete_invitation(self, request: Request, member: int) -> bytes:
+        """Revoke an invitation."""
+        return await self._enrolment.revoke(request, member)
+
+    @route("GET", "/v1/ca", NOTHING)
+    def get_authorities(self, request: Request) -> bytes:
+        """Return the cluster's CA certificates."""
+        return self._enrolment.authorities(request)
+
+    @route("POST", "/v1/join", INVITED)
+    async def post_join(self, request: Request) -> bytes:
+        """Admit an invited host."""
+        return await self._enrolment.join(request)
+
+    @route("POST", "/v1/certificates", NODE)
+    async def post_certificate(self, request: Request) -> bytes:
+        """Renew the calling member's certificate."""
+        return await self._enrolment.renew(request)
 
     # --- backups ---
 

@@ -11,6 +11,7 @@ from txvbcast.api.http.parsing import MasterBody, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
+from txvbcast.config import Address
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.validation import check_name
 from txvbcast.errors import Unsafe
@@ -119,7 +120,7 @@ def addition(body: MemberBody) -> ChangeMember:
         check_name(name)
     except ValueError as error:
         raise bad_field("name", str(error)) from error
-    return ChangeMember(MemberChange.ADD, body.node_id, name, _address(body.peer), body.role)
+    return ChangeMember(MemberChange.ADD, body.node_id, name, str(reachable_address(body.peer, "peer")), body.role)
 
 
 def relocation(member: int, body: AddressBody) -> ChangeMember:
@@ -127,17 +128,21 @@ def relocation(member: int, body: AddressBody) -> ChangeMember:
 
     :raises Problem: if the address is invalid.
     """
-    return ChangeMember(MemberChange.SET_ADDRESS, member, peer=_address(body.peer))
+    return ChangeMember(MemberChange.SET_ADDRESS, member, peer=str(reachable_address(body.peer, "peer")))
 
 
-def _address(text: str) -> str:
+def reachable_address(text: str, field: str) -> Address:
+    """Parse an address at which other machines reach a node.
+
+    :raises Problem: if the address is invalid or a wildcard.
+    """
     try:
         address = parse_address(text)
     except ValueError as error:
-        raise bad_field("peer", str(error)) from error
+        raise bad_field(field, str(error)) from error
     if is_wildcard(address.host):
-        raise bad_field("peer", f"other members cannot connect to {text}; use the machine's own address")
-    return str(address)
+        raise bad_field(field, f"other members cannot connect to {text}; use the machine's own address")
+    return address
 
 
 def listed(status: dict[str, Any]) -> dict[str, Any]:

@@ -20,10 +20,11 @@ _PATTERNS: Final = tuple(
         r"(exited with code \d+: |terminated by signal \d+: ).+",
         # Invalid configuration values quoted in error messages.
         r"(, got )[^;\n]+",
-        # Credentials in URLs, HTTP headers, assignments and PEM files.
+        # Credentials in URLs, HTTP headers, assignments, join tokens and PEM files.
         r"(://)[^/@\s]+(?=@)",
         r"(\b(?:bearer|basic) )[\w.~+/=-]+",
         r"((?:password|passwd|passphrase|secret|token|credential|api[_-]?key)s?['\"]?\s*[=:]\s*)[^\s,;]+",
+        r"(\bvbcast1\.)[\w-]+",
         r"(-----BEGIN [^-]+-----).+?(?=-----END|$)",
     )
 )

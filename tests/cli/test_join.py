@@ -1,0 +1,359 @@
+"""Tests of creating a cluster, inviting, joining, renewing and restoring, against one real node."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import attrs
+import msgspec
+from click.testing import CliRunner, Result
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+from twisted.internet.threads import deferToThread
+from twisted.logger import capturedLogs, formatEvent
+from twisted.trial import unittest
+
+from tests.cluster.embedded import until
+from tests.tiers import extended
+from txvbcast import Service
+from txvbcast.api.listeners.authentication import FAILURES_MAX
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.host import Host
+from txvbcast.cli.http_client import Api
+from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.cli.main import root
+from txvbcast.cli.signer import AnonymousApi, certificates_in
+from txvbcast.config.file import load
+from txvbcast.errors import ConfigError
+from txvbcast.security.ca import AUTHORITY_LIFETIME, NODE_LIFETIME, hosts_of, new_key
+from txvbcast.security.client_credentials import ClientCredentials
+from txvbcast.security.credentials import read_authorities
+from txvbcast.security.files import read_certificates, write_certificates
+from txvbcast.security.identity import NodeIdentity, principal_of
+from txvbcast.security.join_token import parse_token
+from txvbcast.security.signing_requests import signing_request
+from txvbcast.service.components import load_credentials
+from txvbcast.wire.messages import LEVEL
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    """Return a host's directories, configuration and certificates. A running node's data is left out."""
+    return {path: path.read_bytes() if path.is_file() else b"" for path in (*folder.glob("*"), *folder.glob("certs/*"))}
+
+
+class JoinCase(unittest.TestCase):
+    """Base class with a running signer. Host ``hK`` has its own directory and the address 127.0.0.K."""
+
+    timeout = 60
+    heartbeat_timeout = "450ms"
+
+    async def setUp(self) -> None:
+        self.folder = Path(self.mktemp()).absolute()
+        base, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        self.port = base + 10
+        self.address = f"127.0.0.1:{self.port + 2}"
+        await self.create("h1")
+
+    def host(self, name: str) -> Host:
+        return Host(self.folder / name)
+
+    async def create(self, name: str) -> None:
+        await self.on(name, "create", "--host", "127.0.0.1", "--port", self.port)
+        with (self.folder / name / "node1.yaml").open("a") as file:
+            file.write(f"snapshot_every: 3MiB\nheartbeat: {{timeout: {self.heartbeat_timeout}}}\n")
+        self.signer = await self.start(name)
+
+    async def start(self, name: str) -> Service:
+        service = Service(self.host(name).config(), on_halt=self.fail)
+        service.startService()
+        self.addCleanup(lambda: service.running and service.stopService())
+        await service.listening
+        await until(lambda: service.status()["master"] and service.status()["kv_stores"][0]["quota_bytes"])
+        return service
+
+    async def vbcast(self, *words: object, code: ExitCode = ExitCode.DONE, stdin: str | None = None) -> Result:
+        arguments = ["--node", self.address, *map(str, words)]
+        result = await deferToThread(CliRunner().invoke, root, arguments, stdin, standalone_mode=False)
+        if isinstance(result.exception, CommandError):
+            self.assertEqual(result.exception.code, code, result.exception.message)
+        else:
+            self.assertEqual((result.exception, ExitCode.DONE), (None, code), result.output)
+        return result
+
+    async def on(self, name: str, *words: object, **options: Any) -> Result:
+        return await self.vbcast(*words, "--home", self.folder / name, **options)
+
+    async def invite(self, *words: object) -> str:
+        (token,) = (await self.vbcast("members", "invite", *words)).stdout.splitlines()
+        return token
+
+    async def join(self, name: str, token: str, *words: object) -> None:
+        await self.on(name, "join", token, "--host", f"127.0.0.{name[1]}", *words)
+
+    async def states(self) -> dict[int, str]:
+        found = json.loads((await self.vbcast("members", "invitations", "--json")).stdout)["invitations"]
+        return {each["node_id"]: each["state"] for each in found}
+
+    async def rejected(self, name: str, *words: object, code: ExitCode = ExitCode.REFUSED) -> str:
+        """Run a command that must fail with one line and change nothing, and return the line."""
+
+        def state() -> object:
+            home, status = self.folder / name, self.signer.status()
+            return home.exists() and contents(home), status["performed"], [each["peer"] for each in status["members"]]
+
+        before = state()
+        result = await self.on(name, *words, code=code)
+        self.assertEqual((result.output, state()), ("", before))
+        (line,) = str(result.exception).splitlines()
+        return line
+
+    async def post(self, api: Api, path: str, body: Any) -> Any:
+        """Send a request, and return its response or its error."""
+        try:
+            return await deferToThread(api.send, "POST", path, body=body, wait_s=20)
+        except CommandError as failed:
+            return failed
+
+    def anonymous(self) -> Api:
+        return AnonymousApi(self.address, read_authorities(self.host("h1").certs.ca))
+
+    def client(self, name: str, certificate: str) -> Api:
+        return Api(
+            f"https://{self.address}", ClientCredentials(cert=self.host(name).certs.files(certificate).certificate)
+        )
+
+
+class JoinTests(JoinCase):
+    async def test_host_gets_its_own_key_a_certificate_and_the_settings_of_the_cluster(self) -> None:
+        with capturedLogs() as events:
+            invited = await self.vbcast("members", "invite")
+            self.assertIn(f"the signer is node 1 at {self.address}", invited.stderr)
+            joined = await self.on("h2", "join", "-", "--host", "127.0.0.2", stdin=invited.stdout)
+        config, first = self.host("h2").config(), self.signer.config
+        self.assertIn(f"twistd vbcast --config {config.file}", joined.stdout)
+        self.assertEqual([str(each.peer) for each in config.members], [f"127.0.0.{k}:{self.port}" for k in (1, 2)])
+        self.assertEqual(config.listen.http.port, first.listen.http.port)
+        self.assertEqual(attrs.evolve(config.protocol, node_id=1, members=first.members), first.protocol)
+        self.assertEqual(config.kv, first.kv)
+        self.assertFalse(config.bootstrap_permit.exists())
+        credentials = load_credentials(config)
+        self.assertEqual((credentials.missing_hosts(["127.0.0.2"]), credentials.issuer), ([], None))
+        self.assertEqual(
+            {path.name for path in self.host("h2").certs.path.iterdir()}, {"ca.pem", "node2.pem", "node2-key.pem"}
+        )
+        self.assertEqual(await self.states(), {2: "joining"})
+        token = invited.stdout.strip()
+        self.assertNotIn(token, "".join(map(formatEvent, events)))
+        await self.signer.stopService()
+        stored = b"".join(path.read_bytes() for path in first.data_dir.rglob("*") if path.is_file())
+        secret = parse_token(token).secret
+        self.assertEqual((secret in stored, sha256(secret).digest() in stored), (False, True))
+
+    async def test_expired_revoked_mistyped_and_used_tokens_and_a_second_join_change_nothing(self) -> None:
+        expired, revoked, used, unused = [await self.invite("--ttl", ttl) for ttl in ("1h", "9h", "9h", "9h")]
+        await self.vbcast("members", "revoke", 3)
+        await self.join("h2", used)
+        by_node = self.signer._components.users.invitations.by_node
+        by_node[2] = msgspec.structs.replace(by_node[2], expires_s=int(time.time()))
+        for token, text in ((expired, "the token expired on"), (revoked, "was revoked"), (used, "was already used")):
+            self.assertIn(text, await self.rejected("h3", "join", token, "--host", "127.0.0.3"))
+        self.assertIn("mistyped", await self.rejected("h3", "join", unused[:-3], code=ExitCode.USAGE))
+        self.assertIn("this host already has a node", await self.rejected("h2", "join", unused))
+        self.assertIn("cannot listen on", await self.rejected("h3", "join", unused, "--host", "127.0.0.1"))
+        self.assertEqual(await self.states(), {2: "expired", 3: "revoked", 4: "joining", 5: "open"})
+
+    async def test_secret_is_not_sent_to_another_cluster_at_the_same_address(self) -> None:
+        token = await self.invite()
+        await self.signer.stopService()
+        await self.create("other")
+        with capturedLogs() as events:
+            self.assertIn("is not the cluster that issued this token", await self.rejected("h2", "join", token))
+        self.assertNotIn("authentication failed", "".join(map(formatEvent, events)))
+
+
+@extended
+class RepeatedJoinTests(JoinCase):
+    async def test_only_the_same_key_can_repeat_a_join_also_with_another_address(self) -> None:
+        token = await self.invite()
+        await self.join("h2", token)
+        for name in ("node2.yaml", "certs/node2.pem"):
+            (self.folder / "h2" / name).unlink()
+        await self.on("h2", "join", token, "--host", "127.0.0.9")
+        self.assertEqual(self.signer.status()["members"][1]["peer"], f"127.0.0.9:{self.port}")
+        await self.vbcast("members", "remove", 2)
+        (self.folder / "h2/node2.yaml").unlink()
+        self.assertIn("already used", await self.rejected("h2", "join", token, "--host", "127.0.0.2"))
+
+    async def test_join_keeps_its_key_while_another_node_is_joining(self) -> None:
+        first, second = await self.invite(), await self.invite("--learner")
+        await self.join("h2", first)
+        result = await self.on("h3", "join", second, "--host", "127.0.0.3", "--wait", "0s", code=ExitCode.REFUSED)
+        self.assertEqual(result.exception.kind, "overloaded")
+        self.assertIn("node 2 is still joining", str(result.exception))
+        await self.vbcast("members", "remove", 2)
+        await self.join("h3", second)
+        self.assertEqual(self.signer.status()["members"][1]["role"], "learner")
+
+    async def test_token_does_not_admit_a_host_as_a_member_that_was_added_otherwise(self) -> None:
+        token = await self.invite()
+        await self.vbcast("members", "add", 2, f"127.0.0.7:{self.port}")
+        self.assertIn("already used", await self.rejected("h2", "join", token, "--host", "127.0.0.2"))
+
+
+@extended
+class SignerTests(JoinCase):
+    async def test_identity_in_a_signing_request_is_ignored(self) -> None:
+        token, key = parse_token(await self.invite()), new_key()
+        cluster_id = self.signer.config.cluster_id
+        names = [x509.UniformResourceIdentifier(f"txvbcast://{cluster_id}/user/admin"), x509.DNSName("other.example")]
+        request = x509.CertificateSigningRequestBuilder(x509.Name.from_rfc4514_string("CN=admin"))
+        request = request.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        csr = request.sign(key, SHA256()).public_bytes(Encoding.PEM).decode()
+        body = msgspec.json.encode({"secret": token.secret, "csr": csr, "peer": f"127.0.0.2:{self.port}"})
+        (certificate,) = certificates_in(await self.post(self.anonymous(), "/v1/join", body), "certificate")
+        self.assertEqual(principal_of(certificate), NodeIdentity(cluster_id, 2))
+        self.assertNotIn("other.example", hosts_of(certificate))
+
+    async def test_wrong_secrets_are_rate_limited_but_a_valid_token_still_works(self) -> None:
+        token = await self.invite()
+        body = msgspec.json.encode({"secret": bytes(16), "csr": signing_request(new_key()), "peer": "127.0.0.2:1"})
+        kinds = [(await self.post(self.anonymous(), "/v1/join", body)).kind for _ in range(FAILURES_MAX)]
+        self.assertEqual(set(kinds), {"forbidden"})
+        while (await self.post(self.anonymous(), "/v1/join", body)).kind != "overloaded":
+            pass
+        await self.join("h2", token, "--wait", "0s")
+
+    async def test_node_without_the_ca_key_in_its_configuration_signs_nothing(self) -> None:
+        token, path = await self.invite(), self.signer.config.file
+        path.write_text(path.read_text().replace(", ca_key: certs/ca-key.pem", ""))
+        self.signer.reload()
+        result = await self.on("h2", "join", token, "--host", "127.0.0.2", code=ExitCode.REFUSED)
+        self.assertIn("this node is not a signer", str(result.exception))
+        result = await self.vbcast("members", "invite", code=ExitCode.UNREACHABLE)
+        self.assertIn("no signer responds", str(result.exception))
+        self.assertEqual(await self.states(), {2: "open"})
+
+    async def test_invitations_need_feature_level_10(self) -> None:
+        self.patch(self.signer.driver, "behind", lambda level: "node 2 runs an older version" * (level == LEVEL))
+        result = await self.vbcast("members", "invite", code=ExitCode.REFUSED)
+        self.assertIn("node 2 runs an older version", str(result.exception))
+
+    async def test_member_renews_its_certificate_for_a_new_address_and_key(self) -> None:
+        await self.join("h2", await self.invite())
+        config = self.host("h2").config()
+        before = load_credentials(config)
+        config.file.write_text(config.file.read_text().replace("127.0.0.2", "127.0.0.8"))
+        self.assertIn("vbcast cert renew --host 127.0.0.8", (await self.vbcast("check-config", config.file)).stderr)
+        await self.on("h2", "cert", "renew", "--new-key", "--host", "two.example")
+        after = load_credentials(config)
+        self.assertEqual(after.missing_hosts(["127.0.0.8", "two.example", "127.0.0.2"]), ["127.0.0.2"])
+        self.assertNotEqual(after.key.public_key(), before.key.public_key())
+
+    async def test_signer_renews_and_reloads_its_own_certificate(self) -> None:
+        self.assertIn("The node uses it.", (await self.on("h1", "cert", "renew", "--host", "one.example")).stdout)
+        self.assertIn("one.example", hosts_of(self.signer._components.credentials.chain[0]))
+
+    async def test_expired_certificate_or_ca_is_reported_with_the_remedy(self) -> None:
+        await self.join("h2", await self.invite())
+        certs, config = self.host("h1").certs, self.host("h2").config()
+        own = load_credentials(config)
+        long_ago = own.chain[0].not_valid_before_utc - 2 * NODE_LIFETIME
+        write_certificates(
+            config.security.cert, [certs.authority().certify_node(own.principal, own.key.public_key(), long_ago)]
+        )
+        self.assertIn("see 'Expired certificates'", await self.rejected("h2", "cert", "renew"))
+        certs.create_ca("rack", config.cluster_id, long_ago - AUTHORITY_LIFETIME)
+        self.assertIn("vbcast cert rotate", await self.rejected("h1", "cert", "renew", "--new-key"))
+
+    async def test_witness_is_configured_as_one_and_cannot_be_a_signer(self) -> None:
+        await self.join("h2", await self.invite("--witness", "--id", 7))
+        config = self.host("h2").config()
+        self.assertEqual((config.node_id, config.protocol.witness), (7, True))
+        config.file.write_text(config.file.read_text().replace("-key.pem}", "-key.pem, ca_key: ca-key.pem}"))
+        self.assertIn("a witness cannot be a signer", str(self.assertRaises(ConfigError, load, config.file)))
+        self.assertIn(
+            "ids cannot be reused",
+            str((await self.vbcast("members", "invite", "--id", 7, code=ExitCode.REFUSED)).exception),
+        )
+
+    async def test_users_and_removed_nodes_get_no_node_certificate(self) -> None:
+        await self.join("h2", await self.invite())
+        await self.vbcast("members", "remove", 2)
+        body = {"csr": signing_request(new_key()), "hosts": []}
+        self.assertIn("only a node", str(await self.post(self.client("h1", "admin"), "/v1/certificates", body)))
+        self.assertEqual(
+            (await self.post(self.client("h2", "node2"), "/v1/certificates", body)).kind, "unauthenticated"
+        )
+
+
+@extended
+class RestoreTests(JoinCase):
+    async def setUp(self) -> None:
+        await super().setUp()
+        self.backup = self.folder / "today.backup"
+        await self.vbcast("kv", "put", "greeting", "hello")
+        self.token = await self.invite()
+        await self.vbcast("backup", self.backup)
+        self.restore = ("restore", self.backup, "--host", "127.0.0.1", "--port", self.port)
+
+    async def test_kept_ca_keeps_client_certificates_valid_but_not_tokens(self) -> None:
+        shutil.copytree(self.host("h1").certs.path, self.host("client").certs.path)
+        key = self.host("h1").certs.authority().key.private_numbers().private_value.to_bytes(32)
+        for secret in (key, self.host("h1").certs.ca_key.read_bytes().splitlines()[1]):
+            self.assertNotIn(secret, self.backup.read_bytes())
+        self.assertIn("stop node 1 first", await self.rejected("h1", "reset", "--yes"))
+        await self.signer.stopService()
+        self.assertIn("add --yes", await self.rejected("h1", "reset"))
+        self.assertIn("vbcast reset", await self.rejected("h1", *self.restore))
+        await self.on("h1", "reset", "--yes")
+        self.assertIn("remain valid", (await self.on("h1", *self.restore)).stdout)
+        old, self.signer = self.signer.config, await self.start("h1")
+        self.assertEqual(self.signer.config.cluster_id, old.cluster_id)
+        value = await deferToThread(self.client("client", "admin").get, "/v1/kv/greeting", wait_s=20)
+        self.assertEqual(value.content, b"hello")
+        self.assertIn("revoked", await self.rejected("h2", "join", self.token, "--host", "127.0.0.2"))
+        await self.join("h2", await self.invite())
+        self.assertEqual(self.host("h2").config().generation, self.signer.config.generation)
+        self.assertGreater(self.signer.config.generation, old.generation)
+
+    async def test_ca_can_come_from_another_directory_or_be_new(self) -> None:
+        await self.signer.stopService()
+        await self.on("kept", *self.restore, "--certs", self.host("h1").certs.path)
+        self.assertEqual(read_certificates(self.host("kept").certs.ca), read_certificates(self.host("h1").certs.ca))
+        self.assertIn("new CA", (await self.on("new", *self.restore)).stdout)
+        self.assertNotEqual(load(self.folder / "new/node1.yaml").cluster_id, self.signer.config.cluster_id)
+        wrong = await self.rejected("wrong", *self.restore, "--certs", self.host("new").certs.path)
+        self.assertIn("but the backup is of cluster", wrong)
+
+    async def test_corrupt_backup_leaves_the_host_without_a_node(self) -> None:
+        await self.signer.stopService()
+        whole = self.backup.read_bytes()
+        self.backup.write_bytes(whole[:-1])
+        await self.on("new", *self.restore, code=ExitCode.REFUSED)
+        self.backup.write_bytes(whole)
+        await self.on("new", *self.restore)
+
+
+@extended
+class TwoNodeTests(JoinCase):
+    heartbeat_timeout = "2s"
+
+    async def test_joined_node_invites_and_renews_through_the_signer(self) -> None:
+        token = await self.invite()
+        await self.join("h2", token)
+        second = await self.start("h2")
+        await until(lambda: second.status()["quorum"]["voters"] == [1, 2])
+        signer, self.address = self.address, str(second.config.listen.http)
+        self.assertEqual(parse_token(await self.invite()).signer, signer)
+        self.assertEqual(await self.states(), {2: "used", 3: "open"})
+        rotated = self.host("h1").certs.rotate_ca(read_certificates(self.host("h1").certs.ca)[0].not_valid_before_utc)
+        self.signer.reload()
+        self.assertIn("The node uses it.", (await self.on("h2", "cert", "renew")).stdout)
+        self.assertIn(rotated.certificate, second._components.credentials.authorities)

@@ -1,0 +1,180 @@
+"""Run the commands of ``docs/getting-started.md`` on hosts that share nothing but a network.
+
+Each host has its own network, mount and PID namespaces, and the Debian package's directories, user and unit.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from twisted.trial import unittest
+
+from tests import ROOT, child_timeouts
+from tests.blackbox import machine
+from tests.docs.pages import DOCS, blocks
+from tests.tiers import extended
+from txvbcast.cli.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
+from txvbcast.cli.unit import package_unit
+
+BIN = Path(sys.executable).parent
+UNIT = package_unit(BIN / "twistd", PACKAGE_HOME, PACKAGE_USER)
+
+#: Gives a host private copies of the system directories, and installs what the package would.
+INSTALL = f"""\
+mount -t tmpfs tmpfs /run
+for path in /etc /var/lib /lib/systemd; do
+  mkdir -p /run/upper$path /run/work$path
+  mount -t overlay overlay -o lowerdir=$path,upperdir=/run/upper$path,workdir=/run/work$path $path
+done
+mkdir -p /run/systemd/system /run/bin /run/home {PACKAGE_UNIT.parent}
+for path in {PACKAGE_HOME} {PACKAGE_DATA}; do mkdir -p $path; mount -t tmpfs -o mode=755 tmpfs $path; done
+getent passwd {PACKAGE_USER} >/dev/null || useradd --system --user-group --no-log-init {PACKAGE_USER}
+chown {PACKAGE_USER}: {PACKAGE_DATA}; chmod 700 {PACKAGE_DATA}
+printf %s "$UNIT" >{PACKAGE_UNIT}
+printf '#!/bin/sh\\nexec {sys.executable} -I {Path(__file__).with_name("fake_systemctl.py")} "$@"' >/run/bin/systemctl
+chmod 755 /run/bin/systemctl
+"""
+
+
+class Namespaces:
+    """A set of namespaces in which commands can run.
+
+    :ivar pid: the ID of its first process.
+    """
+
+    def __init__(self, setup: str) -> None:
+        command = machine.isolated("sh", "-ec", f"{setup}\nip link set lo up; echo ready; exec sleep infinity")
+        self._outer = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env={**os.environ, "UNIT": UNIT}
+        )
+        assert self._outer.stdout is not None
+        line = self._outer.stdout.readline()
+        assert line == "ready\n", line + self._outer.stdout.read()
+        (self.pid,) = Path(f"/proc/{self._outer.pid}/task/{self._outer.pid}/children").read_text().split()
+
+    def attempt(self, script: str, kinds: tuple[str, ...] = ("--net", "--mount", "--pid")) -> Any:
+        """Run a script with a umask that would hide files from the service's user."""
+        environment = {"PATH": f"/run/bin:{BIN}:/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT)}
+        command = ["nsenter", "--target", self.pid, *kinds, "sh", "-ec", f"umask 077; {script}"]
+        return child_timeouts.run(command, 150, text=True, env=environment)
+
+    def read(self, pattern: str) -> str:
+        """Return the contents of the files under ``/run`` that match a pattern."""
+        return "".join(path.read_text() for path in Path(f"/proc/{self.pid}/root/run").glob(pattern))
+
+    def end(self) -> None:
+        """Kill all processes."""
+        self._outer.kill()  # unshare ignores other signals
+        self._outer.communicate()
+
+
+@extended
+class HostTests(unittest.TestCase):
+    timeout = 600
+
+    def setUp(self) -> None:
+        missing = "only root can run nodes as another user" if os.geteuid() else ""
+        if missing := missing or machine.failure(machine.isolated("sh", "-ec", INSTALL), {"UNIT": UNIT}):
+            self.assertFalse(machine.is_reference(), missing)
+            raise unittest.SkipTest(missing)
+        switch = Namespaces("ip link add switch type bridge; ip link set switch up")
+        self.addCleanup(switch.end)
+        self.hosts: dict[int, Namespaces] = {}
+        for k in (1, 2, 3, 4):
+            host = self.hosts[k] = Namespaces(INSTALL)
+            self.addCleanup(host.end)
+            cable = f"ip link add v{k} type veth peer name eth0 netns {host.pid}; ip link set v{k} master switch up"
+            self.assertEqual(switch.attempt(cable, ("--net",)).stderr, "")
+            self.on(k, f"ip address add 192.0.2.{k}/24 dev eth0; ip link set eth0 up")
+        self.steps = iter(blocks((DOCS / "getting-started.md").read_text(), "console"))
+
+    def logs(self) -> str:
+        return "".join(f"\n--- host {k} ---\n{host.read('*.log')[-3000:]}" for k, host in self.hosts.items())
+
+    def on(self, k: int, script: str) -> str:
+        """Run a script that must succeed on a host, and return its stdout."""
+        done = self.hosts[k].attempt(f"cd /run/home; {script}")
+        if done.returncode:
+            self.fail(f"host{k}# {script}\n{done.stdout}{done.stderr}{self.logs()}")
+        return str(done.stdout)
+
+    def follow_page(self) -> str:
+        """Run the page's next block of commands, each on the host that its prompt names. Return the last output."""
+        token = output = ""
+        for line in next(self.steps).splitlines():
+            k, command = re.findall(r"\Ahost(\d)# (.*)\Z", line)[0]
+            output = self.on(int(k), command.replace("TOKEN", token))
+            if command == "vbcast members invite":
+                (token,) = output.splitlines()
+        return output
+
+    def wait(self, condition: Callable[[], object]) -> None:
+        until_s = time.monotonic() + 90
+        while not condition():
+            if time.monotonic() > until_s:
+                self.fail(self.on(1, "vbcast status") + self.logs())
+            time.sleep(0.2)
+
+    def wait_for_voters(self, peers: dict[int, str]) -> None:
+        """Wait until exactly these nodes are members, each a normal voter at the given host and the default port."""
+        wanted = [(node_id, f"{host}:8410", "normal", True) for node_id, host in peers.items()]
+
+        def is_settled() -> bool:
+            status = json.loads(self.on(1, "vbcast status --json"))
+            found = [(each["node_id"], each["peer"], each["standing"], each["voter"]) for each in status["members"]]
+            return found == wanted and status["quorum"]["ok"] and status["security"]["mode"] == "tls"
+
+        self.wait(is_settled)
+
+    def read_as_client(self, host: str) -> str:
+        """Read a key with the first certificate of the user admin, through a client that checks host names."""
+        request = f"""if 1:
+            import ssl, urllib.request
+            context = ssl.create_default_context(cafile="ca.pem")
+            context.load_cert_chain("admin.pem", "admin-key.pem")
+            print(urllib.request.urlopen("https://{host}:8412/v1/kv/greeting", context=context).read().decode())"""
+        return self.on(1, f"{sys.executable} -I -c '{request}'").strip()
+
+    def test_cluster_is_created_changed_moved_and_restored_without_copying_a_file(self) -> None:
+        self.follow_page()
+        self.assertEqual(self.follow_page().strip(), "hello")
+        self.wait_for_voters({k: f"192.0.2.{k}" for k in (1, 2, 3)})
+        self.on(1, f"cp {PACKAGE_HOME}/certs/ca.pem {PACKAGE_HOME}/certs/admin*.pem .")
+        self.assertEqual(self.read_as_client("192.0.2.3"), "hello")
+        self.assertEqual(
+            self.on(2, f"cd {PACKAGE_HOME}; stat -c '%n %U:%G %a' certs/* {PACKAGE_DATA}/*").splitlines(),
+            [
+                "certs/ca.pem root:root 644",
+                "certs/node2-key.pem root:txvbcast 640",
+                "certs/node2.pem root:root 644",
+                "/var/lib/txvbcast/node2 txvbcast:txvbcast 700",
+            ],
+        )
+
+        self.follow_page()
+        self.wait_for_voters({k: f"192.0.2.{k}" for k in (1, 2, 4)})
+        self.wait(lambda: self.hosts[3].read("node3.status"))
+        self.assertIn(f"\nRestartPreventExitStatus={self.hosts[3].read('node3.status')}", UNIT)
+
+        for k in (1, 2, 4):
+            self.on(k, f"ip address flush dev eth0; ip address add 198.51.100.{k}/24 dev eth0")
+        self.follow_page()
+        self.wait_for_voters({k: f"198.51.100.{k}" for k in (1, 2, 4)})
+        self.follow_page()
+        self.assertEqual([self.read_as_client(f"198.51.100.{k}") for k in (1, 2, 4)], ["hello"] * 3)
+
+        self.follow_page()
+        self.on(1, "vbcast kv put greeting overwritten")
+        self.follow_page()
+        self.wait_for_voters({1: "198.51.100.1", 5: "198.51.100.2", 6: "198.51.100.4"})
+        self.assertEqual(self.read_as_client("198.51.100.4"), "hello")
+        self.assertEqual(self.on(1, f"find {PACKAGE_DATA}/node1 ! -user {PACKAGE_USER}"), "")
+        self.assertEqual(list(self.steps), [])

@@ -1,0 +1,267 @@
+"""Enrol hosts: create and revoke invitations on any node, and issue node certificates on the signer.
+
+The signer is a node whose configuration has ``security.ca_key``.
+"""
+
+from __future__ import annotations
+
+import datetime
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from hashlib import sha256
+from typing import Any, Final, Protocol
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from txvbcast.config import Address
+from txvbcast.errors import Unsafe
+from txvbcast.node.user_admin import NotChanged, UserAdmin
+from txvbcast.security.ca import CertificateAuthority, format_time
+from txvbcast.security.credentials import Credentials
+from txvbcast.security.identity import NodeIdentity
+from txvbcast.security.invitations import INVITATIONS_MAX, Invitation
+from txvbcast.security.join_token import SECRET_BYTES
+from txvbcast.security.signing_requests import key_digest
+from txvbcast.wire.messages import NODE_ID_MAX, OPERATIONS_LEVEL, ChangeMember, MemberChange, Role, Standing
+from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand, RevokeInvitation
+
+log = Logger()
+
+#: Time to wait for a master. A cluster that was just created or restored may not have one yet.
+MASTER_S: Final = 15.0
+
+_INVITE_AGAIN: Final = "create another with 'vbcast members invite'"
+
+
+class InvalidToken(Exception):
+    """A join token is unknown, expired, revoked or used."""
+
+
+class OtherNodeJoining(Exception):
+    """A host cannot join until another new member has caught up."""
+
+
+class EnrolmentHost(Protocol):
+    """The parts of the driver that :class:`Enrolment` uses."""
+
+    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
+        """Wait until a read on this node is linearizable."""
+
+    def behind(self, level: int, /) -> str:
+        """Return why the cluster has not reached a feature level, or an empty string if it has."""
+
+    def change_member(self, change: ChangeMember, /) -> Deferred[None]:
+        """Change the membership."""
+
+    def status(self) -> dict[str, Any]:
+        """Return the node's status."""
+
+
+class Enrolment:
+    """The operations behind ``vbcast members invite``, ``vbcast join`` and ``vbcast cert renew``.
+
+    Methods that use the log raise :class:`~txvbcast.errors.SubmissionError` if the cluster cannot serve them, and
+    :class:`~txvbcast.node.user_admin.NotChanged` if the request is rejected.
+
+    :param credentials: returns the node's current TLS credentials, or None if TLS is not configured.
+    :param wall_s: returns the Unix time.
+    """
+
+    def __init__(
+        self,
+        node: EnrolmentHost,
+        admin: UserAdmin,
+        credentials: Callable[[], Credentials | None],
+        wall_s: Callable[[], float] = time.time,
+    ) -> None:
+        self._node = node
+        self._admin = admin
+        self._invitations = admin.users.invitations
+        self._credentials = credentials
+        self._wall_s = wall_s
+
+    @property
+    def credentials(self) -> Credentials:
+        """The node's TLS credentials.
+
+        :raises NotChanged: if TLS is not configured.
+        """
+        credentials = self._credentials()
+        if credentials is None:
+            raise NotChanged(
+                "this cluster does not use TLS; add nodes with 'vbcast init DIR --join HOST:PORT --insecure'"
+            )
+        return credentials
+
+    def issuer(self) -> CertificateAuthority:
+        """Return the CA with which this node signs.
+
+        :raises NotChanged: if this node is not a signer.
+        :raises ConfigError: if the CA has expired.
+        """
+        issuer = self.credentials.issuer
+        if issuer is None:
+            raise NotChanged("this node is not a signer: its configuration has no security.ca_key; use the signer")
+        issuer.check_valid(_utc(self._wall_s()))
+        return issuer
+
+    # --- invitations ---------------------------------------------------------------------
+
+    async def invite(self, node_id: int | None, role: Role, ttl_s: float) -> tuple[Invitation, bytes]:
+        """Create an invitation. Return it with its secret, which cannot be retrieved later.
+
+        :param node_id: the new node's id, or None for one above all ids that were ever used or invited.
+        """
+        await self._node.read_barrier(MASTER_S)
+        taken = self._taken_ids()
+        if node_id in taken:
+            raise NotChanged(f"node {node_id} is or was a member, and ids cannot be reused: choose another id")
+        secret, now_s = secrets.token_bytes(SECRET_BYTES), self._wall_s()
+        lowest = node_id or max(taken) + 1
+        command = AddInvitation(
+            lowest, node_id is not None, role, _digest(secret), int(now_s), math.ceil(now_s + ttl_s)
+        )
+        await self._execute(command)
+        invitation = self._invitations.find(command.digest)
+        if invitation is not None:
+            log.info("created an invitation for node {node_id}", node_id=invitation.node_id)
+            return invitation, secret
+        if node_id in self._invitations.by_node:
+            raise NotChanged(f"node {node_id} is already invited: revoke that with 'vbcast members revoke {node_id}'")
+        if len(self._invitations.by_node) >= INVITATIONS_MAX:
+            raise NotChanged(f"there are {INVITATIONS_MAX} invitations: revoke some, or wait until they expire")
+        raise NotChanged(f"the highest node id, {NODE_ID_MAX}, is taken: choose a free one with --id")
+
+    async def list_all(self) -> list[dict[str, Any]]:
+        """Return all invitations as JSON objects, in the order of their node ids."""
+        await self._node.read_barrier(MASTER_S)
+        return self.to_json(each for _, each in sorted(self._invitations.by_node.items()))
+
+    async def revoke(self, node_id: int) -> None:
+        """Revoke the invitation for a node.
+
+        :raises KeyError: if there is none.
+        """
+        await self._node.read_barrier(MASTER_S)
+        invitation = self._invitations.by_node[node_id]
+        await self._execute(RevokeInvitation(invitation.digest))
+        log.info("revoked the invitation for node {node_id}", node_id=node_id)
+
+    def to_json(self, invitations: Iterable[Invitation]) -> list[dict[str, Any]]:
+        """Describe invitations, without their digests."""
+        status = self._node.status()
+        return [
+            {
+                "node_id": each.node_id,
+                "role": each.role.value,
+                "state": self._state(each, status),
+                "expires": _utc(each.expires_s).isoformat(),
+            }
+            for each in invitations
+        ]
+
+    def _state(self, invitation: Invitation, status: dict[str, Any]) -> str:
+        """Return ``open``, ``joining``, ``used``, ``revoked`` or ``expired``."""
+        member = _member(status, invitation.node_id)
+        if invitation.node_id in status["removed"] or (member and (member["has_joined"] or not invitation.key)):
+            return "used"
+        if not invitation.is_live(self._wall_s()):
+            return "revoked" if invitation.is_revoked else "expired"
+        return "joining" if invitation.key else "open"
+
+    async def _execute(self, command: InvitationCommand) -> None:
+        if behind := self._node.behind(OPERATIONS_LEVEL):
+            raise NotChanged(f"invitations are not available yet: {behind}")
+        await self._admin.execute(command)
+
+    def _taken_ids(self) -> set[int]:
+        status = self._node.status()
+        return {*status["removed"], *(member["node_id"] for member in status["members"])}
+
+    # --- the signer ----------------------------------------------------------------------
+
+    def expects(self, secret: bytes) -> bool:
+        """Return whether a secret belongs to an invitation that, as far as this node knows, can still be used."""
+        invitation = self._invitations.find(_digest(secret))
+        return invitation is not None and self._state(invitation, self._node.status()) in ("open", "joining")
+
+    async def admit(
+        self, secret: bytes, public_key: CertificatePublicKeyTypes, peer: Address
+    ) -> tuple[Invitation, x509.Certificate]:
+        """Bind an invitation to a key, add its node as a member at ``peer``, and issue the node's certificate.
+
+        The same key can repeat the call, also with another address, until the node has connected to the cluster.
+
+        :raises InvalidToken: if the invitation cannot be used with this key.
+        :raises OtherNodeJoining: if the call should be repeated later.
+        :raises ConfigError: if the CA has expired.
+        """
+        self.issuer()
+        digest, key = _digest(secret), key_digest(public_key)
+        await self._node.read_barrier(MASTER_S)
+        if not self._usable(digest, key).key:
+            await self._execute(ClaimInvitation(digest, key))
+        await self._add_member(self._usable(digest, key), peer)
+        invitation = self._usable(digest, key)  # it may have been revoked meanwhile
+        return invitation, self.certify(invitation.node_id, public_key, [peer.host])
+
+    def certify(self, node_id: int, public_key: CertificatePublicKeyTypes, hosts: list[str]) -> x509.Certificate:
+        """Issue a certificate for a member. The caller must have authenticated that member.
+
+        :raises ConfigError: if the CA has expired.
+        """
+        node = NodeIdentity(self.credentials.principal.cluster_id, node_id)
+        certificate = self.issuer().certify_node(node, public_key, _utc(self._wall_s()), hosts)
+        log.info("issued a certificate for node {node_id} at {hosts}", node_id=node_id, hosts=", ".join(hosts))
+        return certificate
+
+    def _usable(self, digest: bytes, key: bytes) -> Invitation:
+        """Return the invitation with this digest, or raise :class:`InvalidToken` unless ``key`` may use it."""
+        invitation = self._invitations.find(digest)
+        if invitation is None:
+            raise InvalidToken(f"this cluster has no invitation for the token; {_INVITE_AGAIN}")
+        state = self._state(invitation, self._node.status())
+        if state == "revoked":
+            raise InvalidToken(f"the token was revoked; {_INVITE_AGAIN}")
+        if state == "used" or invitation.key not in (b"", key):
+            raise InvalidToken(f"the token for node {invitation.node_id} was already used; {_INVITE_AGAIN}")
+        if state == "expired":
+            raise InvalidToken(f"the token expired on {format_time(_utc(invitation.expires_s))}; {_INVITE_AGAIN}")
+        return invitation
+
+    async def _add_member(self, invitation: Invitation, peer: Address) -> None:
+        node_id = invitation.node_id
+        change = ChangeMember(MemberChange.ADD, node_id, f"node{node_id}", str(peer), invitation.role)
+        if _member(self._node.status(), node_id):
+            change = ChangeMember(MemberChange.SET_ADDRESS, node_id, peer=str(peer))
+        was_busy = self._is_other_joining(node_id)
+        try:
+            await self._node.change_member(change)
+        except Unsafe as error:
+            if was_busy or self._is_other_joining(node_id):
+                raise OtherNodeJoining(str(error)) from error
+            raise NotChanged(str(error)) from error
+
+    def _is_other_joining(self, node_id: int) -> bool:
+        return any(
+            not member["has_joined"] or (member["standing"] != Standing.NORMAL.value and not member["voter"])
+            for member in self._node.status()["members"]
+            if member["node_id"] != node_id
+        )
+
+
+def _member(status: dict[str, Any], node_id: int) -> dict[str, Any] | None:
+    return next((member for member in status["members"] if member["node_id"] == node_id), None)
+
+
+def _digest(secret: bytes) -> bytes:
+    return sha256(secret).digest()
+
+
+def _utc(unix_s: float) -> datetime.datetime:
+    return datetime.datetime.fromtimestamp(unix_s, datetime.UTC)

@@ -1,0 +1,90 @@
+"""The replicated table of invitations, with which new hosts join the cluster.
+
+A command whose condition does not hold changes nothing. The node that submitted it learns the result from the table.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from txvbcast.wire.messages import NODE_ID_MAX, Role
+from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand
+
+#: Maximum number of stored invitations. When it is reached, a new one replaces an expired or revoked one.
+INVITATIONS_MAX: Final = 1000
+
+
+class Invitation(msgspec.Struct, frozen=True, array_like=True):
+    """The permission for one host to join as a particular node.
+
+    :ivar digest: the SHA-256 digest of the token's secret. The secret itself is not stored.
+    :ivar expires_s: the Unix time from which the invitation cannot be used.
+    :ivar key: the digest of the public key that first used the invitation, or empty if it is unused.
+    """
+
+    node_id: int
+    role: Role
+    digest: bytes
+    expires_s: int
+    key: bytes = b""
+    is_revoked: bool = False
+
+    def is_live(self, now_s: float) -> bool:
+        """Return whether the invitation is neither revoked nor expired at the Unix time ``now_s``."""
+        return not self.is_revoked and now_s < self.expires_s
+
+
+#: Changed invitations by node id. None stands for a deleted one.
+Changes = dict[int, Invitation | None]
+
+
+class Invitations:
+    """The cluster's invitations.
+
+    :ivar by_node: the latest invitation for each node id.
+    """
+
+    def __init__(self) -> None:
+        self.by_node: dict[int, Invitation] = {}
+
+    def find(self, digest: bytes) -> Invitation | None:
+        """Return the invitation whose secret has this digest, or None."""
+        return next((each for each in self.by_node.values() if each.digest == digest), None)
+
+    def apply(self, command: InvitationCommand) -> Changes:
+        """Apply a committed command, and return the invitations that it changed."""
+        if isinstance(command, AddInvitation):
+            return self._store(self._added(command))
+        found = self.find(command.digest)
+        if found is None or found.is_revoked:
+            return {}
+        if isinstance(command, ClaimInvitation):
+            return self._store({} if found.key else {found.node_id: replace(found, key=command.key)})
+        return self._store({found.node_id: replace(found, is_revoked=True)})
+
+    def revoke_all(self) -> Changes:
+        """Revoke every invitation, and return them."""
+        return self._store({node_id: replace(each, is_revoked=True) for node_id, each in self.by_node.items()})
+
+    def _added(self, command: AddInvitation) -> Changes:
+        node_id = command.node_id if command.is_exact else max(command.node_id, max(self.by_node, default=0) + 1)
+        ended = [each.node_id for each in self.by_node.values() if not each.is_live(command.now_s)]
+        changes: Changes = {node_id: Invitation(node_id, command.role, command.digest, command.expires_s)}
+        if node_id > NODE_ID_MAX or self.find(command.digest) is not None:
+            return {}
+        if node_id in self.by_node:
+            return changes if node_id in ended else {}
+        if len(self.by_node) >= INVITATIONS_MAX:
+            return changes | {min(ended): None} if ended else {}
+        return changes
+
+    def _store(self, changes: Changes) -> Changes:
+        for node_id, invitation in changes.items():
+            if invitation is None:
+                del self.by_node[node_id]
+            else:
+                self.by_node[node_id] = invitation
+        return changes

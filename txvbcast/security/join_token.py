@@ -1,0 +1,74 @@
+"""The token that ``vbcast members invite`` prints and ``vbcast join`` reads."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Annotated, Final
+
+import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+
+from txvbcast.config.addresses import parse_address
+from txvbcast.wire.messages import NODE_ID_MAX
+
+#: The start of every token. The number is the version of the format.
+PREFIX: Final = "vbcast1."
+SECRET_BYTES: Final = 16
+
+_CHECKSUM_BYTES: Final = 4
+_CHARS_MAX: Final = 1024
+
+Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+
+
+class JoinToken(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Everything that a new host needs to find its cluster, verify it, and prove that it was invited.
+
+    :ivar node_id: the id that the new node gets.
+    :ivar signer: the HTTP address of the node that issues its certificate.
+    :ivar port: the peer port of the inviting node, which the new node uses by default.
+    :ivar fingerprint: the :func:`fingerprint` of the cluster's CA certificates.
+    """
+
+    node_id: Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
+    signer: str
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+    fingerprint: bytes
+    secret: Secret
+
+    def __repr__(self) -> str:
+        return f"<join token for node {self.node_id}>"
+
+    def encode(self) -> str:
+        """Return the token as one word, with a checksum that reveals typing errors."""
+        content = msgspec.msgpack.encode(self)
+        checksum = zlib.crc32(content).to_bytes(_CHECKSUM_BYTES)
+        return PREFIX + base64.urlsafe_b64encode(content + checksum).decode().rstrip("=")
+
+
+def parse_token(text: str) -> JoinToken:
+    """Parse a token. White space is ignored, because terminals and mail programs wrap long lines.
+
+    :raises ValueError: if the text is not exactly a token. The message does not quote the text.
+    """
+    word = "".join(text.split())
+    if not word.startswith(PREFIX) or len(word) > _CHARS_MAX:
+        raise ValueError(f"this is not a join token: expected the line that begins with '{PREFIX}'")
+    try:
+        content = base64.urlsafe_b64decode(word.removeprefix(PREFIX) + "==")[:-_CHECKSUM_BYTES]
+        token = msgspec.msgpack.decode(content, type=JoinToken)
+        parse_address(token.signer)
+    except (ValueError, msgspec.MsgspecError):
+        token = None
+    if token is None or token.encode() != word:
+        raise ValueError("the token is mistyped or incomplete: its checksum does not match")
+    return token
+
+
+def fingerprint(authorities: Iterable[x509.Certificate]) -> bytes:
+    """Return the SHA-256 digest of a set of CA certificates, regardless of their order."""
+    return sha256(b"".join(sorted({each.fingerprint(SHA256()) for each in authorities}))).digest()
