@@ -8,14 +8,18 @@ import subprocess
 import sys
 from typing import Any
 
+from twisted.trial import unittest
+
 from tests.actions.real_nodes import BLOCK, RealActionCase
 from tests.cluster.running import endpoint, environment_of_clients
+from tests.docs.test_configuration import LEAST
 from tests.tiers import extended
+from txvbcast import Service
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
 from txvbcast.client.blocking import connect
-from txvbcast.errors import VbcastError
+from txvbcast.config.file import parse
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire.actions import ACTIONS_MANAGER, INPUT_BYTES_MAX
 from txvbcast.wire.labels import INTERNAL_PREFIX
@@ -35,6 +39,13 @@ class OneNodeCase(RealActionCase):
         except CommandError as failed:
             return failed.kind
         return ""
+
+
+class EmbeddedTests(unittest.SynchronousTestCase):
+    def test_application_cannot_submit_the_commands_of_actions(self) -> None:
+        service = Service(parse(LEAST, "f"))
+        for name in (ACTIONS_MANAGER, INTERNAL_PREFIX + ACTIONS_MANAGER):
+            self.assertRaises(ValueError, service.submit, name, b"")
 
 
 class LifeCycleTests(OneNodeCase):
@@ -96,8 +107,13 @@ class InterfaceTests(OneNodeCase):
         with connect(endpoint(self.cluster[1]), tls=self.cluster.credentials) as client:
             for name in (ACTIONS_MANAGER, INTERNAL_PREFIX + ACTIONS_MANAGER):
                 self.assertEqual(self.problem(self.api, "POST", "/v1/tx", {"rm": name, "payload": ""}), "bad-request")
-                self.assertRaises((ValueError, VbcastError), client.submit, name, b"")
+                self.assertRaisesRegex(ValueError, "vbcast action run|reserved", client.submit, name, b"")
         self.assertEqual(self.api.get("/v1/status").field("committed", int), committed)
+
+    def test_largest_input_reaches_the_commands(self) -> None:
+        ran = self.vbcast("action", "run", "deploy", "--input", "-", stdin="\x01" * INPUT_BYTES_MAX)
+        self.assertEqual(ran.code, 0, ran.err)
+        self.assertEqual([len(line) for line in self.journal(1)], [len("check ") + INPUT_BYTES_MAX] * 2)
 
     def test_only_a_role_that_names_the_action_may_run_it_or_see_its_output(self) -> None:
         self.deploy("first")
@@ -154,6 +170,13 @@ class InterfaceTests(OneNodeCase):
         self.restart(1)
         self.wait_for_hosts("one", "applied")
         self.assertEqual((self.folder / "ids").read_text(), "one\none\n")
+
+
+@extended
+class RestoreTests(OneNodeCase):
+    def check_cluster(self) -> None:
+        """Check only for logged errors, because the test replaces its cluster."""
+        self._check_for_defects()
 
     def test_restore_repeats_no_run_and_holds_an_unfinished_one_for_a_retry(self) -> None:
         self.deploy("one")

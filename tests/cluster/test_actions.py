@@ -30,7 +30,7 @@ class ActionTests(RealActionCase):
         self.assertTrue(answer.field("confirmed", bool))
         return answer.field("change_id", int)
 
-    def test_hosts_apply_the_same_runs_through_a_veto_a_pause_and_a_crash_of_the_master(self) -> None:
+    def test_hosts_apply_the_same_runs_through_a_veto_pauses_and_a_crash_of_the_master(self) -> None:
         self.run_cluster()
         self.behave("check", 2, "echo no; exit 1")
         vetoed = self.deploy("vetoed", node_id=3)
@@ -46,6 +46,13 @@ class ActionTests(RealActionCase):
         self.cluster[3].thaw()
         self.cluster[3].api.send("DELETE", f"/v1/inactive/{change}")
         self.wait_for_hosts("paused", "applied", "applied", "applied")
+        self.wait_home()
+
+        self.cluster[2].freeze()
+        self.assertIn("node2  failed: will apply when it is back\n", self.deploy("unannounced").out)
+        self.cluster[2].thaw()
+        self.wait_for_hosts("unannounced", "applied", "applied", "applied")
+        self.wait_home()
 
         self.behave("check", 2, BLOCK)
         self.begin("orphan")
@@ -58,7 +65,7 @@ class ActionTests(RealActionCase):
         self.wait_for_hosts("orphan", "applied", "applied", "applied", node_id=2)
         for node_id in (1, 2, 3):
             journal = [line for line in self.journal(node_id) if line not in ("check vetoed", "abort vetoed")]
-            self.assertEqual(journal, applied("paused", "orphan"))
+            self.assertEqual(journal, applied("paused", "unannounced", "orphan"))
 
     def test_commands_delay_neither_writes_nor_an_announcement_nor_repeat_after_a_restart(self) -> None:
         self.run_cluster()

@@ -6,6 +6,7 @@ old cluster's membership entries, therefore leads to the same state.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -65,10 +66,12 @@ class ActionState:
         self.changed_runs: set[str] = set()
         self.changed_alarms: set[str] = set()
         self._by_action: dict[str, dict[str, RunRecord]] = {}
+        self._unfinished: dict[str, set[str]] = defaultdict(set)  # an index, so that queries skip the history
 
     def load(self, runs: Iterable[RunRecord], alarms: Mapping[str, tuple[HostAlarm, ...]]) -> None:
         """Replace the state with that of a snapshot."""
         self.runs, self._by_action, self.alarms = {}, {}, dict(alarms)
+        self._unfinished.clear()
         for run in sorted(runs, key=lambda run: run.seq):
             self._put(run)
         self.changed_runs, self.changed_alarms = set(), set()
@@ -84,9 +87,17 @@ class ActionState:
         """Return the runs of an action, oldest first."""
         return list(self._by_action.get(action, {}).values())
 
+    def unfinished_runs(self, action: str) -> list[RunRecord]:
+        """Return the runs of an action about which some host has yet to report, oldest first."""
+        return sorted((self.runs[run_id] for run_id in self._unfinished.get(action, ())), key=lambda run: run.seq)
+
+    def newest_run(self, action: str) -> RunRecord | None:
+        """Return the run of an action that was proposed last, if any."""
+        return next(reversed(self._by_action.get(action, {}).values()), None)
+
     def open_run(self, action: str) -> RunRecord | None:
-        """Return the run of an action on which the hosts are voting, if any. It is always the action's newest."""
-        newest = next(reversed(self._by_action.get(action, {}).values()), None)
+        """Return the run of an action on which the hosts are voting, if any."""
+        newest = self.newest_run(action)
         return newest if newest is not None and newest.state is RunState.VOTING else None
 
     def latest_commit(self, action: str) -> RunRecord | None:
@@ -233,6 +244,10 @@ class ActionState:
     def _put(self, run: RunRecord) -> None:
         self.runs[run.id] = self._by_action.setdefault(run.action, {})[run.id] = run
         self.changed_runs.add(run.id)
+        if _pending(run):
+            self._unfinished[run.action].add(run.id)
+        else:
+            self._unfinished[run.action].discard(run.id)
 
     def _delete(self, run: RunRecord) -> None:
         del self.runs[run.id], self._by_action[run.action][run.id]
@@ -244,35 +259,35 @@ class ActionState:
 
     def _keep_only(self, action: str, hosts: Collection[int]) -> None:
         """Stop keeping runs and alarms for the nodes that are not among ``hosts``."""
-        for run in self.runs_of(action):
+        for run in self.unfinished_runs(action):
             self._cancel(run, HostState.REMOVED, [node_id for node_id in _pending(run) if node_id not in hosts])
         self._set_alarms(action, [alarm for alarm in self.alarms.get(action, ()) if alarm.node_id in hosts])
 
     def _trim(self, action: str) -> None:
         """Enforce the limits on an action's unfinished and finished runs. Its latest commit and open run are exempt."""
         exempt = {run.id for run in (self.latest_commit(action), self.open_run(action)) if run is not None}
-        unfinished = [run for run in self.runs_of(action) if _pending(run)]
+        unfinished = self.unfinished_runs(action)
         for run in _excess([run for run in unfinished if run.state is RunState.COMMITTED], exempt):
             self._cancel(run, HostState.DROPPED, _pending(run))
             for node_id in _pending(run):
                 self._change_alarm(action, node_id, dropped=self._alarm(action, node_id).dropped + 1)
         for run in _excess([run for run in unfinished if run.state is not RunState.COMMITTED], exempt):
             self._cancel(run, HostState.DROPPED, _pending(run))
-        for run in _excess([run for run in self.runs_of(action) if not _pending(run)], exempt):
+        for run in _excess([run for run in self.runs_of(action) if run.id not in self._unfinished[action]], exempt):
             self._delete(run)
 
     def _forget_action(self) -> bool:
         """Delete the least recently used action without unfinished runs or alarms. Return whether there was one."""
         idle = [
-            (runs[-1].seq, action)
+            (self.runs_of(action)[-1].seq, action)
             for action in self._by_action
-            if action not in self.alarms and not any(map(_pending, runs := self.runs_of(action)))
+            if action not in self.alarms and not self._unfinished[action]
         ]
         if idle:
             _, action = min(idle)
             for run in self.runs_of(action):
                 self._delete(run)
-            del self._by_action[action]
+            del self._by_action[action], self._unfinished[action]
         return bool(idle)
 
 

@@ -36,7 +36,7 @@ def next_step(state: ActionState, action: str, node_id: int, missed: str) -> Act
 
     :param missed: the host's policy for the runs that committed without its vote.
     """
-    runs = state.runs_of(action)
+    runs = state.unfinished_runs(action)
     pending = [(run, host) for run in runs if (host := run.host(node_id)) is not None and run.is_pending(host)]
     for run, host in pending:
         if run.state not in (RunState.VOTING, RunState.COMMITTED):

@@ -84,8 +84,8 @@ def actions_to_json(state: ActionState, configs: Mapping[str, ActionConfig], hos
 
 
 def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts) -> dict[str, Any]:
-    runs = state.runs_of(name)
-    committed = [run for run in runs if run.state is RunState.COMMITTED]
+    newest = state.newest_run(name)
+    committed = [run for run in state.unfinished_runs(name) if run.state is RunState.COMMITTED]
     pending = [host.node_id for run in committed for host in run.hosts if run.is_pending(host)]
     alarms = {alarm.node_id: alarm for alarm in state.alarms.get(name, ())}
     return {
@@ -93,8 +93,8 @@ def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: H
         "configured": config is not None,
         "missed": None if config is None else config.missed,
         "args": {} if config is None else dict(config.args),
-        "last_run": runs[-1].id if runs else None,
-        "last_outcome": outcome_of(runs[-1], hosts) if runs else None,
+        "last_run": None if newest is None else newest.id,
+        "last_outcome": None if newest is None else outcome_of(newest, hosts),
         "hosts": [
             _backlog(member, pending.count(node_id), alarms.get(node_id, HostAlarm(node_id)))
             for node_id, member in hosts.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import secrets
 import sys
@@ -17,7 +18,7 @@ from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.session import CommandSession, node_command, printable, text_argument, to_ms
-from txvbcast.cli.submit import as_json, timeout_option
+from txvbcast.cli.submit import timeout_option
 from txvbcast.wire.actions import INPUT_BYTES_MAX
 
 #: The interval at which a run is polled.
@@ -70,8 +71,14 @@ def run(
     if len(content) > INPUT_BYTES_MAX:
         raise click.BadParameter(f"the input exceeds the limit of {INPUT_BYTES_MAX} bytes", param_hint="--input")
     run_id = secrets.token_hex(6) if run_id is None else text_argument(run_id, "ID")
-    body = {"id": run_id, "args": _arguments(args), "dry_run": dry_run, "timeout_ms": to_ms(timeout)}
-    path, body = f"/v1/actions/{_quoted(name, 'name')}/runs", {**body, **as_json("input", content)}
+    path = f"/v1/actions/{_quoted(name, 'name')}/runs"
+    body = {
+        "id": run_id,
+        "input_b64": base64.b64encode(content).decode(),  # as a JSON string, control characters would grow sixfold
+        "args": _arguments(args),
+        "dry_run": dry_run,
+        "timeout_ms": to_ms(timeout),
+    }
     with _naming(run_id):
         # The node waits for a read barrier and then for the commit.
         started = session.nodes.send("POST", path, body=body, wait_s=2 * timeout)

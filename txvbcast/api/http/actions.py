@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from typing import Final
 
 import msgspec
 from twisted.web.server import Request
@@ -18,6 +19,9 @@ from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.errors import SubmissionError
 from txvbcast.security.access import Access, Action
 from txvbcast.wire.actions import INPUT_BYTES_MAX, RunRecord, RunRequest
+
+#: The maximum number of runs in a listing, which must not block the node for long.
+RUNS_LISTED_MAX: Final = 300
 
 
 class RunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -87,7 +91,7 @@ class ActionRequests:
         return respond(request, {"actions": self._actions.to_json()})
 
     async def list_runs(self, request: Request) -> bytes:
-        """List the runs that the caller may see, oldest first, without the commands' results."""
+        """List the latest runs that the caller may see, oldest first, without the commands' results."""
         query = await self._wait_until_current(request, "action")
         state = self._actions.state
         wanted = query.get("action")
@@ -97,7 +101,8 @@ class ActionRequests:
             raise self._no_such_action(wanted)
         names = [name for name in state.actions if wanted in (None, name) and self._may_see(request, name)]
         runs = sorted((run for name in names for run in state.runs_of(name)), key=lambda run: run.seq)
-        return respond(request, {"runs": [self._actions.run_to_json(run, has_results=False) for run in runs]})
+        listed = [self._actions.run_to_json(run, has_results=False) for run in runs[-RUNS_LISTED_MAX:]]
+        return respond(request, {"runs": listed})
 
     async def look_up(self, request: Request, run_id: str) -> bytes:
         """Return a run, with the exit status and output of each host's commands."""
