@@ -81,6 +81,8 @@ Restart=on-failure
 RestartSec=2
 # A node that was removed from its cluster can never start again.
 RestartPreventExitStatus={removed}
+# Send SIGTERM only to the node, which lets the running commands of hooks and actions finish.
+KillMode=mixed
 # Replaying a long log takes time, and the node waits up to a minute for its addresses to become available.
 TimeoutStartSec=10min
 # Restart the node if its event loop stalls for this long. An announced absence extends the limit.
