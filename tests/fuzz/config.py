@@ -100,7 +100,9 @@ def _logged(value: object) -> object:
 
 
 def _security(files: SecurityConfig | None) -> dict[str, object]:
-    return {} if files is None else {"security": {name: str(path) for name, path in attrs.asdict(files).items()}}
+    return (
+        {} if files is None else {"security": {name: str(path) for name, path in attrs.asdict(files).items() if path}}
+    )
 
 
 def _limits(limits: LimitsConfig) -> dict[str, object]:
@@ -137,7 +139,7 @@ def _hook(hook: HookConfig) -> dict[str, object]:
 
 def check_config(config: Config) -> None:
     """Check that an accepted configuration is usable: its paths are valid and its addresses printable."""
-    files = () if config.security is None else attrs.astuple(config.security)
+    files = () if config.security is None else filter(None, attrs.astuple(config.security))
     for path in (config.data_dir, config.log.file or config.data_dir, *files):
         os.fsencode(path)
         assert path.is_absolute()
