@@ -65,6 +65,7 @@ class DrainTests(SynchronousTestCase):
     def replica(self, me: int) -> Any:
         return SimpleNamespace(
             master=2,
+            submissions=SimpleNamespace(refusing=""),
             own=SimpleNamespace(state="normal"),
             changes=SimpleNamespace(source=SELF),
             peers={k: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL)) for k in IDS},
@@ -116,9 +117,15 @@ class DrainTests(SynchronousTestCase):
 
     def test_members_that_cannot_serve_do_not_count(self) -> None:
         self.enter("catching_up", 2)
-        self.replicas[3].master = 0
+        self.replicas[3].submissions.refusing = "no quorum"
         self.successResultOf(self.announce())
         self.assertEqual(self.port.served, {MOBILE, FIXED})
+
+    def test_members_count_during_the_handover(self) -> None:
+        for replica in self.replicas.values():
+            replica.master = 0
+        self.assertNoResult(self.announce())
+        self.assertEqual(self.port.leaving, {MOBILE})
 
     def test_client_that_connects_elsewhere_later_is_drained_then(self) -> None:
         self.announce()
@@ -166,6 +173,16 @@ class DrainTests(SynchronousTestCase):
         self.port.close()
         self.clock.advance(0)
         self.successResultOf(drained)
+
+    def test_proxy_remembers_a_finished_drain_until_the_next_absence(self) -> None:
+        self.replicas[1].changes.source = "node 2: operator"
+        self.enter("inactive")
+        self.port.close()
+        self.clock.advance(0)
+        self.successResultOf(self.drains[2].wait(1, LIMIT_S))
+        self.enter("normal")
+        self.events[2].add("node_inactive", 1, "", 0.0, {})
+        self.assertNoResult(self.drains[2].wait(1, LIMIT_S))
 
     def test_unannounced_pause_drains_nothing(self) -> None:
         for state in ("returning", "catching_up"):

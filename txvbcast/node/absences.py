@@ -79,7 +79,7 @@ class Absences:
         self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
         self._halted = False
         self.wait_for_drain: Callable[[int, float], Deferred[None]] = lambda member, limit_s: succeed(None)
-        self._drains: dict[int, Deferred[None]] = {}  # of the changes that the cluster has not answered yet
+        self._deadlines_s: dict[int, float] = {}  # of the callers of changes that the cluster has not answered yet
 
     @property
     def retry_s(self) -> float:
@@ -277,8 +277,7 @@ class Absences:
         if opening is not None:
             record.waiting = opening.answer
             record.timeout = self.clock.callLater(opening.wait_s, self._settle, record)
-            limit_s = min(DRAIN_FRACTION * length_s, opening.wait_s / 2)
-            self._drains[effect.change_id] = self.wait_for_drain(effect.member, limit_s)
+            self._deadlines_s[effect.change_id] = record.began_s + opening.wait_s
             opening.opened(effect.change_id)
 
     def on_estimated(self, effect: effects.ChangeEstimated) -> None:
@@ -289,12 +288,16 @@ class Absences:
                 record.basis = effect.basis
 
     def on_answered(self, effect: effects.ChangeAnswered) -> None:
-        """Record the cluster's response to an announcement, and pass it to the caller."""
-        drained = self._drains.pop(effect.change_id, None)
+        """Record the cluster's response to an announcement, and pass it to the caller.
+
+        A confirmation waits for the drain. Its limit starts only now, because calls cannot finish during a handover.
+        """
+        left_s = self._deadlines_s.pop(effect.change_id, 0.0) - self.clock.seconds()
         for record in self._records:
             if record.change_id == effect.change_id:
                 record.confirmed, record.unsafe = effect.confirmed, effect.unsafe
-                if effect.confirmed and drained is not None:
+                if effect.confirmed and left_s > 0:
+                    drained = self.wait_for_drain(record.member, min(DRAIN_FRACTION * record.announced_s, left_s / 2))
                     drained.addCallback(lambda _, record: self._settle(record), record)
                 else:
                     self._settle(record)

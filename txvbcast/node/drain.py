@@ -87,6 +87,7 @@ class Drain:
         self._is_done = False
         self._reports: dict[int, _Report] = {}
         self._unanswered: set[int] = set()  # the normal members that have not responded during this absence
+        self._drained_peers: set[int] = set()  # the members that have finished the drain of their latest absence
         self._waiting: dict[Deferred[None], tuple[int, Timer]] = {}  # each with the member that it waits for
         self._next_poll: Timer | None = None
         self._unsubscribe = events.subscribe(self._on_event)
@@ -94,13 +95,13 @@ class Drain:
         self._schedule_poll(0.0)
 
     def wait(self, member: int, limit_s: float) -> Deferred[None]:
-        """Return a Deferred that fires when a member whose absence was just announced has drained its clients.
+        """Return a Deferred that fires when an absent member has drained its clients.
 
         It fires after ``limit_s`` or ``etcd.drain_timeout`` at the latest.
         """
         drained: Deferred[None] = Deferred()
         is_own = member == self._replica.context.me
-        if is_own or member in self._peers():
+        if is_own or (member in self._peers() and member not in self._drained_peers):
             timeout = self._clock.callLater(min(limit_s, self._settings().drain_timeout_s), self._fire, drained)
             self._waiting[drained] = member, timeout
             self._schedule_poll(0.0)
@@ -125,6 +126,7 @@ class Drain:
         if isinstance(message, Draining):
             self._send(peer, Clients(tuple(self._port.clients()) if self._can_take_clients else ()))
             if message.is_done:
+                self._drained_peers.add(peer)
                 self._release(peer)
         elif self._is_absent:
             self._reports[peer] = _Report(frozenset(message.fingerprints))
@@ -133,7 +135,8 @@ class Drain:
 
     @property
     def _can_take_clients(self) -> bool:
-        return self._replica.own.state == "normal" and bool(self._replica.master) and not self._is_stopping
+        """Whether this node serves clients. It may briefly have no master, because the absent node is handing over."""
+        return self._replica.own.state == "normal" and not self._replica.submissions.refusing and not self._is_stopping
 
     def _peers(self) -> list[int]:
         """Return the linked members that understand the messages of a drain."""
@@ -142,6 +145,8 @@ class Drain:
     def _on_event(self, event: Event) -> None:
         if event["kind"] == "own_standing":
             self._schedule_poll(0.0)  # events are emitted during a step of the core
+        elif event["kind"] == "node_inactive":
+            self._drained_peers -= {event["node_id"]}
 
     def _schedule_poll(self, delay_s: float) -> None:
         cancel(self._next_poll)

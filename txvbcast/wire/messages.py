@@ -1296,7 +1296,7 @@ class Clients(msgspec.Struct, frozen=True):
     """The response to :class:`Draining`.
 
     :ivar fingerprints: one for each client that has an HTTP/2 connection to the sender's etcd port. Empty unless the
-        sender is normal and has a master.
+        sender is normal and has not lost its quorum.
     """
 
     fingerprints: tuple[Count, ...]
