@@ -19,7 +19,7 @@ from tests.cluster.browser import chromium
 from tests.cluster.running import load_on
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 
-WIDTH, HEIGHT, SCALE = 1200, 1440, 1.25
+WIDTH, HEIGHT, SCALE = 1200, 1428, 1.25
 PER_S = 150.0
 #: Nodes, clients and a browser on one machine can wait for a CPU longer than the LAN heartbeat timeout.
 WAN_PRESET = ("#heartbeat:\n#  preset: lan", "heartbeat:\n  preset: wan")

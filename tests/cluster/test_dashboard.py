@@ -68,6 +68,7 @@ class InsecureClusterTests(DashboardCase):
 
     def test_operator_can_announce_and_end_an_absence_and_move_the_master(self) -> None:
         self.assertIn(NAME, self.text("members"))
+        self.wait_for("member-table", NAME, self.cluster[2].api.get("/v1/status").to_json()["version"])
         self.click("#announce")
         dialog = self.browser.find_element(By.ID, "announcing")
         Select(dialog.find_element(By.NAME, "member")).select_by_visible_text(NAME)
@@ -80,6 +81,7 @@ class InsecureClusterTests(DashboardCase):
         self.click("#lines button")
         self.wait_for("headline", "All 3 members are normal")
         self.wait_for("absences", NAME, "snapshot", "20 s")
+        self.wait_for("events", "node 3 is inactive", "node 3 is normal")
         self.click("#move")
         Select(self.browser.find_element(By.NAME, "to")).select_by_visible_text("node2")
         self.click("#moving .main")

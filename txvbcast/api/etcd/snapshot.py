@@ -29,6 +29,7 @@ QUORUM_S: Final = 3.0
 STALL_S: Final = 60.0
 
 STALLED: Final = CallError(Code.DEADLINE_EXCEEDED, "etcdserver: the client stopped reading the snapshot")
+FAILED: Final = CallError(Code.INTERNAL, "etcdserver: cannot encode the snapshot; see the node's log")
 
 
 class SnapshotService:
@@ -109,9 +110,12 @@ class Snapshot:
             chunk = next(self._chunks)
         except StopIteration:
             self._stream.end()
-            return
-        if chunk is not None:
-            self._stream.send(SnapshotResponse(header=self._header, blob=chunk[0], remaining_bytes=chunk[1]))
+        except Exception:  # noqa: BLE001 - the next step would end the truncated snapshot with status OK
+            log.failure("unexpected error while encoding an etcd snapshot")
+            self._stream.end(FAILED)
+        else:
+            if chunk is not None:
+                self._stream.send(SnapshotResponse(header=self._header, blob=chunk[0], remaining_bytes=chunk[1]))
 
     def half_closed(self) -> None:
         """Keep the stream open after the client has finished sending, because it still reads responses."""

@@ -81,6 +81,14 @@ class SnapshotServiceTests(SynchronousTestCase):
         self.assertEqual(len(self.read(Stream(self.service, OPEN)).keys), 1)
         self.assertIn("may be stale", formatEvent(self.logged[-1]))
 
+    def test_bug_in_the_encoder_fails_the_call(self) -> None:
+        self.patch(snapshot, "encode", lambda contents: (1 / 0 for _ in range(1)))
+        stream = Stream(self.service, OPEN)
+        stream.is_full = False
+        stream.receiver.ready()
+        self.clock.advance(0)
+        self.assertEqual((stream.ends, len(self.flushLoggedErrors(ZeroDivisionError))), ([snapshot.FAILED], 1))
+
     def test_transfers_are_limited_and_stalled_ones_are_cancelled(self) -> None:
         streams = [Stream(self.service, OPEN) for _ in range(snapshot.TRANSFERS_MAX)]
         self.assertRaises(CallError, Stream, self.service, OPEN)
