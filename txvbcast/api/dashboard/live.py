@@ -6,7 +6,6 @@ import platform
 import time
 from collections.abc import Callable
 from functools import cache, partial
-from importlib.metadata import version
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +15,7 @@ from twisted.internet.task import LoopingCall
 from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.api.interfaces import ApiHost, Event
+from txvbcast.runtime.version import VERSION
 from txvbcast.security.visibility import without_keys
 
 #: The number of sampling intervals between updates while the dashboard has viewers (UPDATE_SAMPLES), and between checks
@@ -28,7 +28,7 @@ QUIET_SAMPLES: Final = 40
 SOON_S: Final = 0.01
 PAUSE_S: Final = 0.1
 
-_VERSIONS: Final = {"txvbcast": version("txvbcast"), "python": platform.python_version()}
+_VERSIONS: Final = {"txvbcast": VERSION, "python": platform.python_version()}
 
 #: The node states in which the node applies entries as they commit, so that its throughput reflects the cluster's.
 _IN_STEP: Final = ("normal", "leaving")
