@@ -5,13 +5,17 @@ Run "counter.py node1.yaml LIMIT" on every node, then type lines such as "+3" or
 
 import re
 import sys
+from typing import Any
 
-from twisted.internet import defer, reactor, stdio
+from twisted.internet import defer, stdio
+from twisted.internet import reactor as default_reactor
 from twisted.protocols.basic import LineReceiver
 from zope.interface import implementer
 
 from txvbcast import IResourceManager, Refused, Service, Tx
 from txvbcast.monotonic import use_monotonic_time
+
+reactor: Any = default_reactor
 
 
 def amount(tx: Tx) -> int:
@@ -57,9 +61,13 @@ class Console(LineReceiver):
         answer.addCallback(self.sendLine)
 
 
+def open_console(_: None) -> None:
+    stdio.StandardIO(Console())  # type: ignore[no-untyped-call]
+
+
 use_monotonic_time(reactor)
 service = Service.from_config(sys.argv[1], managers=[CounterManager(int(sys.argv[2]))])
 service.startService()
-service.listening.addCallback(lambda _: stdio.StandardIO(Console()))
+service.listening.addCallback(open_console)
 reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
 reactor.run()

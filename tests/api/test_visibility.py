@@ -69,7 +69,7 @@ class HttpTests(VisibilityCase):
         self.assertEqual(await self.revealing("k"), set())
 
     async def test_reader_of_all_keys_sees_keys_and_writer_also_sees_results(self) -> None:
-        keys = {"/v1/status", "/v1/events", "/page/live", "/v1/leases/7"}
+        keys = {"/v1/status", "/v1/events", "/page/live", "/page/keys", "/v1/leases/7"}
         self.assertEqual(await self.revealing("read"), keys)
         self.assertEqual(await self.revealing("write"), keys | {"/v1/tx/x"})
 

@@ -25,7 +25,8 @@ def examples() -> dict[str, str]:
         stem = re.sub(r"\W", "_", page.parent.name if page.stem == "README" else page.stem)
         for number, source in enumerate(blocks(page.read_text(), "python"), 1):
             found[MODULES.get(f"{stem}_{number}", f"{stem}_{number}")] = source
-    for name in ("client.py", "client_twisted.py", "web_node.tac"):
+    # adapter.py is left out, because it calls methods of zope interfaces, which needs the mypy-zope plugin.
+    for name in ("client.py", "client_twisted.py", "counter.py", "watch_balloon.py", "web_node.tac"):
         found[f"example_{Path(name).stem}"] = (EXAMPLES / name).read_text()
     return found
 

@@ -279,7 +279,7 @@ def _held_leases(document: object) -> list[str]:
     held = document.get("held") if isinstance(document, dict) else None
     return [
         f"leases are suspended while node {each.get('member')} is absent ({each.get('kind')}): "
-        + (", ".join(map(str, each.get("keys") or ())) or f"{each.get('leases')} in all")
+        + (", ".join(map(str, each.get("keys") or ())) or f"{each.get('leases')} of them")
         for each in (held if isinstance(held, list) else ())
         if isinstance(each, dict)
     ]

@@ -406,6 +406,7 @@ class Lessor:
             leases = newly_held if member in state.reported else held
             if leases:
                 keys = ", ".join(self._keys(leases)) or "no keys are attached"
+                # Limited users receive only the part before the colon; see Visibility.event.
                 reason = f"leases are suspended while node {member} is absent ({kind}): {keys}"
                 self._node.emit_event("lease_held", reason, {"member": member, "leases": len(leases)})
         state.reported, state.newly_due = set(state.absent), set()
