@@ -406,9 +406,8 @@ class QueryHandler:
                 "state belongs to another cluster, or is newer than the backup that this cluster was restored from; "
                 "reset the application and start it with applied_seq 0"
             )
-        if self._node.commit_mode(query.rm, query.required_mode) is not self._node.commit_mode(
-            query.rm, Mode.BROADCAST
-        ):
+        weakest = self._node.commit_mode(query.rm, Mode.BROADCAST)
+        if self._node.commit_mode(query.rm, query.required_mode) is not weakest:
             raise _BadRequest(
                 f"the application requires mode {query.required_mode.value}, but this node does not enforce it; add "
                 f"'required_mode: {query.required_mode.value}' to resource manager {query.rm!r} in every node's "
