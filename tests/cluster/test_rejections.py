@@ -20,6 +20,7 @@ from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.client import Credentials, Unreachable, blocking
 from txvbcast.config.file import load
+from txvbcast.daemon import exit_status
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.identity import NodeIdentity
 
@@ -55,12 +56,12 @@ class NodeCertificateTests(RejectionCase):
         own = f"security: {{ca: {folder}/ca.pem, cert: {folder}/{name}.pem, key: {folder}/{name}-key.pem}}\n"
         node.config.write_text("".join(own if line.startswith("security:") else line for line in lines))
 
-    def check_start_refused(self, node: LocalNode, why: str) -> None:
+    def check_start_refused(self, node: LocalNode, why: str, status: int = exit_status.FAILED) -> None:
         """Check that a node exits at startup and logs ``why``."""
         self.mark()
         node.start()
         assert node.process is not None
-        self.assertEqual(node.process.wait(TIMEOUT_S), 1)
+        self.assertEqual(node.process.wait(TIMEOUT_S), status)
         node.reap()
         self.assertIn(why, self.lines(node.node_id))
 
@@ -94,7 +95,7 @@ class NodeCertificateTests(RejectionCase):
 
         self.use_certificate(node, CERTS, "node3")
         cluster[1].api.send("DELETE", "/v1/members/3")
-        self.check_start_refused(node, "node 3 was removed from this cluster")
+        self.check_start_refused(node, "node 3 was removed from this cluster", exit_status.REMOVED)
         self.assertIn("node 3", self.lines(1))
         del cluster.nodes[3]
 
