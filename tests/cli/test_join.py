@@ -286,6 +286,7 @@ class SignerTests(JoinCase):
     async def test_users_and_removed_nodes_get_no_node_certificate(self) -> None:
         await self.join("h2", await self.invite())
         await self.vbcast("members", "remove", 2)
+        self.assertIn("node 2 is not a member", await self.rejected("h2", "cert", "renew"))
         body = {"csr": signing_request(new_key()), "hosts": []}
         self.assertIn("only a node", str(await self.post(self.client("h1", "admin"), "/v1/certificates", body)))
         self.assertEqual(

@@ -13,7 +13,8 @@ PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.rglob("*.md")),
 
 def blocks(page: str, language: str = "") -> list[str]:
     """Return the contents of the fenced code blocks that are marked with ``language``."""
-    return re.findall(rf"^```{language}\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    found = re.findall(r"^```(\w*)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    return [text for marked, text in found if marked == language]
 
 
 def prose(page: str) -> str:

@@ -10,7 +10,9 @@ from txvbcast.cli.init import role_of
 from txvbcast.cli.session import NODE_ID, CommandSession, Duration, node_command, printable, to_ms
 from txvbcast.cli.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.tables import console, table
+from txvbcast.config.units import format_duration
 from txvbcast.security.ca import format_time
+from txvbcast.security.invitations import TTL_S_MAX
 
 #: Client timeout for a request about invitations. The node's own timeouts are shorter.
 WAIT_S = 30.0
@@ -29,6 +31,8 @@ def invite(session: CommandSession, ttl_s: float, node_id: int | None, witness: 
     full access. The signer, which is the node that holds the CA key, must be running when the host joins.
     """
     role = role_of(witness, learner)
+    if ttl_s > TTL_S_MAX:
+        raise click.BadParameter(f"expected at most {format_duration(TTL_S_MAX)}", param_hint="--ttl")
     ca = session.nodes.get("/v1/ca")
     status = session.nodes.get("/v1/status")
     nodes = http_addresses(status.objects("members"))

@@ -76,7 +76,13 @@ def _from_signer(
     credentials = ClientCredentials(files.ca, files.cert, files.key)
     api = Api(f"https://{signer or find_signer(_member_addresses(config), read_authorities(files.ca))}", credentials)
     body = {"csr": signing_request(key), "hosts": hosts}
-    response = api.send("POST", "/v1/certificates", body=body, wait_s=WAIT_S, changes=False)
+    try:
+        response = api.send("POST", "/v1/certificates", body=body, wait_s=WAIT_S, changes=False)
+    except CommandError as failed:
+        if failed.kind != "unauthenticated":
+            raise
+        advice = "to join again, run 'vbcast reset' and 'vbcast join'"
+        raise failed.with_detail(f"node {config.node_id} is not a member of the signer's cluster; {advice}") from failed
     return certificates_in(response, "certificate")[0], certificates_in(response, "ca")
 
 

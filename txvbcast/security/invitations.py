@@ -16,6 +16,9 @@ from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationComman
 #: Maximum number of stored invitations. When it is reached, a new one replaces an expired or revoked one.
 INVITATIONS_MAX: Final = 1000
 
+#: Maximum lifetime of an invitation.
+TTL_S_MAX: Final = 30 * 86_400
+
 
 class Invitation(msgspec.Struct, frozen=True, array_like=True):
     """The permission for one host to join as a particular node.

@@ -31,13 +31,13 @@ from txvbcast.node.user_admin import NotChanged
 from txvbcast.security.contexts import peer_of
 from txvbcast.security.files import encode_certificates
 from txvbcast.security.identity import NodeIdentity
+from txvbcast.security.invitations import TTL_S_MAX
 from txvbcast.security.join_token import JoinToken, Secret, fingerprint
 from txvbcast.security.signing_requests import requested_key
 from txvbcast.wire.messages import Role
 
-#: The default and the maximum lifetime of an invitation.
+#: The default lifetime of an invitation.
 TTL_MS_DEFAULT: Final = 3_600_000
-TTL_MS_MAX: Final = 30 * 86_400_000
 
 #: Maximum size of a join request's body.
 JOIN_BYTES_MAX: Final = 8192
@@ -58,7 +58,7 @@ class InvitationBody(_Body, frozen=True):
 
     node_id: MemberId | None = None
     role: Role = Role.MEMBER
-    ttl_ms: Annotated[int, msgspec.Meta(ge=1000, le=TTL_MS_MAX)] = TTL_MS_DEFAULT
+    ttl_ms: Annotated[int, msgspec.Meta(ge=1000, le=TTL_S_MAX * 1000)] = TTL_MS_DEFAULT
     signer: str | None = None
 
 
