@@ -25,6 +25,7 @@ from txvbcast.api.http.support import Support
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
@@ -53,6 +54,7 @@ class ApiContext:
     """The objects that the client-facing ports share.  Create it with :meth:`for_node`.
 
     :ivar key_values: the service of each key-value store. The HTTP and etcd ports serve only the first.
+    :ivar responses: the memory budget for large responses.
     :ivar reload: reloads the configuration.
     :ivar recent_log: returns the last lines of the log, for a diagnostic bundle.
     """
@@ -63,6 +65,7 @@ class ApiContext:
     listeners: ListenerSet
     authenticator: Authenticator
     user_admin: UserAdmin
+    responses: ResponseBudget
     reload: Callable[[], Reloaded]
     recent_log: Callable[[], str]
 
@@ -90,6 +93,7 @@ class ApiContext:
             listeners=listeners,
             authenticator=Authenticator(components.users, components.clock),
             user_admin=UserAdmin(node.driver, components.users, config.protocol.witness),
+            responses=ResponseBudget(components.clock),
             reload=reload,
             recent_log=recent_log,
         )
@@ -110,7 +114,9 @@ class ApiServers:
         shares = share(config.protocol.limits.clients, len(config.members), http_ports=http_ports)
         self.listeners = context.listeners
         self.connections = _native_connections(context, shares.clients)
-        self._native = ClientPort(self.connections, components.reactor, turn=components.turn)
+        self._native = ClientPort(
+            self.connections, components.reactor, turn=components.turn, responses=context.responses
+        )
         self._http = _http_api(context, shares.requests)
         self._http.site.native_address = self.connections.facts.own_address
         etcd_connections = Connections()
@@ -243,6 +249,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),
         by_authorization=context.authenticator.by_header,
         is_own_name=context.listeners.is_own_name,
+        responses=context.responses,
     )
 
 
@@ -276,7 +283,7 @@ def _etcd_port(
         by_password=context.authenticator.by_password,
     )
     return EtcdPort(
-        etcd.methods(etcd_node, components.reactor, config.etcd),
+        etcd.methods(etcd_node, components.reactor, config.etcd, context.responses),
         etcd.documents(
             etcd_node, stopping, Metrics(node.driver, components.reactor).render, context.authenticator.by_header
         ),

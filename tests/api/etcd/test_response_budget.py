@@ -11,8 +11,9 @@ from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc import in_memory_port
 from txvbcast.api.etcd import kv, ranges
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, TxnRequest, TxnResponse
-from txvbcast.api.grpc import dispatch, json_codec, response_budget
-from txvbcast.api.grpc.response_budget import STALL_S, ResponseBudget
+from txvbcast.api.grpc import dispatch, json_codec
+from txvbcast.api.listeners import response_budget
+from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 KEYS, VALUE_BYTES = 40, 10_000

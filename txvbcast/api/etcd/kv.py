@@ -26,8 +26,8 @@ from txvbcast.api.etcd.validation import (
     txn_command,
 )
 from txvbcast.api.grpc.calls import ChunkedResponse, Method
-from txvbcast.api.grpc.response_budget import ResponseBudget
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
@@ -37,10 +37,10 @@ from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
 class KvService:
     """etcd's KV service on one node."""
 
-    def __init__(self, node: Backend, clock: Clock) -> None:
+    def __init__(self, node: Backend, clock: Clock, budget: ResponseBudget | None = None) -> None:
         self._node = node
         self._clock = clock
-        self._budget = ResponseBudget(clock)
+        self._budget = budget or ResponseBudget(clock)
 
     def methods(self) -> Sequence[Method]:
         """Return the service's gRPC methods."""

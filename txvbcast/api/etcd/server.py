@@ -21,16 +21,19 @@ from txvbcast.api.etcd.snapshot import SnapshotService
 from txvbcast.api.etcd.watch import WatchService
 from txvbcast.api.grpc.calls import Method
 from txvbcast.api.grpc.gateway import JSON, TEXT, Document, Page, WebRequest
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.config import EtcdConfig
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import AuthContext, Unauthenticated
 
 
-def methods(node: Backend, clock: IReactorTime, settings: EtcdConfig | None = None) -> Sequence[Method]:
+def methods(
+    node: Backend, clock: IReactorTime, settings: EtcdConfig | None = None, responses: ResponseBudget | None = None
+) -> Sequence[Method]:
     """Return the methods of all services, wrapped with the "require leader" and permission checks."""
     leases = LeaseService(node)
     services = (
-        KvService(node, clock),
+        KvService(node, clock, responses),
         WatchService(node, clock, (settings or EtcdConfig()).progress_interval_s),
         leases,
         LockService(node, clock, leases.new_id),

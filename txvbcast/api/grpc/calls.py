@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.api.grpc.response_budget import ResponseBudget
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.security.requirements import Requirement
 
 

@@ -12,8 +12,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
-from txvbcast.api.grpc.response_budget import Share
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.api.listeners.response_budget import Share
 from txvbcast.runtime.steps import Steps, run
 
 log = Logger()
@@ -113,7 +113,7 @@ async def _respond_in_chunks(response: ChunkedResponse, to: Responder) -> None:
             return
         body = to.begin(chunks)
         chunks.clear()
-        budget.begin_sending(share)
+        budget.hold(share)
         await _send(body, to, share)
     finally:
         budget.release(share)

@@ -28,6 +28,7 @@ from txvbcast.api.http.dashboard_routes import DashboardRequests
 from txvbcast.api.http.enrolment import EnrolmentRequests
 from txvbcast.api.http.events import EventStream
 from txvbcast.api.http.kv import WITNESS, KeyRequests
+from txvbcast.api.http.large_responses import within_budget
 from txvbcast.api.http.leases import LeaseRequests
 from txvbcast.api.http.members import MemberRequests
 from txvbcast.api.http.metrics import Metrics
@@ -40,6 +41,7 @@ from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.users import UserRequests
 from txvbcast.api.interfaces import ApiHost, BackupProvider, HttpLimits
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.config.reloading import Reloaded
 from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError
 from txvbcast.kv.service import KeyValueService
@@ -119,6 +121,7 @@ class HttpApi:
         support: Support | None = None,
         by_authorization: Authenticate | None = None,
         is_own_name: Callable[[str], bool] = lambda host: True,
+        responses: ResponseBudget | None = None,
     ) -> None:
         self.access = access or Open()
         self._node = node
@@ -151,6 +154,7 @@ class HttpApi:
             clock,
             by_authorization=by_authorization,
             is_own_name=is_own_name,
+            responses=responses,
         )
 
     def start(self) -> None:
@@ -243,7 +247,7 @@ class HttpApi:
     # --- transactions ---
 
     @route("POST", "/v1/tx", TRANSACTION)
-    async def post_tx(self, request: Request) -> bytes:
+    async def post_tx(self, request: Request) -> bytes | None:
         """Submit a transaction and wait for its outcome."""
         read_query(request.uri)
         body = read_body(body_of(request), parsing.SubmitBody)
@@ -259,10 +263,10 @@ class HttpApi:
         committed = await self._submitter.submit(
             request, body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
         )
-        return respond(request, {**_committed(committed), "mode": self._node.commit_mode(body.rm, mode).value})
+        return await _respond_committed(request, committed, {"mode": self._node.commit_mode(body.rm, mode).value})
 
     @route("GET", "/v1/tx/<anything:request_id>", OUTCOME)
-    def get_tx(self, request: Request, request_id: str) -> bytes:
+    async def get_tx(self, request: Request, request_id: str) -> bytes | None:
         """Look up the outcome of a transaction by its request ID."""
         read_query(request.uri)
         committed = self._node.outcome(request_id, self._visibility(request).limited_user)
@@ -273,7 +277,7 @@ class HttpApi:
                 "in progress, or its result may have been discarded or belong to another user",
                 {"request_id": request_id},
             )
-        return respond(request, {"request_id": request_id, "outcome": "committed", **_committed(committed)})
+        return await _respond_committed(request, committed, {"request_id": request_id, "outcome": "committed"})
 
     # --- keys and values ---
 
@@ -283,12 +287,12 @@ class HttpApi:
         return await self._keys.list_or_watch(request)
 
     @route("POST", "/v1/kv", KEYS)
-    async def post_kv(self, request: Request) -> bytes:
+    async def post_kv(self, request: Request) -> bytes | None:
         """Run a transaction on several keys."""
         return await self._keys.transact(request)
 
     @route("GET", "/v1/kv/<anything:key>", READ_KEYS)
-    async def get_kv(self, request: Request, key: str) -> bytes:
+    async def get_kv(self, request: Request, key: str) -> bytes | None:
         """Return the value of ``key``."""
         return await self._keys.get(request, key)
 
@@ -305,7 +309,7 @@ class HttpApi:
     # --- leases ---
 
     @route("GET", "/v1/leases", ANY)
-    async def get_leases(self, request: Request) -> bytes:
+    async def get_leases(self, request: Request) -> bytes | None:
         """List the leases that the caller may see."""
         return await self._leases.list(request)
 
@@ -315,7 +319,7 @@ class HttpApi:
         return await self._leases.grant(request)
 
     @route("GET", "/v1/leases/<int:lease>", READ_KEYS)
-    async def get_lease(self, request: Request, lease: int) -> bytes:
+    async def get_lease(self, request: Request, lease: int) -> bytes | None:
         """Return a lease's remaining time and its keys."""
         return await self._leases.look_up(request, lease)
 
@@ -672,5 +676,9 @@ def _why_not_ready(status: dict[str, Any]) -> str:
     return _NOT_NORMAL.get(status["state"], "")
 
 
-def _committed(committed: Committed) -> dict[str, Any]:
-    return {"seq": committed.seq, "index": committed.index, **bytes_field("result", committed.result)}
+async def _respond_committed(request: Request, committed: Committed, fields: dict[str, Any]) -> bytes | None:
+    async def build() -> bytes:
+        result = bytes_field("result", committed.result)
+        return respond(request, {"seq": committed.seq, "index": committed.index, **result, **fields})
+
+    return await within_budget(request, len(committed.result), build)

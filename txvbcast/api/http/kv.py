@@ -9,10 +9,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
-from txvbcast.api.http.kv_json import op_result_json
-from txvbcast.api.http.kv_list import ListingProducer, chunks
+from txvbcast.api.http.kv_json import results_json, size_of_results
+from txvbcast.api.http.kv_list import chunks
 from txvbcast.api.http.kv_txn import TransactionBody, transaction
 from txvbcast.api.http.kv_watch import KeyWatch
+from txvbcast.api.http.large_responses import ChunkProducer, in_pieces, within_budget
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, respond, respond_bytes
@@ -113,7 +114,8 @@ class KeyRequests:
         keys_only = parsing.choice("keys_only", query.get("keys_only", "0"), ("0", "1")) == "1"
         self._access.check(auth_of(request), Action.READ, with_prefix(query.get("prefix", "").encode()))
         reader = await self._read(query, is_range=True)
-        listing = ListingProducer(request, chunks(reader.items(query.get("prefix", "")), self._node.applied, keys_only))
+        request.setHeader(b"Content-Type", b"application/json")
+        listing = ChunkProducer(request, chunks(reader.items(query.get("prefix", "")), self._node.applied, keys_only))
         await listing.done
         return None
 
@@ -144,7 +146,7 @@ class KeyRequests:
             self._watches.discard(watch)
         return None
 
-    async def transact(self, request: Request) -> bytes:
+    async def transact(self, request: Request) -> bytes | None:
         """Run a transaction: evaluate its conditions, and atomically execute the ``then`` or ``else`` branch."""
         query = read_query(request.uri, *PARAMETERS)
         command = transaction(read_body(body_of(request), TransactionBody))
@@ -165,13 +167,17 @@ class KeyRequests:
             seq, seen = committed.seq, None
         assert result.done is not None
         (chosen,) = result.done.steps
-        found = [op_result_json(each, seq) async for each in kv.results(command, result, timeout_s, seen)]
-        document = {"succeeded": chosen.succeeded, "seq": seq, "revision": result.revision, "results": found}
-        return respond(request, document)
+        results = [each async for each in kv.results(command, result, timeout_s, seen)]
+        document = {"succeeded": chosen.succeeded, "seq": seq, "revision": result.revision}
+
+        async def build() -> bytes:
+            return respond(request, {**document, "results": await kv.run(results_json(results, seq))})
+
+        return await within_budget(request, size_of_results(results), build)
 
     # --- one key ---
 
-    async def get(self, request: Request, key: str) -> bytes:
+    async def get(self, request: Request, key: str) -> bytes | None:
         """Return the value of a key."""
         query = read_query(request.uri, "consistency", "timeout_ms")
         self._access.check(auth_of(request), Action.READ, KeyRange(*range_of(key.encode())))
@@ -181,7 +187,8 @@ class KeyRequests:
         if found is None:
             raise _no_such_key(key, self._node.applied)
         value, version = found
-        return respond_bytes(request, value, self._versions(version))
+        # The body is the store's own copy of the value, so it needs no memory from the budget.
+        return await in_pieces(request, respond_bytes(request, value, self._versions(version)))
 
     async def put(self, request: Request, key: str) -> bytes:
         """Set a key to the request body."""

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, Final
 
 from txvbcast.api.http.parsing import bytes_field
 from txvbcast.kv.reader import OpResult
+from txvbcast.kv.service import KEYS_AT_ONCE
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import key_of, range_of
 from txvbcast.wire.kv_operations import PutOp, RangeOp
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
+
+#: The approximate size of a key's JSON object, without the key and the value.
+KEY_BYTES: Final = 100
 
 
 def key_json(name: str, value: StoredValue) -> dict[str, Any]:
@@ -29,6 +35,21 @@ def key_event_json(change: KeyEvent) -> dict[str, Any]:
     if change.after.count:
         return key_json(change.name, change.after)
     return {**bytes_field("key", key_of(change.name)), "version": 0, "revision": change.after.modified}
+
+
+def size_of_results(results: Iterable[OpResult]) -> int:
+    """Estimate the size in bytes of a transaction's results in JSON."""
+    return sum([KEY_BYTES + len(name) + len(value.value) for each in results for name, value in each.keys or ()])
+
+
+def results_json(results: Iterable[OpResult], seq: int) -> Steps[list[dict[str, Any]]]:
+    """Return the results of the transaction at ``seq`` as JSON objects."""
+    found = []
+    for result in results:
+        found.append(op_result_json(result, seq))
+        if len(result.keys or ()) >= KEYS_AT_ONCE:
+            yield
+    return found
 
 
 def op_result_json(result: OpResult, seq: int) -> dict[str, Any]:

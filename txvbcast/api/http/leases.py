@@ -10,6 +10,7 @@ from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import KeyRequests
+from txvbcast.api.http.large_responses import within_budget
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of, body_of, respond
@@ -24,6 +25,9 @@ from txvbcast.wire.messages import LeaseTime
 
 #: The largest generated lease ID.  Every JSON parser can represent it exactly.
 GENERATED_ID_MAX: Final = (1 << 53) - 1
+
+#: The approximate memory that one entry takes while a list of leases, or of a lease's keys, is built.
+LEASE_BYTES: Final = 300
 
 
 class GrantBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -41,14 +45,18 @@ class LeaseRequests:
         self._submitter = submitter
         self._access = access
 
-    async def list(self, request: Request) -> bytes:
+    async def list(self, request: Request) -> bytes | None:
         """List the leases that the caller may see, in order of expiry."""
         query = read_query(request.uri, "timeout_ms")
         kv = await self._keys.store_with_revisions("leases", query)
-        leases = await kv.leases(parsing.timeout_s(query))
-        visibility = Visibility(self._access, auth_of(request))
-        shown = [_lease_json(lease, time) for lease, time in leases if visibility.sees_lease(kv.lease_keys(lease))]
-        return respond(request, {"leases": shown})
+        timeout_s, visibility = parsing.timeout_s(query), Visibility(self._access, auth_of(request))
+
+        async def build() -> bytes:
+            leases = await kv.leases(timeout_s)
+            shown = [_lease_json(lease, time) for lease, time in leases if visibility.sees_lease(kv.lease_keys(lease))]
+            return respond(request, {"leases": shown})
+
+        return await within_budget(request, LEASE_BYTES * len((await kv.reader()).lease_ids()), build)
 
     async def grant(self, request: Request) -> bytes:
         """Grant a lease."""
@@ -61,17 +69,21 @@ class LeaseRequests:
         )
         return respond(request, _lease_json(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
 
-    async def look_up(self, request: Request, lease: int) -> bytes:
+    async def look_up(self, request: Request, lease: int) -> bytes | None:
         """Return a lease's remaining time and its keys."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
         kv, timeout_s = await self._keys.store_with_revisions("leases", query), parsing.timeout_s(query)
         await kv.read(timeout_s)
-        time = await kv.look_up(lease, timeout_s)
-        names = (await kv.reader()).lease_keys(lease)
-        check_lease(self._access, auth_of(request), names, Action.READ)
-        keys = [bytes_field("key", key_of(name)) for name in sorted(names)]
-        return respond(request, {**_existing(lease, time), "keys": keys})
+
+        async def build() -> bytes:
+            time = await kv.look_up(lease, timeout_s)
+            names = (await kv.reader()).lease_keys(lease)
+            check_lease(self._access, auth_of(request), names, Action.READ)
+            keys = [bytes_field("key", key_of(name)) for name in sorted(names)]
+            return respond(request, {**_existing(lease, time), "keys": keys})
+
+        return await within_budget(request, LEASE_BYTES * len(kv.lease_keys(lease)), build)
 
     async def keep(self, request: Request, lease: int) -> bytes:
         """Renew a lease for its full TTL."""

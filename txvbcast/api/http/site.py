@@ -20,6 +20,7 @@ from txvbcast.api.listeners.authentication import Authenticator, Paused
 from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter
 from txvbcast.api.listeners.http_request import BoundedRequest, other_site
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import Overloaded
 from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext, Open, Unauthenticated
 
@@ -173,6 +174,7 @@ class ApiSite(Site):
 
     :param body_bytes_max: the maximum size of a request body.
     :param requests_max: the maximum number of outstanding client requests.
+    :ivar responses: the node's memory budget for large responses.
     :ivar by_authorization: identifies a caller from the ``Authorization`` header and the client's address, or raises
         :class:`~txvbcast.security.access.Unauthenticated`.
     :ivar is_own_name: returns whether a ``Host`` header is valid for this node.
@@ -192,6 +194,7 @@ class ApiSite(Site):
         *,
         by_authorization: Authenticate | None = None,
         is_own_name: Callable[[str], bool] = lambda host: True,
+        responses: ResponseBudget | None = None,
     ) -> None:
         super().__init__(  # type: ignore[no-untyped-call]
             resource, parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
@@ -199,6 +202,7 @@ class ApiSite(Site):
         self.body_bytes_max = body_bytes_max
         self.limiter = ConnectionLimiter(requests_max)
         self.budget = ReceiveBudget(reactor)
+        self.responses = responses or ResponseBudget(reactor)
         self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_header
         self.is_own_name = is_own_name
         self.native_address: Callable[[str], str] = lambda host: ""

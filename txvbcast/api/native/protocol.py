@@ -2,7 +2,7 @@
 
 **Back-pressure.**  While a client does not read its responses, the port stops reading its requests, which limits the
 number of buffered responses.  A client is disconnected if too many bytes accumulate, or if it reads nothing for too
-long.
+long.  Unread responses are charged to the node's memory budget, for which the responses to large reads wait.
 
 The messages produced in one reactor turn are written together at the end of that turn.
 """
@@ -22,6 +22,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
+from txvbcast.api.listeners.response_budget import ResponseBudget, Share
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.errors import RemoteProtocolError
@@ -54,6 +55,10 @@ BESIDE_MAX: Final = 64
 UNREAD_BYTES_MAX: Final = 64 * 1024 * 1024
 UNREAD_S: Final = 30.0
 
+#: All clients together may leave this many times as much unread.  This limits the messages that cannot wait for memory,
+#: such as the results of transactions.
+UNREAD_TOTAL_FACTOR: Final = 2
+
 #: Approximate limit on the responses of one reactor turn that are combined into one write.
 GATHERED_BYTES_MAX: Final = 1 << 16
 
@@ -85,7 +90,8 @@ class ClientProtocol(TwistedProtocol):
         self._awaits_budget = False  # reading is paused until receive budget is available
         self._frames: list[bytes] = []
         self._frames_bytes = 0
-        self._unread_bytes = 0
+        self.unread_bytes = 0  #: written since the transport's buffer became full
+        self._share = Share(self._on_unread_stalled)  # the data in that buffer
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
         self._connection: ClientConnection
@@ -99,6 +105,7 @@ class ClientProtocol(TwistedProtocol):
         self._tcp.registerProducer(self, True)
         host, peer = str(self._tcp.getHost().host), str(self._tcp.getPeer().host)
         self._connection = self._port.connections.open(host, self._send_message, self._close_connection, peer)
+        self._connection.queries.large.budget = self._port.responses
         self._set_deadline(self._port.hello_timeout_s, self._on_hello_timeout)
         self._port.opened(self)
 
@@ -108,6 +115,7 @@ class ClientProtocol(TwistedProtocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._leave("")
+        self._port.responses.release(self._share)
         self._port.gone(self)
 
     def _closing(self) -> bool:
@@ -146,6 +154,7 @@ class ClientProtocol(TwistedProtocol):
         self._partial = False
         self._decoder = FrameDecoder(family=CLIENTS)  # free the buffered input
         self._port.budget.leave(self)
+        self._clear_unread()
         self._connection.gone()
         if reason:
             log.warn(
@@ -270,15 +279,25 @@ class ClientProtocol(TwistedProtocol):
 
     def _send_while_full(self, frame: bytes) -> None:
         self._tcp.write(frame)
-        self._unread_bytes += len(frame)
-        if self._unread_bytes > self._port.unread_bytes_max:
+        self._port.responses.hold(self._share, len(frame))
+        self.unread_bytes += len(frame)
+        self._port.unread_bytes += len(frame)
+        if self.unread_bytes > self._port.unread_bytes_max:
             self.abort(f"more than {self._port.unread_bytes_max} bytes of responses are unread")
+        self._port.limit_unread()
+
+    def _clear_unread(self) -> None:
+        self._port.unread_bytes -= self.unread_bytes
+        self.unread_bytes = 0
 
     def _flush(self) -> None:
         """Write the frames collected in this reactor turn."""
         frames, self._frames, self._frames_bytes = self._frames, [], 0
         if frames:
-            send(self._tcp, b"".join(frames))
+            data = b"".join(frames)
+            send(self._tcp, data)
+            if self._full:
+                self._port.responses.hold(self._share, len(data))
 
     def _close_connection(self) -> None:
         self.close(self._connection.refusal and f"rejected: {self._connection.refusal}")
@@ -294,11 +313,13 @@ class ClientProtocol(TwistedProtocol):
     def resumeProducing(self) -> None:
         """Resume sending responses and reading requests, because the transport's buffer has drained."""
         self._full = False
-        self._unread_bytes = 0
+        self._clear_unread()
+        drained, self._share = self._share, Share(self._on_unread_stalled)
         if self._partial:
             self._set_deadline(FRAME_S, self._on_frame_timeout)
         elif self._state is _State.OPEN:
             self._clear_deadline()
+        self._port.responses.release(drained)  # first, so that the waiting responses are sent before new ones
         self._connection.resume()
         if not self._full:
             self._read(b"")  # process input that was buffered before the pause
@@ -311,6 +332,9 @@ class ClientProtocol(TwistedProtocol):
     def _on_unread_timeout(self) -> None:
         self.abort(f"responses have been unread for {self._port.unread_s:g} s")
 
+    def _on_unread_stalled(self) -> None:
+        self.abort("its responses are unread while other clients are waiting for memory")
+
 
 class ClientPort(Factory):
     """The protocol factory of the native client port.
@@ -319,6 +343,7 @@ class ClientPort(Factory):
     :param hello_timeout_s: how long a new connection may take to send ClientHello.
     :param unread_bytes_max: how many bytes of responses a client may leave unread before it is disconnected.
     :param unread_s: how long a client may leave responses unread before it is disconnected.
+    :param responses: the node's memory budget for large responses.
     """
 
     noisy = False
@@ -331,6 +356,7 @@ class ClientPort(Factory):
         unread_bytes_max: int = UNREAD_BYTES_MAX,
         unread_s: float = UNREAD_S,
         turn: EndOfTurnQueue | None = None,
+        responses: ResponseBudget | None = None,
     ) -> None:
         self.connections = connections
         self.reactor = reactor
@@ -340,6 +366,8 @@ class ClientPort(Factory):
         self.unread_s = unread_s
         self.frame_bytes_max = min(connections.facts.payload_bytes_max + FRAME_SPARE_BYTES, FRAME_BYTES_MAX)
         self.budget = ReceiveBudget(reactor)
+        self.responses = responses or ResponseBudget(reactor)
+        self.unread_bytes = 0  #: the total of all connections
         self._open: dict[ClientProtocol, None] = {}
         self._awaiting_hello: dict[ClientProtocol, None] = {}  # waiting for ClientHello, oldest first
         self._closing: dict[ClientProtocol, None] = {}  # half-closed, oldest first
@@ -383,6 +411,13 @@ class ClientPort(Factory):
                 "and limits.clients "
                 f"allows {self.connections.facts.clients_max} clients; connect to another node, or raise the limit"
             )
+
+    def limit_unread(self) -> None:
+        """Disconnect the client with the most unread bytes, if all clients together have too many."""
+        bytes_max = UNREAD_TOTAL_FACTOR * self.unread_bytes_max
+        while self.unread_bytes > bytes_max:
+            slowest = max(self._open, key=lambda connection: connection.unread_bytes)
+            slowest.abort(f"clients have left more than {bytes_max} bytes of responses unread, and this one the most")
 
     def handshake_completed(self, connection: ClientProtocol) -> None:
         """Record that a connection has completed its handshake."""

@@ -20,6 +20,7 @@ from txvbcast import errors
 from txvbcast.api import interfaces
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
 from txvbcast.api.native.kv import KeyQueries, read_spans
+from txvbcast.api.native.large_responses import LargeResponses
 from txvbcast.api.native.permissions import check_query, held_permission
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
@@ -127,6 +128,7 @@ class QueryHandler:
     :param incarnation: identifies this node's current sequence of event IDs.
     :param get_auth: returns the authenticated caller.
     :ivar requires_quorum: whether the client wants queries to fail, instead of waiting, while there is no quorum.
+    :ivar large: the queries whose responses are waiting for memory.
     """
 
     def __init__(
@@ -140,6 +142,7 @@ class QueryHandler:
         get_auth: Callable[[], AuthContext],
     ) -> None:
         self.requires_quorum = False
+        self.large = LargeResponses(partial(self._wait, then=self._send_unless_paused), self._ready)
         self._node = node
         self._access = access
         self._get_auth = get_auth
@@ -169,7 +172,7 @@ class QueryHandler:
 
     def ask(self, query: Any) -> None:
         """Answer ``query``, now or later."""
-        if len(self._barriers) + len(self._due) >= QUERIES_MAX:
+        if len(self._barriers) + len(self._due) + len(self.large.queued) >= QUERIES_MAX:
             reason = f"too many outstanding queries on this connection; the limit is {QUERIES_MAX}"
             self._send_message(m.QueryFailed(query.query, FailureKind.OVERLOADED, reason))
         elif isinstance(query, _TIMED) and query.timeout_ms > TIMEOUT_MS_MAX:
@@ -220,6 +223,7 @@ class QueryHandler:
             self._release(query)
         self._subscribers.clear()
         self._due.clear()
+        self.large.queued.clear()
         self._keys.close()
         self._external.leave()
         for _, barrier in tuple(self._barriers.values()):
@@ -279,6 +283,9 @@ class QueryHandler:
         if self._paused:
             self._due.append(query)
             return
+        if reader is not None and self.large.is_backlogged:
+            self.large.queued.append(query)
+            return
         try:
             self._authorize(query)
             response = self._read(query, reader) if isinstance(query, _READS) else self._answers[type(query)](query)
@@ -287,7 +294,13 @@ class QueryHandler:
         except errors.SubmissionError as error:
             self._fail(query.query, error)
             return
-        if response is not None:
+        if response is not None and not self.large.take(query, response):
+            self._respond(response)
+
+    def _send_unless_paused(self, query: Any, response: ToClient) -> None:
+        if self._paused:
+            self._due.append(query)
+        else:
             self._respond(response)
 
     def _respond(self, response: Any) -> None:
@@ -346,10 +359,8 @@ class QueryHandler:
         return None
 
     def _on_spans_read(self, query: m.ReadSpans, response: ToClient) -> None:
-        if self._paused:
-            self._due.append(query)
-        else:
-            self._respond(response)
+        if self._paused or not self.large.take(query, response):
+            self._send_unless_paused(query, response)
 
     def _get_keys(self, query: m.GetKeys, reader: KvReader) -> ToClient:
         if len(query.keys) > KEYS_MAX:

@@ -1,9 +1,10 @@
 """Limit the total memory that a node spends on large responses.
 
-A gRPC message starts with its length, so a response must be encoded completely before any of it is sent. Its size is
-not known in advance, so it is charged chunk by chunk. When the budget is used up, only the oldest response continues,
-so that partial responses cannot block each other, and even that one waits while unread responses fill the budget. The
-responses therefore take at most twice the budget, plus the largest one, plus one chunk for each waiting call.
+The native, HTTP and etcd ports share one budget. A large response waits for room before it is encoded, and is charged
+until its client has read it. If its size is not known in advance, it is charged chunk by chunk. When the budget is used
+up, only the oldest response continues, so that partial responses cannot block each other, and even that one waits while
+unread responses fill the budget. The responses therefore take at most twice the budget, plus the largest one, plus one
+chunk for each waiting call.
 """
 
 from __future__ import annotations
@@ -17,8 +18,12 @@ from twisted.internet.defer import Deferred, succeed
 from txvbcast.runtime.clock import Clock, Timer
 
 BUDGET_BYTES: Final = 64 << 20
+#: A response of at most this size never waits for memory.
+SMALL_BYTES: Final = 1 << 17
 #: How long a client may leave its response unread while other responses are waiting for memory.
 STALL_S: Final = 15.0
+#: The interval between checks for stalled responses.
+CHECK_S: Final = 1.0
 
 
 @attrs.define(eq=False)
@@ -27,11 +32,13 @@ class Share:
 
     :ivar abort: ends the response, because its client does not read it.
     :ivar has_progressed: set when the client reads a part of the response, and cleared by the check for stalls.
+    :ivar progressed_s: when that check last found progress.
     """
 
     abort: Callable[[], None]
     size_bytes: int = 0
     has_progressed: bool = True
+    progressed_s: float = 0.0
 
 
 class ResponseBudget:
@@ -44,6 +51,7 @@ class ResponseBudget:
         self._waiting: dict[Share, Deferred[None]] = {}
         self._sending_bytes = 0
         self._next_check: Timer | None = None
+        self._is_waking = False
         self.used_bytes = 0
 
     def admit(self, share: Share) -> Deferred[None]:
@@ -60,21 +68,30 @@ class ResponseBudget:
         share.size_bytes += size_bytes
         self.used_bytes += size_bytes
 
-    def begin_sending(self, share: Share) -> None:
-        """Record that a response is complete, and only waits for its client."""
-        self._building.pop(share, None)
+    def hold(self, share: Share, added_bytes: int = 0) -> None:
+        """Record that a response is complete, and only waits for its client.
+
+        :param added_bytes: how much the response has grown since it was last charged.
+        """
+        self.charge(share, added_bytes)
+        if share in self._sending:
+            self._sending_bytes += added_bytes
+            return
         self._sending[share] = None
         self._sending_bytes += share.size_bytes
-        self._wake()
+        if share in self._building:
+            del self._building[share]
+            self._wake()
 
     def release(self, share: Share) -> None:
-        """Free the memory of a response that was sent or abandoned."""
+        """Free the memory of a response that was sent or abandoned. A repeated call has no effect."""
         self._building.pop(share, None)
         self._waiting.pop(share, None)
         if share in self._sending:
             del self._sending[share]
             self._sending_bytes -= share.size_bytes
         self.used_bytes -= share.size_bytes
+        share.size_bytes = 0
         self._wake()
 
     def _has_room(self, share: Share) -> bool:
@@ -82,9 +99,12 @@ class ResponseBudget:
         return (self._sending_bytes if is_oldest else self.used_bytes) < BUDGET_BYTES
 
     def _wake(self) -> None:
-        for share in tuple(self._waiting):
-            if share in self._waiting and self._has_room(share):
-                self._waiting.pop(share).callback(None)
+        if self._is_waking:  # an admitted response may end at once, and recursion would overflow the stack
+            return
+        self._is_waking = True
+        while (share := next(filter(self._has_room, self._waiting), None)) is not None:
+            self._waiting.pop(share).callback(None)
+        self._is_waking = False
         if not self._waiting and self._next_check is not None:
             self._next_check.cancel()
             self._next_check = None
@@ -92,12 +112,15 @@ class ResponseBudget:
     def _watch(self) -> None:
         if self._waiting and self._next_check is None:
             for share in self._sending:
-                share.has_progressed = False
-            self._next_check = self._clock.callLater(STALL_S, self._abort_stalled)
+                if share.has_progressed:
+                    share.has_progressed, share.progressed_s = False, self._clock.seconds()
+            self._next_check = self._clock.callLater(CHECK_S, self._abort_stalled)
 
     def _abort_stalled(self) -> None:
         self._next_check = None
-        for share in [share for share in self._sending if not share.has_progressed]:
+        since_s = self._clock.seconds() - STALL_S
+        for share in [share for share in self._sending if not share.has_progressed and share.progressed_s <= since_s]:
             if self._waiting and share in self._sending:
                 share.abort()
+                self.release(share)
         self._watch()
