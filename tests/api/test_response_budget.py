@@ -133,6 +133,7 @@ class NativeTests(SynchronousTestCase):
         self.patch(response_budget, "BUDGET_BYTES", len(LARGE))
         slow, other = self.connect(get(1, "large"), is_read=False), self.connect(get(1, "large"))
         self.assertEqual(self.received(other), [])
+        slow.is_read = True
         slow.producer.resumeProducing()
         self.assertEqual((len(self.received(other)), self.budget.used_bytes), (1, 0))
 
@@ -143,6 +144,16 @@ class NativeTests(SynchronousTestCase):
         self.assertEqual((slow.disconnected, len(self.received(other))), (True, 1))
         slow.producer.connectionLost()
         self.assertEqual(self.budget.used_bytes, 0)
+
+    def test_client_that_reads_slowly_receives_its_whole_response(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", len(LARGE))
+        slow = self.connect(m.GetKeys(1, "kv", ("large",) * 3, True, 900), is_read=False)
+        other = self.connect(get(1, "large"))
+        while not self.received(other):
+            self.clock.advance(STALL_S / 2)
+            slow.producer.resumeProducing()
+        self.assertGreater(self.clock.seconds(), 2 * STALL_S)
+        self.assertEqual([each.value for each in self.received(slow)[0].values], [LARGE] * 3)
 
     def test_closed_connection_stops_waiting(self) -> None:
         fill(self.budget)

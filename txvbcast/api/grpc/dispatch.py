@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from io import BytesIO
 from typing import Any, Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -111,23 +112,23 @@ async def _respond_in_chunks(response: ChunkedResponse, to: Responder) -> None:
         if share.size_bytes <= PIECE_BYTES:
             to.respond(chunks)
             return
-        body = to.begin(chunks)
-        chunks.clear()
-        budget.hold(share)
-        await _send(body, to, share)
+        with BytesIO(to.begin(chunks)) as body:  # closing frees it, even while a traceback refers to this frame
+            chunks.clear()
+            budget.hold(share)
+            await _send(body, to, share)
     finally:
         budget.release(share)
 
 
-async def _send(body: bytes, to: Responder, share: Share) -> None:
+async def _send(body: BytesIO, to: Responder, share: Share) -> None:
     """Write a response's body as fast as the client reads it."""
-    for begin in range(0, len(body), PIECE_BYTES):
+    while piece := body.read(PIECE_BYTES):
         if to.body.is_full:
             drained: Deferred[None] = Deferred()
             to.on_ready = partial(_fire, drained)
             await drained
         share.has_progressed = True
-        to.body.send(body[begin : begin + PIECE_BYTES])
+        to.body.send(piece)
     to.body.end()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IPullProducer
 from twisted.web.server import Request
 from zope.interface import implementer
@@ -31,28 +31,29 @@ async def within_budget(request: Any, size_bytes: int, build: Callable[[], Await
         budget.charge(share, size_bytes)
         body = await build()
         budget.hold(share, len(body) - size_bytes)
-        return await in_pieces(request, body, share)
+        written = in_pieces(request, body, share)
+        del body  # after a disconnect, a traceback keeps this frame until the next garbage collection
+        return await written
     finally:
         budget.release(share)
 
 
-async def in_pieces(request: Request, body: bytes, share: Share | None = None) -> bytes | None:
+def in_pieces(request: Request, body: bytes, share: Share | None = None) -> Deferred[bytes | None]:
     """Write a large body piece by piece, so that the transport does not buffer a copy of it.
 
     :param share: where to record the client's progress.
-    :returns: the body if it is small, and so has not been written, for the route to return.
+    :returns: a Deferred that fires with the result for the route: the body if it is small, or None once it is written.
     """
-
-    def pieces() -> Iterator[bytes]:
-        for begin in range(0, len(body), SMALL_BYTES):
-            if share is not None:
-                share.has_progressed = True
-            yield body[begin : begin + SMALL_BYTES]
-
     if len(body) <= SMALL_BYTES:
-        return body
-    await ChunkProducer(request, pieces()).done
-    return None
+        return succeed(body)
+    return ChunkProducer(request, _pieces(body, share)).done.addCallback(lambda _: None)
+
+
+def _pieces(body: bytes, share: Share | None) -> Iterator[bytes]:
+    for begin in range(0, len(body), SMALL_BYTES):
+        if share is not None:
+            share.has_progressed = True
+        yield body[begin : begin + SMALL_BYTES]
 
 
 @implementer(IPullProducer)

@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
-from txvbcast.api.listeners.response_budget import ResponseBudget, Share
+from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.errors import RemoteProtocolError
@@ -90,8 +90,9 @@ class ClientProtocol(TwistedProtocol):
         self._awaits_budget = False  # reading is paused until receive budget is available
         self._frames: list[bytes] = []
         self._frames_bytes = 0
-        self.unread_bytes = 0  #: written since the transport's buffer became full
-        self._share = Share(self._on_unread_stalled)  # the data in that buffer
+        self._unsent = bytearray()  # waits for room in the transport's buffer
+        self.unread_bytes = 0  #: added since that buffer became full
+        self._share = Share(self._on_unread_stalled)  # the memory of both buffers
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
         self._connection: ClientConnection
@@ -129,6 +130,7 @@ class ClientProtocol(TwistedProtocol):
         if self._closing():
             return
         self._flush()
+        self._tcp.write(bytes(self._unsent))
         self._leave(reason)
         self._port.closing(self)
         self._tcp.unregisterProducer()
@@ -154,6 +156,7 @@ class ClientProtocol(TwistedProtocol):
         self._partial = False
         self._decoder = FrameDecoder(family=CLIENTS)  # free the buffered input
         self._port.budget.leave(self)
+        self._unsent.clear()
         self._clear_unread()
         self._connection.gone()
         if reason:
@@ -278,7 +281,7 @@ class ClientProtocol(TwistedProtocol):
             self._flush()  # only a write reveals whether the client is reading
 
     def _send_while_full(self, frame: bytes) -> None:
-        self._tcp.write(frame)
+        self._unsent += frame
         self._port.responses.hold(self._share, len(frame))
         self.unread_bytes += len(frame)
         self._port.unread_bytes += len(frame)
@@ -293,11 +296,26 @@ class ClientProtocol(TwistedProtocol):
     def _flush(self) -> None:
         """Write the frames collected in this reactor turn."""
         frames, self._frames, self._frames_bytes = self._frames, [], 0
-        if frames:
-            data = b"".join(frames)
+        if not frames:
+            return
+        data = b"".join(frames)
+        if len(data) <= SMALL_BYTES:
             send(self._tcp, data)
-            if self._full:
-                self._port.responses.hold(self._share, len(data))
+        else:
+            self._unsent += data
+            self._write_unsent()
+        if self._full:
+            self._port.responses.hold(self._share, len(data))
+
+    def _write_unsent(self) -> None:
+        """Write in pieces until the transport is full.
+
+        Data that stays here shows whether a slow client makes progress, and is freed as soon as the client is gone.
+        """
+        while self._unsent and not self._full:
+            piece = bytes(self._unsent[:SMALL_BYTES])
+            del self._unsent[:SMALL_BYTES]
+            send(self._tcp, piece)
 
     def _close_connection(self) -> None:
         self.close(self._connection.refusal and f"rejected: {self._connection.refusal}")
@@ -313,6 +331,10 @@ class ClientProtocol(TwistedProtocol):
     def resumeProducing(self) -> None:
         """Resume sending responses and reading requests, because the transport's buffer has drained."""
         self._full = False
+        self._share.has_progressed = True
+        self._write_unsent()
+        if self._full:
+            return
         self._clear_unread()
         drained, self._share = self._share, Share(self._on_unread_stalled)
         if self._partial:
