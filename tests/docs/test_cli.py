@@ -19,7 +19,7 @@ HELP_COLUMNS = 100
 
 def commands(page: str) -> Iterator[list[str]]:
     """Yield the arguments of each ``vbcast`` command line on a page, omitting anything after ``--``."""
-    lines = [line for block in blocks(page) for line in block.splitlines()]
+    lines = [line for block in blocks(page) for line in block.replace("\\\n", "").splitlines()]
     for line in [*code(page), *lines]:
         if re.match(r"vbcast( |$)", line):
             words = shlex.split(line.replace(" …", ""))
