@@ -29,7 +29,6 @@ from tests.tools import path_with, tool
 from txvbcast.api.etcd.proto.messages import WatchRequest, WatchResponse
 from txvbcast.bench.apiserver import NAMESPACE, ApiServer
 from txvbcast.bench.grpc_load import GrpcLoad, open_channel
-from txvbcast.cli.exit_codes import CommandError
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 
 #: The announced duration of every absence, and the deadline of calls. Neither is reached in a test that passes.
@@ -75,8 +74,7 @@ class StockClientCase(ClusterCase):
         response = api.send("POST", "/v1/inactive", body=body, wait_s=60)
         self.assertTrue(response.field("confirmed", bool))
         yield
-        with contextlib.suppress(CommandError):  # a proxy's announcement ends when the member returns
-            api.send("DELETE", f"/v1/inactive/{response.field('change_id', int)}", {"outcome": "done"})
+        api.send("DELETE", f"/v1/inactive/{response.field('change_id', int)}", {"outcome": "done"})
         self.wait_home()
 
     @contextlib.contextmanager
