@@ -9,6 +9,7 @@ from twisted.trial import unittest
 from tests.cli.test_commands import CliCase
 from tests.tiers import exclusive, extended
 from tests.tools import tool
+from txvbcast.bench import tools
 from txvbcast.bench.kubernetes import ETCD, Round, targets_of
 from txvbcast.bench.runner import OURS
 from txvbcast.cli.exit_codes import ExitCode
@@ -28,7 +29,7 @@ class CommandTests(CliCase):
     timeout = 300
 
     async def report(self, *words: str) -> dict[str, list[dict[str, object]]]:
-        child = self.start("bench", *words, "--json")
+        child = self.start("bench", *words, "--json", **{tools.TOOLS_VARIABLE: str(tools.directory().parent)})
         self.assertIn(await child.done, (ExitCode.DONE, ExitCode.REFUSED), child.err)
         return json.loads(child.out)
 
