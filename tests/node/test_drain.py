@@ -115,6 +115,13 @@ class DrainTests(SynchronousTestCase):
         self.enter("normal")
         self.assertFalse(self.port.must_leave(MOBILE))
 
+    def test_client_is_still_held_off_after_a_long_backoff_between_its_attempts(self) -> None:
+        self.port.served.discard(FIXED)
+        self.announce()
+        self.port.close()
+        self.clock.pump([POLL_INTERVAL_S] * (MISSED_POLLS_MAX + 2))
+        self.assertTrue(self.port.must_leave(MOBILE))
+
     def test_members_that_cannot_serve_do_not_count(self) -> None:
         self.enter("catching_up", 2)
         self.replicas[3].submissions.refusing = "no quorum"

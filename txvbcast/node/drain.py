@@ -170,7 +170,7 @@ class Drain:
                 del self._reports[peer]
         self._schedule_poll(POLL_INTERVAL_S)
         self._drain()
-        if self._port.clients():
+        if self._port.clients() or self._reports:  # a drained client may come back at any time
             self._send_all()
 
     def _resume(self) -> None:
