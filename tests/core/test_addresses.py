@@ -133,6 +133,14 @@ class LagTests(AddressesCase):
         self.patch(heartbeats, "LAGS_MAX", 1)
         self.assertEqual(self.listed(world, 2, "lag"), [None, None, missed])
 
+    def test_lag_of_an_added_member_is_unknown_before_the_next_heartbeat_too(self) -> None:
+        world = self.world()
+        world.run(0.5)
+        replica = world.nodes[2].driver.replica
+        world.nodes[2].driver.change_member(addition(4))
+        world.run_until(lambda: replica.context.is_member(4), 10, "node 2 knows the new member")
+        self.assertIsNone(self.listed(world, 2, "lag")[3])
+
     def test_lag_is_unknown_without_a_master(self) -> None:
         world, _ = self.lagging()
         world.crash(1)

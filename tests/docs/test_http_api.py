@@ -50,11 +50,14 @@ def examples(page: str) -> list[Example]:
 
 
 def normalized(text: str) -> str:
-    """Return JSON text with the values that vary between runs blanked: numbers, results, and disk and cluster IDs."""
+    """Return JSON text with the values that vary between runs blanked: numbers, lags, results and IDs."""
     document = json.loads(text)
     for name in ("result_b64", "disk_id", "cluster_id"):
         if name in document:
             document[name] = ""
+    for member in document.get("members", ()) if isinstance(document, dict) else ():
+        if member.get("has_joined"):  # its lag is null until it has reported to a new master
+            member["lag"] = member["lag"] or 0
     return re.sub(r"[0-9]+(\.[0-9]+)?", "0", json.dumps(document, sort_keys=True))
 
 

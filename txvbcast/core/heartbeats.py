@@ -99,7 +99,7 @@ class Heartbeats:
         term = self.mastership.core.term
         if term is not None:
             return max(0, self.journal.committed - term.stored[node_id]) if node_id in term.stored else None
-        if self.lags is None or not self.watch.master:
+        if self.lags is None or not self.watch.master or not self.journal.table[node_id].has_joined:
             return None
         unlisted = 0 if len(self.lags) < LAGS_MAX else None
         return next((lag.entries for lag in self.lags if lag.node_id == node_id), unlisted)
