@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import attrs
 from msgspec.structs import replace
 from twisted.trial import unittest
@@ -111,6 +113,15 @@ class MovedClusterTests(LoggedMembersCase):
         self.assertIsNone(network.difference)
         network.know((MemberLine(1, "n1", "moved:1"), *network.members))
         self.assertIn("member 1 has the peer address", network.difference or "")
+
+    def test_node_that_could_bootstrap_alone_after_losing_its_disk_reports_the_other_members(self) -> None:
+        listed = members(2)
+        alone, notes = config(1, listed[:1]), RecordingReceiver(self.changed, identity_of(hello(1, listed)))
+        for permit, is_reported in ((None, True), (Path("permit"), False)):
+            network = Network(attrs.evolve(alone, bootstrap_permit=permit), reactor, notes)
+            self.assertIsNone(network.difference)
+            network.know(configured(config(1, listed)))
+            self.assertEqual("set cluster.bootstrap_permit" in (network.difference or ""), is_reported)
 
 
 class RemovalCheckTests(LoggedMembersCase):

@@ -68,6 +68,7 @@ class Network:
         self._links.page_key = page_key
         self.on_members_changed = on_members_changed
         self._configured = self.members = configured(config)
+        self._may_bootstrap_alone = len(config.members) == 1 and config.bootstrap_permit is None
         self._self_probe = SelfProbe(config, reactor, self._links)
 
     # --- lifecycle ---------------------------------------------------------------------
@@ -141,8 +142,14 @@ class Network:
     def difference(self) -> str | None:
         """The first member whose configured name or address is outdated, described for an operator; otherwise None.
 
-        Members that have joined or left since the configuration was written do not count.
+        Members that have joined or left since the configuration was written do not count, unless this node would
+        start a second cluster after losing its disk.
         """
+        if self._may_bootstrap_alone and len(self.members) > 1:
+            return (
+                "this node's configuration lists no other member, so the node would start a second cluster after "
+                "losing its disk: set cluster.bootstrap_permit, or list the other members"
+            )
         both = {member.id for member in self._configured} & {member.id for member in self.members}
         ours, current = (tuple(each for each in lines if each.id in both) for lines in (self._configured, self.members))
         return difference(ours, current, "in this node's configuration", "in the cluster")
