@@ -116,7 +116,7 @@ class NativeTests(VisibilityCase):
         """Send messages on a new connection of eve's, emit an event, and return the responses."""
         received: list[Any] = []
         connections = ClientConnections(self.node, [self.node.service(Clock())], FACTS, access=self.node.users)
-        connection = connections.open("", received.append, lambda: None)
+        connection = connections.open(received.append, lambda: None)
         connection.received(HELLO)
         connection.auth = EVE
         for message in messages:

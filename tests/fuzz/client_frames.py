@@ -52,7 +52,7 @@ PORT_INFO: Final = PortInfo(
     payload_bytes_max=1 << 20,
     outstanding_max=100,
     clients_max=1,
-    nodes=lambda host: (),
+    nodes=lambda: (),
     heartbeat_timeout_ms=400,
 )
 _HELLO: Final = CLIENT_TYPICAL["ClientHello"]

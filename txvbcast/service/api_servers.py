@@ -200,7 +200,7 @@ def _native_connections(context: ApiContext, clients_max: int) -> ClientConnecti
     components, replica = context.components, context.node.driver.replica
     config, limits = components.config, components.config.protocol.limits
 
-    def nodes(host: str) -> tuple[NodeLine, ...]:
+    def nodes() -> tuple[NodeLine, ...]:
         addresses = replica.disks.addresses()
         return tuple(
             NodeLine(member.id, member.name, addresses[member.id].client) for member in replica.context.members

@@ -98,7 +98,7 @@ class ClientLinks(Watcher):
         config = node.driver.config
         context = node.driver.replica.context
 
-        def nodes(host: str) -> tuple[NodeLine, ...]:
+        def nodes() -> tuple[NodeLine, ...]:
             known = {member.id: member.name for member in context.members}
             return tuple(
                 NodeLine(node_id, name, ADDRESS.format(node_id) if node_id in self.world.nodes else "")
@@ -165,9 +165,7 @@ class ClientLinks(Watcher):
             self._send_to_client(connection, message)
 
         connections = self.connections[connection.node.node_id]
-        connection.at_node = connections.open(
-            "192.0.2.1", send_to_client, lambda: self._end(connection, "the node hung up")
-        )
+        connection.at_node = connections.open(send_to_client, lambda: self._end(connection, "the node hung up"))
 
     def _opened(self, connection: SimConnection) -> None:
         if connection.client_open:

@@ -331,7 +331,7 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
     def connect(self) -> None:
         self.description: list[Any] = []
         connections = ClientConnections(self.node, [self.node.service(Clock())], FACTS, access=self.node.users)
-        self.connection = connections.open("", self.description.append, lambda: None)
+        self.connection = connections.open(self.description.append, lambda: None)
         self.connection.received(HELLO)
         self.connection.auth = EVE
         self.description.clear()

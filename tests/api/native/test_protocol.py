@@ -51,7 +51,7 @@ SETTLED_TURNS = 200
 T = TypeVar("T")
 
 HELLO = m.ClientHello(version_min=1, version_max=1, session="s", program="test")
-NODES = (m.NodeLine(1, "one", ""), m.NodeLine(2, "two", "10.0.0.2:8421"))
+NODES = (m.NodeLine(1, "one", "127.0.0.1:8411"), m.NodeLine(2, "two", "10.0.0.2:8421"))
 FACTS = PortInfo(
     cluster_id="c0ffee",
     cluster_name="test",
@@ -59,7 +59,7 @@ FACTS = PortInfo(
     payload_bytes_max=1 << 20,
     outstanding_max=100,
     clients_max=3,
-    nodes=lambda host: (msgspec.structs.replace(NODES[0], client=f"{host}:8411"), NODES[1]),
+    nodes=lambda: NODES,
     heartbeat_timeout_ms=400,
 )
 
@@ -182,8 +182,7 @@ class HandshakeTests(ClientCase):
     async def test_welcome_has_the_identity_limits_and_node_addresses(self) -> None:
         client = await self.dial()
         answer = await self.ask(client, HELLO)
-        nodes = (m.NodeLine(1, "one", "127.0.0.1:8411"), NODES[1])
-        self.assertEqual(answer, m.Welcome(1, "c0ffee", "test", 1, True, 1 << 20, 100, nodes, False, 400, 172))
+        self.assertEqual(answer, m.Welcome(1, "c0ffee", "test", 1, True, 1 << 20, 100, NODES, False, 400, 172))
         (connection,) = self.port._open
         self.assertTrue(connection.transport.getTcpNoDelay() and connection.transport.getTcpKeepAlive())
 
@@ -191,7 +190,7 @@ class HandshakeTests(ClientCase):
         client = await self.welcomed()
         self.connections.send_node_list()
         nodes = (m.NodeLine(8, "eight", "192.0.2.8:8411"),)
-        self.connections.facts = attrs.evolve(FACTS, nodes=lambda host: nodes)
+        self.connections.facts = attrs.evolve(FACTS, nodes=lambda: nodes)
         self.connections.send_node_list()
         self.assertEqual(await self.ask(client, m.Ping(7)), m.Pong(0, nodes))
         self.assertEqual(await self.answers(client), [m.Pong(7)])

@@ -75,7 +75,7 @@ class Ports(Watcher):
             payload_bytes_max=1 << 20,
             outstanding_max=1000,
             clients_max=100,
-            nodes=lambda host: (),
+            nodes=lambda: (),
             heartbeat_timeout_ms=400,
         )
         self.factories[node_id] = {

@@ -162,7 +162,7 @@ class _Channel(ApiChannel):
     def lineReceived(self, line: bytes) -> None:
         is_native = self._is_first_line and line.startswith(b"\0\0")  # the length of a ClientHello frame
         self._is_first_line = False
-        if is_native and (address := self.site.native_address(getattr(self.transport.getHost(), "host", ""))):
+        if is_native and (address := self.site.native_address()):
             self.transport.write(b"HTTP/1.1 400 Bad Request\r\nVbcast-Client-Address: %b\r\n\r\n" % address.encode())
             self.loseConnection()  # type: ignore[no-untyped-call]
         else:
@@ -178,7 +178,7 @@ class ApiSite(Site):
     :ivar by_authorization: identifies a caller from the ``Authorization`` header and the client's address, or raises
         :class:`~txvbcast.security.access.Unauthenticated`.
     :ivar is_own_name: returns whether a ``Host`` header is valid for this node.
-    :ivar native_address: returns the ``HOST:PORT`` of the native port, given the host that a client connected to.
+    :ivar native_address: returns the ``HOST:PORT`` of the native port.
     """
 
     protocol = _Channel  # type: ignore[assignment]  # Twisted's default would also negotiate HTTP/2
@@ -205,7 +205,7 @@ class ApiSite(Site):
         self.responses = responses or ResponseBudget(reactor)
         self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_header
         self.is_own_name = is_own_name
-        self.native_address: Callable[[str], str] = lambda host: ""
+        self.native_address: Callable[[], str] = lambda: ""
 
     def stopFactory(self) -> None:
         """Close all connections, so that clients cannot reach the stopped node even if the process keeps running."""

@@ -104,8 +104,8 @@ class ClientProtocol(TwistedProtocol):
         self._tcp = self.transport
         prepare(self._tcp)
         self._tcp.registerProducer(self, True)
-        host, peer = str(self._tcp.getHost().host), str(self._tcp.getPeer().host)
-        self._connection = self._port.connections.open(host, self._send_message, self._close_connection, peer)
+        peer = str(self._tcp.getPeer().host)
+        self._connection = self._port.connections.open(self._send_message, self._close_connection, peer)
         self._connection.queries.large.budget = self._port.responses
         self._set_deadline(self._port.hello_timeout_s, self._on_hello_timeout)
         self._port.opened(self)

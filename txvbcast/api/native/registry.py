@@ -48,17 +48,14 @@ class ClientConnections:
         self._standbys: dict[ClientConnection, None] = {}  # oldest first
         self._unsubscribe = node.events.subscribe(self._on_event)
 
-    def open(
-        self, host: str, send: Callable[[ToClient], None], close: Callable[[], None], peer: str = ""
-    ) -> ClientConnection:
+    def open(self, send: Callable[[ToClient], None], close: Callable[[], None], peer: str = "") -> ClientConnection:
         """Create the session for a new connection.
 
-        :param host: the local address that the client connected to.
         :param send: sends a message to the client. It may be called from inside any method of the session.
         :param close: closes the connection after the last message has been sent.
         :param peer: the client's address.
         """
-        return ClientConnection(self, host, send, close, peer)
+        return ClientConnection(self, send, close, peer)
 
     def leave(self, reason: str) -> None:
         """Notify all clients that the node is shutting down, and reject new ones."""

@@ -89,7 +89,7 @@ class PortInfo:
 
     :ivar outstanding_max: the maximum number of outstanding transactions per connection.
     :ivar clients_max: the maximum number of connections.
-    :ivar nodes: returns all nodes of the cluster, given the host that the client connected to.
+    :ivar nodes: returns all nodes of the cluster.
     :ivar heartbeat_timeout_ms: this node's heartbeat timeout.
     """
 
@@ -99,12 +99,12 @@ class PortInfo:
     payload_bytes_max: int
     outstanding_max: int
     clients_max: int
-    nodes: Callable[[str], tuple[NodeLine, ...]]
+    nodes: Callable[[], tuple[NodeLine, ...]]
     heartbeat_timeout_ms: int
 
-    def own_address(self, host: str) -> str:
-        """Return the ``HOST:PORT`` of this port, given the host that the client connected to."""
-        return next((line.client for line in self.nodes(host) if line.node_id == self.node_id), "")
+    def own_address(self) -> str:
+        """Return the advertised ``HOST:PORT`` of this port."""
+        return next((line.client for line in self.nodes() if line.node_id == self.node_id), "")
 
 
 class ConnectionRegistry(Protocol):
@@ -206,7 +206,6 @@ class ClientConnection:
     def __init__(
         self,
         connections: ConnectionRegistry,
-        host: str,
         send: Callable[[ToClient], None],
         close: Callable[[], None],
         peer: str,
@@ -226,7 +225,6 @@ class ClientConnection:
             lambda: self.auth,
         )
         self._connections = connections
-        self._host = host
         self._peer = peer
         self._send_message = send
         self._close_connection = close
@@ -267,7 +265,7 @@ class ClientConnection:
 
         :param should_log: whether to log the rejection.
         """
-        self._end(Refused(reason, self._connections.facts.nodes(self._host)), reason if should_log else "")
+        self._end(Refused(reason, self._connections.facts.nodes()), reason if should_log else "")
 
     def leave(self, reason: str) -> None:
         """Send a Leaving message on a standby connection, and close the connection."""
@@ -275,7 +273,7 @@ class ClientConnection:
 
     def send_node_list(self) -> None:
         """Send the list of nodes if it has changed since it was last sent."""
-        nodes = self._connections.facts.nodes(self._host)
+        nodes = self._connections.facts.nodes()
         if nodes != self._nodes:
             self._nodes = nodes
             self.send(Pong(0, nodes))
@@ -327,7 +325,7 @@ class ClientConnection:
         self.session, self.program = hello.session, hello.program[:_QUOTED_CHARS_MAX]
         facts = self._connections.facts
         serving, passes_on = self._connections.usable()
-        self._nodes = facts.nodes(self._host)
+        self._nodes = facts.nodes()
         self.send(
             Welcome(
                 version=VERSION,
