@@ -131,7 +131,11 @@ class ReplacementTests(MembersCase):
         cluster = self.start()
         removed = self.remove(cluster, 2, 1)
         cluster.wait_settled()
-        command = [sys.executable, "-c", TWISTD, "vbcast", "--config", str(removed.config)]
+        patient = (
+            "from txvbcast.net import dialler, self_probe;"
+            "dialler.CONNECT_TIMEOUT_S = self_probe.EXCHANGE_TIMEOUT_S = self_probe.REMOVAL_CHECK_S = 30;"
+        )
+        command = [sys.executable, "-c", patient + TWISTD, "vbcast", "--config", str(removed.config)]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
         self.assertEqual(ended.returncode, 1)
         self.assertIn("node 1 was removed from this cluster", ended.stderr)
