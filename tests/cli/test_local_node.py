@@ -6,6 +6,7 @@ import os
 import pwd
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 from twisted.trial import unittest
@@ -16,12 +17,21 @@ from tests.tiers import extended
 from txvbcast.cli import local_trust
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_trust import is_trusted, is_trusted_or_system
+from txvbcast.cli.unit import package_unit, unit
 
 ISOLATED = "TXVBCAST_OWN_NETWORK"
 
 
 class TrustTests(unittest.SynchronousTestCase):
     """The machine has the account ``txvbcast`` (105), and user 840 owns ``/var/lib/vbcast``."""
+
+    def setUp(self) -> None:
+        self.local_units, self.packaged_units = Path(self.mktemp()), Path(self.mktemp())
+        self.patch(local_trust, "_UNIT_DIRECTORIES", (self.local_units, self.packaged_units))
+
+    def write(self, path: Path, text: str) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
 
     def trusted(self, caller: int, check: object = is_trusted, **environment: str) -> list[int]:
         def owner(path: str) -> SimpleNamespace:
@@ -47,6 +57,23 @@ class TrustTests(unittest.SynchronousTestCase):
             self.assertEqual(self.trusted(0, VBCAST_NODE_USER=name), [0, 33, 105, 840])
         error = self.assertRaises(CommandError, self.trusted, 0, VBCAST_NODE_USER="wwww")
         self.assertEqual(error.message, "$VBCAST_NODE_USER: there is no user 'wwww'")
+
+    def test_account_of_a_systemd_unit_that_runs_a_node_is_trusted(self) -> None:
+        text = unit(Path("/srv/a b/node1.yaml"), Path("/srv/node1"), [], "node1")
+        self.write(self.local_units / "any.service", text.replace("User=vbcast", "User=www-data"))
+        self.assertEqual(self.trusted(0), [0, 33, 105, 840])
+
+    def test_drop_in_can_name_the_account(self) -> None:
+        self.write(self.packaged_units / "txvbcast@.service", package_unit(Path("/bin/twistd"), Path("/etc"), "gone"))
+        self.write(self.local_units / "txvbcast@node1.service.d/override.conf", "[Service]\nUser = 1001\n")
+        self.assertEqual(self.trusted(0), [0, 105, 840, 1001])
+
+    def test_accounts_of_other_units_are_not_trusted(self) -> None:
+        others = "/bin/twistd -n web", "/bin/vbcast kv watch", "/bin/true\n#ExecStart=/bin/twistd vbcast"
+        for number, command in enumerate(others):
+            self.write(self.local_units / f"vbcast-{number}.service", f"User=www-data\nExecStart={command}\n")
+        (self.local_units / "dangling.service").symlink_to("missing")
+        self.assertEqual(self.trusted(0), [0, 105, 840])
 
     def test_with_a_typed_scheme_root_also_trusts_system_accounts(self) -> None:
         self.assertEqual(self.trusted(0, is_trusted_or_system), [0, 1, 33, 105, 840, 62000])

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from txvbcast.api.listeners.local_socket import UNKNOWN_UID
@@ -18,6 +20,11 @@ ACCOUNT_VARIABLE: Final = "VBCAST_NODE_USER"
 
 #: The accounts of the Debian package and of ``vbcast init --systemd``. Each name is also a directory in ``/var/lib``.
 _NODE_ACCOUNTS: Final = ("txvbcast", "vbcast")
+
+#: The directories of systemd's system units, which only root can change.
+_UNIT_DIRECTORIES: Final = tuple(Path(each, "systemd/system") for each in ("/etc", "/run", "/usr/local/lib", "/lib"))
+_RUNS_NODE: Final = r"(?m)^\s*ExecStart\s*=.*\btwistd\b.* vbcast(?!\S)"
+_UNIT_USER: Final = r"(?m)^\s*User\s*=[ \t]*(\S+)"
 
 #: The UID ranges of system accounts: the static ones, and systemd's dynamic users.
 _SYSTEM_UIDS: Final = (range(1, 1000), range(61184, 65520))
@@ -62,7 +69,7 @@ def _trusted_uids() -> Iterator[int]:
         yield int(os.environ["SUDO_UID"])
     if named := os.environ.get(ACCOUNT_VARIABLE):
         try:
-            yield int(named) if named.isdecimal() else pwd.getpwnam(named).pw_uid
+            yield _uid_of(named)
         except KeyError:
             raise CommandError("bad-request", f"${ACCOUNT_VARIABLE}: there is no user {named!r}") from None
     for account in _NODE_ACCOUNTS:
@@ -70,6 +77,29 @@ def _trusted_uids() -> Iterator[int]:
             yield pwd.getpwnam(account).pw_uid
         with suppress(OSError):
             yield os.stat(f"/var/lib/{account}").st_uid  # only root can give that directory to a user
+    for account in _unit_accounts():
+        with suppress(KeyError):
+            yield _uid_of(account)
+
+
+def _uid_of(account: str) -> int:
+    return int(account) if account.isdecimal() else pwd.getpwnam(account).pw_uid
+
+
+def _unit_accounts() -> Iterator[str]:
+    """Yield the users that are named by the system units that run a node, or by their drop-in files."""
+    for path, text in _unit_files("*.service"):
+        if re.search(_RUNS_NODE, text):
+            drop_ins = _unit_files(f"{path.name.replace('@.', '@*.')}.d/*.conf")
+            yield from re.findall(_UNIT_USER, "\n".join([text, *(each for _, each in drop_ins)]))
+
+
+def _unit_files(pattern: str) -> Iterator[tuple[Path, str]]:
+    """Yield the path and the text of each readable file that matches ``pattern``, with continued lines joined."""
+    for directory in _UNIT_DIRECTORIES:
+        for path in directory.glob(pattern):
+            with suppress(OSError):
+                yield path, path.read_text(errors="replace").replace("\\\n", " ")
 
 
 def _are_all_users_mapped() -> bool:
