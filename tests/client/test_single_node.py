@@ -10,8 +10,9 @@ from typing import Any
 from unittest import mock
 
 import treq
+from twisted.internet import reactor
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, gatherResults, inlineCallbacks, succeed
-from twisted.internet.threads import deferToThread
+from twisted.internet.threads import blockingCallFromThread, deferToThread
 from twisted.trial import unittest
 
 from tests.client.test_client import ClientCase
@@ -135,6 +136,11 @@ class DeferredTests(SingleNodeCase):
             cancelled.cancel()
             self.failureResultOf(cancelled, CancelledError)
         client.get("k").close()
+
+        def hand_to_reactor() -> Any:
+            return blockingCallFromThread(reactor, ensureDeferred, client.get("k"))
+
+        self.assertEqual((await deferToThread(hand_to_reactor)).value, b"v")
 
 
 class AddressTests(unittest.TestCase):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
 from functools import cached_property, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, cast
 
 from twisted.internet.defer import CancelledError, Deferred
+
+from txvbcast.runtime.clock import is_reactor_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,10 +45,14 @@ class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
 
 
 def deferred_call(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, DeferredCall[T]]:
-    """Wrap a coroutine function so that it returns a :class:`DeferredCall`."""
+    """Wrap a coroutine function so that it returns a :class:`DeferredCall`.
+
+    Another thread than the reactor's cannot start the coroutine. It gets the coroutine itself, to pass to the reactor.
+    """
 
     @wraps(method)
     def start(*args: P.args, **kwargs: P.kwargs) -> DeferredCall[T]:
-        return DeferredCall(method(*args, **kwargs))
+        coroutine = method(*args, **kwargs)
+        return DeferredCall(coroutine) if is_reactor_thread() else cast("DeferredCall[T]", coroutine)
 
     return start

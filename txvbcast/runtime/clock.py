@@ -89,14 +89,19 @@ class EndOfTurnQueue:
                 self._arm()
 
 
+def is_reactor_thread() -> bool:
+    """Return whether the caller is running in the reactor thread, or there is no such thread yet."""
+    reactor_thread: int | None = threadable.ioThread
+    return reactor_thread in (None, get_ident())
+
+
 def check_thread(what: str) -> None:
     """Check that the caller is running in the reactor thread.
 
     :param what: the name of the object or method being called, for the error message.
     :raises RuntimeError: the reactor is running in another thread.
     """
-    reactor_thread: int | None = threadable.ioThread
-    if reactor_thread not in (None, get_ident()):
+    if not is_reactor_thread():
         raise RuntimeError(
             f"{what} must be used in the reactor thread; from another thread, call it with "
             "twisted.internet.threads.blockingCallFromThread"
