@@ -168,7 +168,7 @@ class WriteTests(unittest.TestCase):
         self.refused("the host 'a:1' cannot be used: 'a:1' is not a valid IP address", hosts=("a:1",))
         self.refused("the host '' cannot be used: the host is missing", hosts=("",))
         self.refused("the host '*' cannot be used: peers cannot connect to it", hosts=("*",))
-        self.refused("specify a single name or address, and repeat --host for each node", hosts=("a,b,c",))
+        self.refused("give each --host a single name or address, without a port", hosts=("a,b,c",))
 
     def test_unexpanded_tilde_is_rejected(self) -> None:
         """A tilde reaches the command if it is quoted, or if no shell is involved."""

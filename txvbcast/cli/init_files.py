@@ -280,7 +280,7 @@ def bare(host: str) -> str:
     try:
         check_host(bare)
     except ValueError as error:
-        advice = "specify a single name or address, and repeat --host for each node"
+        advice = "give each --host a single name or address, without a port"
         raise ConfigError(f"the host {host!r} cannot be used: {error}; {advice}") from error
     return bare
 
