@@ -26,6 +26,7 @@ actions:
     apply: [sh, script, apply]
     abort: [sh, script, abort]
     args: {version: '[0-9.]*'}
+    timeout: 10m
 """
 #: Shell code that blocks until the test creates the file ``go``.
 BLOCK = "until [ -e go ]; do sleep 0.05; done"

@@ -130,7 +130,8 @@ class ApplyTests(ServingCase):
                 if round == 1:
                     self.cluster[3].kill()
                     self.restart(3)
-            self.wait_home()
+        # The load opens a TLS connection for each waiting request, which can keep a slow node from recovering.
+        self.wait_home()
         self.assertTrue(load.committed())
         self.wait_for_all(*managers)
 
