@@ -10,7 +10,7 @@ from typing import Any
 
 from twisted.trial import unittest
 
-from tests.actions.real_nodes import BLOCK, RealActionCase
+from tests.actions.real_nodes import ACTIONS, BLOCK, RealActionCase
 from tests.cluster.running import endpoint, environment_of_clients
 from tests.docs.test_configuration import LEAST
 from tests.tiers import extended
@@ -84,8 +84,8 @@ class LifeCycleTests(OneNodeCase):
 
 @extended
 class InterfaceTests(OneNodeCase):
-    def test_invalid_requests_are_rejected_without_a_log_entry(self) -> None:
-        committed = self.api.get("/v1/status").field("committed", int)
+    def test_invalid_requests_are_rejected_without_a_transaction(self) -> None:
+        performed = self.api.get("/v1/status").field("performed", int)
         for words, code, text in (
             (("run", "deplyo"), 1, "this node has no action deplyo (it has: deploy)"),
             (("run", "deploy", "--arg", "version=$(id)"), 2, "argument version must match"),
@@ -108,7 +108,7 @@ class InterfaceTests(OneNodeCase):
             for name in (ACTIONS_MANAGER, INTERNAL_PREFIX + ACTIONS_MANAGER):
                 self.assertEqual(self.problem(self.api, "POST", "/v1/tx", {"rm": name, "payload": ""}), "bad-request")
                 self.assertRaisesRegex(ValueError, "vbcast action run|reserved", client.submit, name, b"")
-        self.assertEqual(self.api.get("/v1/status").field("committed", int), committed)
+        self.assertEqual(self.api.get("/v1/status").field("performed", int), performed)
 
     def test_largest_input_reaches_the_commands(self) -> None:
         ran = self.vbcast("action", "run", "deploy", "--input", "-", stdin="\x01" * INPUT_BYTES_MAX)
@@ -150,11 +150,24 @@ class InterfaceTests(OneNodeCase):
             ran = self.vbcast("action", "run", name)
             self.assertEqual((ran.code, ran.out), (5, f"node1  checked  FAILED: {problem}\n"))
 
+    def test_failure_can_be_dismissed_once_its_action_is_removed(self) -> None:
+        self.behave("apply", 1, "exit 2")
+        self.assertEqual(self.deploy("one").code, 5)
+        self.assertIn("this node still has action deploy", self.vbcast("action", "dismiss", "deploy").err)
+        config = self.cluster[1].config
+        config.write_text(config.read_text().replace(ACTIONS, ""))
+        self.assertEqual(self.vbcast("reload").code, 0)
+        self.assertIn("vbcast action dismiss deploy", self.vbcast("action", "list").out)
+        self.assertEqual(self.vbcast("action", "dismiss", "deploy", "--json").json, {"action": "deploy"})
+        self.assertNotIn("run one failed", self.vbcast("status").out)
+        self.assertEqual(self.vbcast("action", "show", "one", "--json").json["outcome"], "failed")
+        self.assertIn("action deploy has no failures", self.vbcast("action", "dismiss", "deploy").err)
+
     def test_terminal_shows_progress_and_a_lost_node_leaves_the_outcome_unknown(self) -> None:
         self.behave("apply", 1, f"echo $VBCAST_RUN_ID >> ids; {BLOCK}")
         terminal, other_end = pty.openpty()
         self.addCleanup(os.close, terminal)
-        words = ["--node", self.api.url, "action", "run", "deploy", "--id", "one", "--timeout", "1s"]
+        words = ["--node", self.api.url, "action", "run", "deploy", "--id", "one", "--timeout", "3s"]
         command = [sys.executable, "-m", "txvbcast.cli.main", *words]
         environment = {**environment_of_clients(self.cluster), "TERM": "xterm"}
         with subprocess.Popen(command, stdout=other_end, stderr=subprocess.PIPE, env=environment) as process:

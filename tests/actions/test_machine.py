@@ -14,6 +14,7 @@ from tests.cli.test_commands import until
 from tests.node.test_hooks import is_gone
 from txvbcast.actions.machine import LocalMachine
 from txvbcast.node.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
+from txvbcast.store import corrupt_files
 from txvbcast.wire.actions import INPUT_BYTES_MAX, HostReport, HostState
 
 
@@ -72,6 +73,12 @@ class MachineTests(unittest.TestCase):
         with capturedLogs() as logged:
             self.assertEqual(LocalMachine(reactor, self.folder).load(), {"a.b": report})
         self.assertEqual(len(logged), 1)
+
+    async def test_repair_leaves_the_reports_in_place(self) -> None:
+        report = HostReport("r", 1, 1, 0, HostState.APPLIED)
+        await self.machine.save("a", report)
+        corrupt_files.set_aside(self.folder, "a flipped bit")
+        self.assertEqual(LocalMachine(reactor, self.folder).load(), {"a": report})
 
     async def test_failure_to_save_is_only_logged(self) -> None:
         (self.folder / "actions").touch()

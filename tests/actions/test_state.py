@@ -22,6 +22,7 @@ from txvbcast.wire.actions import (
     ActionCommand,
     CommandResult,
     CommitRun,
+    DismissAlarms,
     HostAlarm,
     HostReport,
     HostState,
@@ -148,6 +149,16 @@ class RetryTests(StateCase):
         self.assertEqual([(each.node_id, each.failed_run) for each in self.state.alarms["a"]], [(3, "r")])
         self.assertEqual((self.apply(RetryRun("r", HOSTS)), self.states("r")[2]), ("", "waiting"))
 
+    def test_late_result_of_an_earlier_run_does_not_hide_the_failure_of_a_later_one(self) -> None:
+        for late in (HostState.APPLIED, HostState.FAILED):
+            self.setUp()
+            self.complete("r", present=(1, 2))
+            self.complete("s", present=(1, 2))
+            self.report("r", 3, HostState.CHECKED)
+            self.state.forget_pending()
+            self.assertEqual(self.report("r", 3, late), "")
+            self.assertEqual([each.failed_run for each in self.state.alarms.get("a", ())], ["s"])
+
 
 class RetentionTests(StateCase):
     def test_input_size_limits_the_runs_kept_for_an_absent_host(self) -> None:
@@ -200,6 +211,7 @@ COMMANDS = st.one_of(
     st.builds(CommitRun, RUNS, st.just(0), SOME, st.just(HOSTS)),
     st.builds(AbortRun, RUNS, st.just(0), st.just("late")),
     st.builds(RetryRun, RUNS, SOME),
+    st.builds(DismissAlarms, st.sampled_from("ab")),
 )
 
 

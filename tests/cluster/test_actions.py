@@ -100,7 +100,7 @@ class SnapshotTests(RealActionCase):
         """Check only for logged errors, because the logs are compacted."""
         self._check_for_defects()
 
-    def test_wiped_host_applies_the_missed_runs_from_a_snapshot_and_a_witness_only_watches(self) -> None:
+    def test_wiped_host_applies_the_missed_runs_from_a_snapshot_and_a_witness_runs_no_command(self) -> None:
         self.configure(4, "snapshot_every: 1KiB\nqueue: {max_bytes: 1KiB}\n")
         witness = self.cluster[4].config
         witness.write_text(witness.read_text().replace("node:\n", "node:\n  witness: true\n", 1))
@@ -117,6 +117,7 @@ class SnapshotTests(RealActionCase):
             self.wait_until("the log is compacted", lambda: all(self.cluster[k].status()["log_begin"] for k in (1, 2)))
         self.restart(3)
         self.wait_for_hosts(names[-1], "applied", "applied", "applied", node_id=4)
-        self.assertEqual((self.journal(3), self.journal(4)), (applied("before", *names), []))
-        self.assertIn("this node is a witness", self.deploy("refused", node_id=4).err)
+        self.assertEqual(self.deploy("after", node_id=4).code, 0)
+        self.wait_for_hosts("after", "applied", "applied", "applied", node_id=4)
+        self.assertEqual((self.journal(3), self.journal(4)), (applied("before", *names, "after"), []))
         self.assertEqual(self.vbcast("check-corruption", "--json").json["result"], "ok")

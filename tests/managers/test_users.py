@@ -308,6 +308,7 @@ class WitnessTests(unittest.SynchronousTestCase):
             self.assertEqual(witness.users, member.users)
         witnesses.apply(entry(4, flight(4, items=commands[:1], labels=(Label(1, USERS_MANAGER),))), skipped=True)
         self.assertEqual((set(witness.users), witnesses.names), ({"admin", "eve", "bob"}, ()))
+        self.assertRaises(ValueError, witnesses.check, (Label(1, USERS_MANAGER),), 1)
         late = Users()
         resource_managers = Witness([UsersManager(late)])
         loaded = resource_managers.empty()

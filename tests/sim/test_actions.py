@@ -53,6 +53,9 @@ class ActionCase(unittest.SynchronousTestCase):
         self.successResultOf(self.result(proposed))
         return run_id
 
+    def retry(self, run_id: str, node_id: int = 1) -> Deferred[None]:
+        return self.result(Deferred.fromCoroutine(self.actions.services[node_id].retry(run_id, 2)))
+
     def record(self, run_id: str) -> RunRecord:
         return self.actions.checks.runs[run_id]
 
@@ -109,6 +112,16 @@ class VotingTests(ActionCase):
     def test_witness_takes_no_part(self) -> None:
         self.start(witnesses=frozenset({3}))
         self.assertEqual([host.node_id for host in self.record(self.run_action()).hosts], [1, 2])
+
+    def test_witness_starts_and_retries_runs(self) -> None:
+        self.start(witnesses=frozenset({3}))
+        self.behaviour = {(2, "apply"): (0.1, "exited with code 1")}
+        run_id = self.propose(node_id=3)
+        self.assertEqual(self.outcome(run_id, 3), "failed")
+        self.behaviour = {}
+        self.successResultOf(self.retry(run_id, 3))
+        self.assertEqual((self.outcome(run_id, 3), self.commands(3)), ("applied", []))
+        self.assertIn("nothing to retry", self.failureResultOf(self.retry(run_id, 3), Aborted).getErrorMessage())
 
     def test_second_run_is_busy_during_the_vote_and_waits_during_the_apply(self) -> None:
         self.start()
@@ -189,7 +202,7 @@ class AbsenceTests(ActionCase):
         (event,) = self.events(1, "action_failed")
         self.assertEqual((event["node_id"], event["run"], event["reason"]), (3, run_id, "check: exited with code 1"))
         self.behaviour = {}
-        self.successResultOf(self.result(Deferred.fromCoroutine(self.actions.services[1].retry(run_id, 2))))
+        self.successResultOf(self.retry(run_id))
         self.assertEqual(self.outcome(run_id), "applied")
         self.assertEqual(self.commands(3), ["check run1", "check run1", "apply run1"])
         self.assertEqual((self.commands(2), self.actions.checks.state.alarms), (["check run1", "apply run1"], {}))
@@ -222,7 +235,7 @@ class AbsenceTests(ActionCase):
         self.until(lambda: self.world.nodes[1].driver.replica.journal.applied_table[4].standing is Standing.NORMAL)
         self.actions.finish()
         self.assertEqual(self.commands(4), [])
-        self.result(Deferred.fromCoroutine(self.actions.services[1].retry(run_id, 2)))
+        self.successResultOf(self.retry(run_id))
         self.actions.finish()
         self.assertEqual(self.commands(4), ["check run1", "apply run1"])
 
@@ -258,6 +271,26 @@ class RestartTests(ActionCase):
         self.assertIs(self.record("run1").hosts[2].state, HostState.CHECKED)
         self.restart()
         self.assertEqual((self.commands(3), self.outcome("run1")), (["check run1", "apply run1"], "applied"))
+
+    def test_repair_repeats_neither_a_recorded_nor_a_saved_result_and_applies_the_missed_run(self) -> None:
+        self.start()
+        self.run_action()
+        self.behaviour = {(3, "apply"): (1.0, "")}
+        self.propose()
+        self.until(lambda: len(self.running(3, "apply")) == 2)
+        self.world.network.cut |= {(3, 1), (3, 2), (1, 3), (2, 3)}
+        self.until(lambda: self.running(3, "apply")[1].is_saved)
+        self.take_down(3)
+        self.run_action()
+        self.assertIs(self.record("run2").hosts[2].state, HostState.CHECKED)
+        repaired = Disk(f"{NEW_DISK}repaired")  # a repair empties the store, and leaves the reports in place
+        self.actions.reports_on(repaired).update(self.actions.reports_on(self.world.disks[3]))
+        self.world.change_disk(3, repaired)
+        self.world.network.heal()
+        self.world.restart(3)
+        self.actions.finish()
+        self.assertEqual(self.commands(3), [f"{kind} run{k}" for k in (1, 2, 3) for kind in ("check", "apply")])
+        self.assertEqual(self.actions.checks.state.alarms, {})
 
     def test_clean_shutdown_waits_for_apply_and_its_report(self) -> None:
         self.applying(3.0)

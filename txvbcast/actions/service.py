@@ -17,6 +17,7 @@ from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.actions import (
     ACTIONS_MANAGER,
     ActionCommand,
+    DismissAlarms,
     HostAlarm,
     ProposeRun,
     RetryRun,
@@ -83,7 +84,7 @@ class ActionService:
         """Open the vote on a run. Repeating a request with the same run ID has no further effect.
 
         :param config: this node's settings for the action.
-        :raises Aborted: the action is busy, or this node cannot propose runs.
+        :raises Aborted: the action is busy, or the cluster is below feature level 10.
         :raises SubmissionError: the proposal was not committed, or its outcome is unknown.
         :raises ValueError: the proposal exceeds ``limits.payload``.
         """
@@ -101,13 +102,17 @@ class ActionService:
         """
         await self._submit(RetryRun(run_id, tuple(all_hosts(self._driver))), timeout_s)
 
-    def check_writable(self) -> None:
-        """Raise :class:`~txvbcast.errors.Aborted` if this node is a witness, which submits no transactions."""
-        if self._driver.config.witness:
-            raise Aborted("this node is a witness and takes no part in actions; use another node")
+    async def dismiss(self, action: str, timeout_s: float) -> None:
+        """Stop reporting the failures of an action that was removed from the configuration.
+
+        :raises Aborted: this node still has the action.
+        :raises SubmissionError: the request was not committed, or its outcome is unknown.
+        """
+        if action in self.configs():
+            raise Aborted(f"this node still has action {action}; retry its failed run, or start a new one")
+        await self._submit(DismissAlarms(action), timeout_s)
 
     async def _submit(self, command: ActionCommand, timeout_s: float) -> None:
-        self.check_writable()
         if behind := self._driver.behind(OPERATIONS_LEVEL):
             raise Aborted(f"actions cannot run yet: {behind}")
         committed = await self._driver.submit(ACTIONS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)

@@ -16,6 +16,7 @@ from txvbcast.wire.actions import (
     AbortRun,
     ActionCommand,
     CommitRun,
+    DismissAlarms,
     HostAlarm,
     HostRecord,
     HostReport,
@@ -126,6 +127,9 @@ class ActionState:
                 return self._report(command)
             case RetryRun():
                 return self._retry(command)
+            case DismissAlarms():
+                self._set_alarms(command.action, ())
+                return ""
             case _:
                 return self._decide(command)
 
@@ -215,6 +219,9 @@ class ActionState:
 
     def _update_alarm(self, run: RunRecord, host: HostRecord, problem: str) -> None:
         """Raise or clear a host's alarm after its report on a committed run."""
+        failed = self.runs.get(self._alarm(run.action, host.node_id).failed_run)
+        if failed is not None and failed.seq > run.seq:
+            return  # a recovery has cancelled both runs, and only this one had a saved result
         if run.has_failed(host):
             command = "check" if host.state is HostState.REFUSED else "apply"
             self._change_alarm(run.action, host.node_id, failed_run=run.id, problem=f"{command}: {problem}")

@@ -100,6 +100,17 @@ def retry(session: CommandSession, run_id: str, timeout: float) -> int:
         return _follow(session, _run_of(retried), timeout)
 
 
+@action.command()
+@click.argument("name", metavar="NAME")
+@timeout_option
+@node_command
+def dismiss(session: CommandSession, name: str, timeout: float) -> None:
+    """Stop reporting the failures of the action NAME, after it was removed from the configuration."""
+    path, query = f"/v1/actions/{_quoted(name, 'name')}/dismiss", {"timeout_ms": to_ms(timeout)}
+    response = session.nodes.send("POST", path, query, wait_s=2 * timeout)
+    session.emit(response.to_json(), printable(f"dismissed the failures of action {name}"))
+
+
 @action.command(name="list")
 @timeout_option
 @node_command

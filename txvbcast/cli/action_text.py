@@ -81,17 +81,16 @@ def alarms(actions: object) -> Iterator[tuple[str, str, str]]:
     :param actions: the ``actions`` field of a node's status, which older versions lack.
     """
     for action in actions if isinstance(actions, list) else ():
+        name = action["name"]
+        if_removed = "" if action["configured"] else f"; if the action was removed, run vbcast action dismiss {name}"
         for host in action["hosts"]:
             if run := host["failed_run"]:
                 advice = f"see vbcast action show {run}; fix the cause, then run vbcast action retry {run}"
-                yield action["name"], f"run {run} failed on {host['name']}: {host['problem']}", advice
+                yield name, f"run {run} failed on {host['name']}: {host['problem']}", advice + if_removed
             if host["dropped"]:
                 detail = f"{host['name']} was too far behind, and will not apply {host['dropped']} of its missed runs"
-                yield (
-                    action["name"],
-                    detail,
-                    "bring that host up to date, then run the action again while it is present",
-                )
+                advice = "bring that host up to date, then run the action again while it is present"
+                yield name, detail, advice + if_removed
 
 
 def backlog(action: Document) -> str:

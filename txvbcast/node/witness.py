@@ -12,8 +12,9 @@ from txvbcast.node.manager_snapshots import SnapshotPart
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers, runs_of
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.runtime.steps import finish
+from txvbcast.wire.actions import ACTIONS_MANAGER
 from txvbcast.wire.labels import labels_of
-from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal
 
 
 class Witness(ResourceManagers):
@@ -30,6 +31,12 @@ class Witness(ResourceManagers):
     def names(self) -> tuple[str, ...]:
         """An empty tuple, because clients cannot address any manager on a witness."""
         return ()
+
+    def check(self, labels: Iterable[Label], count: int) -> None:
+        """Accept only the commands of actions, so that a run can be started or retried through a witness."""
+        labels = tuple(labels)
+        if any(label.rm != ACTIONS_MANAGER for label in labels):
+            super().check(labels, count)
 
     def empty(self) -> Loaded:
         """Return an empty in-memory snapshot that decodes only the data of a witness's own resource managers."""
@@ -60,10 +67,12 @@ class Witness(ResourceManagers):
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
         """Apply only the transactions for this witness's managers. Other nodes apply the rest and reply to clients."""
         flight = entry.flight
+        results: list[bytes] = []
         if flight is None:
             super().apply(entry, skipped)
         elif not skipped and any(label.rm in self._managers for label in flight.labels):
-            for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
+            results = [b""] * len(flight.items)
+            for begin, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
                 if run.rm in self._managers:
-                    finish(self._applier.apply_run(run))
-        return ApplyResult()
+                    results[begin : begin + len(run)] = finish(self._applier.apply_run(run))
+        return ApplyResult(results)

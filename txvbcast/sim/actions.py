@@ -96,7 +96,7 @@ class SimActions(Watcher):
 
     :ivar behave: returns the duration of a command and its problem, which is empty if the command succeeds.
     :ivar configs: the actions of the nodes that do not have :data:`ACTIONS`.
-    :ivar services: the service of each node's latest incarnation. Witnesses have none.
+    :ivar services: the service of each node's latest incarnation.
     """
 
     def __init__(self) -> None:
@@ -111,15 +111,11 @@ class SimActions(Watcher):
         """Give each node the resource manager for actions."""
         super().on_world(world)
         self.checks = ActionChecks(world)
-        world.further_managers = lambda: (ActionsManager(),)
+        world.further_managers = world.witness_managers = lambda: (ActionsManager(),)
 
     def on_life(self, node: SimNode) -> None:
         """Create the node's service, and start it once the node has replayed its log."""
-        if not node.managers:
-            return
-        reports = next((reports for disk, reports in self._reports if disk is node.disk), None)
-        if reports is None:
-            self._reports.append((node.disk, reports := {}))
+        reports = self.reports_on(node.disk)
         machine, configs = SimMachine(self, node, reports), lambda: self.configs.get(node.node_id, ACTIONS)
         service = ActionService(
             node.driver, node.managers[0], node.clock, self.world.clock.seconds, machine, configs, {}
@@ -127,14 +123,20 @@ class SimActions(Watcher):
         self.services[node.node_id] = service
         node.clock.callLater(0, service.start)
 
+    def reports_on(self, disk: Disk) -> dict[str, HostReport]:
+        """Return the reports that are saved on a disk, by action."""
+        reports = next((reports for each, reports in self._reports if each is disk), None)
+        if reports is None:
+            self._reports.append((disk, reports := {}))
+        return reports
+
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
         """Pass each entry to the checks."""
         self.checks.on_apply(entry, dead)
 
     def on_stop(self, node: SimNode) -> None:
         """Stop the service of a node that shuts down."""
-        if node.managers:
-            Deferred.fromCoroutine(self.services[node.node_id].stop())
+        Deferred.fromCoroutine(self.services[node.node_id].stop())
 
     def on_fault(self, what: str) -> None:
         """End the random load together with the faults."""
@@ -181,4 +183,4 @@ class SimActions(Watcher):
             raise
         except AssertionError as error:
             raise Violation(str(error)) from error
-        self.checks.on_end({node_id: self.services[node_id].state for node_id in self.world.serving})
+        self.checks.on_end({node_id: self.services[node_id].state for node_id in self.world.present})

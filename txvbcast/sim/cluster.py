@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -38,6 +39,7 @@ class Cluster:
     :ivar make_recorder: creates the resource manager that records a node's applied transactions.
     :ivar further_managers: creates the resource managers that each node has in addition to the one that records applied
         transactions.
+    :ivar witness_managers: creates the resource managers of each witness.
     :ivar refuse: returns the reason why a node votes against a transaction, or an empty string to accept it.
     :ivar disk_factor: the current slowdown factor of each node's disk.
     :ivar given_up: the members whose disk an operator has declared lost.
@@ -70,6 +72,7 @@ class Cluster:
         members = tuple(MemberConfig(k, f"node{k}", Address("127.0.0.1", 8400 + k)) for k in range(1, nodes + 1))
         self.config = attrs.evolve(config, members=members) if config else ProtocolConfig(1, members)
         self.further_managers: Callable[[], Sequence[IResourceManager]] = tuple
+        self.witness_managers: Callable[[], Sequence[Any]] = tuple
         self.make_recorder: Callable[[], Recorder] = Recorder
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""
         self.outcomes: list[Outcome] = []

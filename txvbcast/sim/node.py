@@ -44,6 +44,7 @@ class NodeWorld(Protocol):
     lossy: bool
     given_up: set[int]
     further_managers: Callable[[], Sequence[IResourceManager]]
+    witness_managers: Callable[[], Sequence[Any]]
     make_recorder: Callable[[], Recorder]
 
     def config_of(self, node_id: int) -> ProtocolConfig:
@@ -100,13 +101,16 @@ class WatchedResourceManagers(ResourceManagers):
 class WatchedWitness(Witness):
     """A witness that notifies the simulator's watchers whenever it processes an entry or restores a snapshot."""
 
-    def __init__(self, watch: Callable[[Entry, bool], None], watch_restore: Callable[[int], None]) -> None:
-        super().__init__()
+    def __init__(
+        self, managers: Sequence[Any], watch: Callable[[Entry, bool], None], watch_restore: Callable[[int], None]
+    ) -> None:
+        super().__init__(managers)
         self._watch = watch
         self._watch_restore = watch_restore
 
     def restore(self, loaded: Loaded) -> None:
         self._watch_restore(loaded.prefix.seq)
+        super().restore(loaded)
 
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
         self._watch(entry, skipped)
@@ -146,11 +150,11 @@ class SimNode:
         if world.vote_delay is not None:
             self.recorder.later = self._vote_later
         config = world.config_of(node_id)
-        self.managers: Sequence[Any] = () if config.witness else world.further_managers()
+        self.managers: Sequence[Any] = world.witness_managers() if config.witness else world.further_managers()
         managers = [self.recorder, *self.managers]
         resource_managers: ResourceManagers = WatchedResourceManagers(managers, self._watch_apply, self._watch_restore)
         if config.witness:
-            resource_managers = WatchedWitness(self._watch_apply, self._watch_restore)
+            resource_managers = WatchedWitness(self.managers, self._watch_apply, self._watch_restore)
         self._step_hooks = world.watchers.of("on_step")
         self._apply_hooks = world.watchers.of("on_apply")
         on_step = self._watch_step if self._step_hooks else None

@@ -148,7 +148,13 @@ class RetryRun(_Record, frozen=True, tag="retry"):
     hosts: tuple[NodeId, ...]
 
 
-ActionCommand = Union[ProposeRun, HostReport, CommitRun, AbortRun, RetryRun]
+class DismissAlarms(_Record, frozen=True, tag="dismiss"):
+    """Clears the alarms of an action, and leaves its runs unchanged."""
+
+    action: Name
+
+
+ActionCommand = Union[ProposeRun, HostReport, CommitRun, AbortRun, RetryRun, DismissAlarms]
 
 
 # --- replicated records ---

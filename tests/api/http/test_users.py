@@ -26,6 +26,7 @@ from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import GrantLease, PutOp, RangeOp, RevokeLease, Txn, TxnCommand, encode_command
+from txvbcast.wire.messages import OPERATIONS_LEVEL
 from txvbcast.wire.users import USERS_MANAGER, Allowed, ChangeUser, Permission
 from txvbcast.wire.users import encode_command as encode_users
 
@@ -57,6 +58,7 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("DELETE", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", None),
     ("GET", "/v1/actions"): ("/v1/actions", None),
     ("POST", "/v1/actions/<name>/runs"): ("/v1/actions/deploy/runs", {}),
+    ("POST", "/v1/actions/<name>/dismiss"): ("/v1/actions/deploy/dismiss", None),
     ("GET", "/v1/runs"): ("/v1/runs", None),
     ("GET", "/v1/runs/<run>"): ("/v1/runs/x", None),
     ("POST", "/v1/runs/<run>/retry"): ("/v1/runs/x/retry", None),
@@ -169,7 +171,8 @@ class RoutePermissionTests(UsersCase):
             {route for route, need in needs.items() if need in (NOTHING, INVITED)},
         )
         description = {route: need.description.partition(";")[0] for route, need in needs.items()}
-        description["POST", "/v1/actions/<name>/runs"] = "`admin`"  # none of these roles names the action
+        for path in ("/v1/actions/<name>/runs", "/v1/actions/<name>/dismiss"):
+            description["POST", path] = "`admin`"  # none of these roles names the action
         refused = {route for route, status in (await self.statuses()).items() if status == 403}
         self.assertEqual(refused, set(needs) - free)
         refused = {route for route, status in (await self.statuses("elsewhere")).items() if status == 403}
@@ -300,6 +303,13 @@ class AdministrationTests(UsersCase):
         self.node.older = "node 3 runs an older version"
         document = await self.refused(409, "aborted", "POST", "/v1/users", {"name": "eve"})
         self.assertEqual(document["detail"], "users and roles cannot change yet: node 3 runs an older version")
+
+    async def test_role_cannot_name_an_action_below_feature_level_10(self) -> None:
+        await self.done("POST", "/v1/roles", {"name": "ci"})
+        self.patch(self.node, "behind", lambda level: "node 3 is older" if level >= OPERATIONS_LEVEL else "")
+        for field in ("allow_actions", "forbid_actions"):
+            document = await self.refused(409, "aborted", "PUT", "/v1/roles/ci", {field: ["deploy"]})
+            self.assertEqual(document["detail"], "roles cannot permit actions yet: node 3 is older")
 
 
 #: A sample query of every kind, each on keys that eve can only access once she is granted permission.

@@ -118,7 +118,6 @@ class ActionRequests:
         auth = auth_of(request)
         self._access.check_run(auth, name)
         body = read_body(body_of(request), RunBody)
-        self._actions.check_writable()
         config = self._actions.configs().get(name)
         if config is None:
             raise self._no_such_action(name)
@@ -143,7 +142,17 @@ class ActionRequests:
         await self._actions.retry(run_id, timeout_s)
         return respond(request, self._actions.run_to_json(self._run(run_id)))
 
+    async def dismiss(self, request: Request, name: str) -> bytes:
+        """Stop reporting the failures of an action that was removed from the configuration."""
+        timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
+        self._access.check_run(auth_of(request), name)
+        await self._node.read_barrier(timeout_s)
+        if name not in self._actions.state.alarms:
+            raise Problem("not-found", f"action {name[:80]} has no failures; see 'vbcast action list'")
+        await self._actions.dismiss(name, timeout_s)
+        return respond(request, {"action": name})
+
     def _no_such_action(self, name: str) -> Problem:
         known = ", ".join(self._actions.configs()) or "none"
-        detail = f"this node has no action {name[:80]} (it has: {known}); add it to 'actions' on every host, and reload"
+        detail = f"this node has no action {name[:80]} (it has: {known}); add it to 'actions' on every node, and reload"
         return Problem("not-found", detail, {"action": name})

@@ -372,6 +372,11 @@ class HttpApi:
         """Start a run of an action."""
         return await self._actions.start(request, name)
 
+    @route("POST", "/v1/actions/<name>/dismiss", RUN)
+    async def post_dismiss(self, request: Request, name: str) -> bytes:
+        """Stop reporting the failures of a removed action."""
+        return await self._actions.dismiss(request, name)
+
     @route("GET", "/v1/runs", SEE_RUNS)
     async def get_runs(self, request: Request) -> bytes:
         """List the recent runs of actions."""
