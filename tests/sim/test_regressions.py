@@ -73,7 +73,7 @@ class RegressionTests(unittest.SynchronousTestCase):
         world.check()
 
     def test_read_is_served_after_master_pauses_during_quorum_check(self) -> None:
-        world = settled(9, 3)
+        world = settled(9, 5)  # with three voters, a follower's read needs no check
         checks = world.nodes[1].driver.replica.checks
         read = world.read(2, b"k")
         world.run_until(lambda: checks.round is not None, 1.0, "the quorum check", every_s=0.0001)

@@ -248,7 +248,7 @@ class CheckTests(unittest.SynchronousTestCase):
         self.assertEqual(self.violation(10), "")
 
     def test_node_that_drops_request_ids_violates_invariant_5(self) -> None:
-        self.patch(ClientConnection, "_labels", lambda connection, wanted: (Label(len(wanted.payloads), wanted.rm),))
+        self.patch(ClientConnection, "_labels", lambda _, wanted, user: (Label(len(wanted.payloads), wanted.rm),))
         self.assertRegex(self.violation(), r"^invariant 5: .*applied (more than once|\d+ times)")
 
     def test_failure_reported_while_an_attempt_may_commit_violates_invariant_4(self) -> None:

@@ -60,6 +60,7 @@ FAMILIES = {
     "heartbeats": ("#b9bec4", range(60, 62)),
     "reads": ("#3c8c99", range(62, 70)),
     "leases": ("#b8860b", range(70, 73)),
+    "draining": ("#c2528b", range(80, 82)),
 }
 _FAMILY_OF = {
     type_: name
