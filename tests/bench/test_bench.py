@@ -928,7 +928,7 @@ class BaselineTests(unittest.TestCase):
         error = await self.assertFailure(
             deferToThread(baselines.running("nats", str(program), 3).__enter__), CommandError
         )
-        self.assertRegex(error.message, "nats failed to start: nats [123].* exited; .*bad option")
+        self.assertRegex(error.message, "nats is not ready: nats [123].* exited; .*bad option")
 
 
 @exclusive

@@ -96,7 +96,7 @@ def running(name: str, program: str, nodes: int, certs: CertDirectory | None = N
         version = subprocess.run([program, "--version"], capture_output=True, text=True).stdout.partition("\n")[0]
         tls = None if certs is None else ClientCredentials(cert=certs.files(ADMIN).certificate).context
         cluster = BaselineCluster(name, version.strip(), servers, directory, tls)
-        _wait_for_leader(cluster, directory)
+        wait_for_leader(cluster)
         yield cluster
 
 
@@ -115,15 +115,20 @@ def _terminate(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-def _wait_for_leader(cluster: BaselineCluster, directory: Path) -> None:
+def wait_for_leader(cluster: BaselineCluster) -> str:
+    """Return the leader's address once the cluster is ready. After a load, NATS' replicas first have to catch up.
+
+    :raises CommandError: if a server has exited, or if there is no leader in time.
+    """
     until_s = time.monotonic() + TIMEOUT_S
-    while cluster.leader() is None:
+    while (leader := cluster.leader()) is None:
         exited = {k: each.name for k, each in enumerate(cluster.servers, 1) if each.process.poll() is not None}
         if exited or time.monotonic() > until_s:
-            log = (directory / f"{min(exited, default=1)}.log").read_text(errors="replace")[-500:]
+            log = (cluster.directory / f"{min(exited, default=1)}.log").read_text(errors="replace")[-500:]
             what = f"{', '.join(exited.values())} exited" if exited else f"no leader within {TIMEOUT_S:.0f} s"
-            raise CommandError("unreachable", f"{cluster.name} failed to start: {what}; log tail: {log}")
+            raise CommandError("unreachable", f"{cluster.name} is not ready: {what}; log tail: {log}")
         time.sleep(POLL_INTERVAL_S)
+    return leader
 
 
 # --- etcd --------------------------------------------------------------------------------

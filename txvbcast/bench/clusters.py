@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from txvbcast.bench.baselines import BaselineCluster
+from txvbcast.bench.baselines import BaselineCluster, wait_for_leader
 from txvbcast.bench.conditions import NODES
 from txvbcast.bench.load import LoadSpec
 from txvbcast.bench.report import progress
@@ -222,7 +222,7 @@ class Baseline:
 
         :raises CommandError: if there is no leader.
         """
-        leader = self._leader()
+        leader = wait_for_leader(self._running)
         servers = sorted(self._running.servers, key=lambda server: server.address != leader)
         return {server.address: server.process.pid for server in servers}
 
@@ -232,7 +232,7 @@ class Baseline:
         :raises CommandError: if the measurement fails.
         """
         running = self._running
-        leader = self._leader()
+        leader = wait_for_leader(self._running)
         wanted: dict[str, Callable[[str], bool]] = {
             "master": leader.__eq__,
             "other": leader.__ne__,
@@ -248,12 +248,6 @@ class Baseline:
             clients,
             running.directory,
         )
-
-    def _leader(self) -> str:
-        leader = self._running.leader()
-        if leader is None:
-            raise CommandError("unreachable", f"{self.name} has lost its leader")
-        return leader
 
 
 @contextlib.contextmanager
