@@ -60,7 +60,7 @@ class ActionService:
         self._wall_s = wall_s
         self._decider = Decider(driver, self.state, clock)
         self._runner = Runner(driver, self.state, clock, machine, configs, variables)
-        self._alarms: dict[str, tuple[HostAlarm, ...]] = {}  # as of the last events
+        self._alarms: dict[str, tuple[HostAlarm, ...]] = {}  # the alarms for which events have been emitted
         self._timer: Timer | None = None
 
     def start(self) -> None:
@@ -118,7 +118,7 @@ class ActionService:
         committed = await self._driver.submit(ACTIONS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         if committed.result:
             raise Aborted(committed.result.decode())
-        if self._driver.applied < committed.seq:  # an absent node has had the command forwarded
+        if self._driver.applied < committed.seq:  # this node is absent, and forwarded the command
             try:
                 await self._driver.read_barrier(timeout_s)
             except NoQuorum as error:

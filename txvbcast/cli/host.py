@@ -78,7 +78,9 @@ def node_at(number: int, host: str, port: int, witness: bool = False, is_signer:
 
 @attrs.frozen
 class Host:
-    """The place of this host's node. Methods raise ConfigError, StoreError or OSError; see :func:`refusing`.
+    """The files and the service of this host's node.
+
+    Methods raise ConfigError, StoreError or OSError; see :func:`refusing`.
 
     :ivar home: the directory with the configuration file and the certificates.
     :ivar is_packaged: whether the node runs as the Debian package's service.

@@ -85,7 +85,7 @@ def certificates_in(response: ApiResponse, name: str) -> tuple[x509.Certificate,
 
 
 def http_addresses(members: Iterable[dict[str, Any]]) -> dict[str, int]:
-    """Return the node id at each HTTP address in a list of members."""
+    """Map each member's HTTP address to its node id. Members without that address are omitted."""
     return {member["http"]: member["node_id"] for member in members if member.get("http")}
 
 

@@ -47,7 +47,8 @@ class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
 def deferred_call(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, DeferredCall[T]]:
     """Wrap a coroutine function so that it returns a :class:`DeferredCall`.
 
-    Another thread than the reactor's cannot start the coroutine. It gets the coroutine itself, to pass to the reactor.
+    Only the reactor thread can start the coroutine. A caller in another thread receives the unstarted coroutine
+    instead, which it can pass to the reactor.
     """
 
     @wraps(method)

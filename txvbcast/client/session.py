@@ -332,7 +332,8 @@ class Session:
     def wrong_port(self, now_s: float, number: int, reason: str, address: str) -> list[Effect]:
         """Close a connection to a node's HTTP port, which has responded with the ``address`` of the native port.
 
-        That address replaces one that is known to be of an HTTP port. Otherwise the application has made a mistake.
+        If the client dialled the HTTP port on purpose, as with ``$VBCAST_NODE``, it uses ``address`` from now on.
+        Otherwise the application gave the wrong port, and the connection fails with ``reason``.
         """
         link = self._links.find(number)
         if link is None or not link.target.is_http:
@@ -389,7 +390,7 @@ class Session:
         if link is not before:
             self._out.append(Using(link.node_id if link is not None else 0))
             self._transactions.use(link)
-        if link is not before or link is not None and link.is_guest != was_guest:  # a long poll carries that flag
+        if link is not before or link is not None and link.is_guest != was_guest:  # polls must resend is_guest
             if before is not None and self._links.find(before.number) is before:
                 self._queries.leave(before)
             if link is not None:

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from typing import Final
 
-from txvbcast import config  # not its Address class, which a command that only splits addresses need not load
+from txvbcast import config  # loads Address lazily, because most commands only split addresses
 
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?", re.ASCII)
 _BRACKETED: Final = re.compile(r"\[(?P<host>[^\[\]]*)\]:(?P<port>.*)", re.ASCII)

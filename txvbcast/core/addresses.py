@@ -22,7 +22,7 @@ def own_addresses(config: ProtocolConfig) -> Addresses:
 
 
 def with_addresses(row: MemberRow, member: Member, advertised: Addresses) -> MemberRow:
-    """Return ``row``, which changes ``member``, extended to record the addresses that the member now advertises.
+    """Return ``row``, a new row for ``member``, with the addresses that the member now advertises.
 
     The member's peer address follows its configuration only when that configuration changes. An operator's change of
     the address therefore stays in effect while the member still has its old file.

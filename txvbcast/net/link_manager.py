@@ -160,7 +160,7 @@ class LinkManager:
         self._page_keys: dict[int, str] = {}
         self._stopped: set[int] = set()
         self._problems: dict[tuple[str, str], None] = {}
-        self._left_without_tls: dict[str, float] = {}  # by host, the first time since its last link
+        self._left_without_tls: dict[str, float] = {}  # by host: when it first did so since its last link
         self._refused: set[int] = set()  # peers whose link was rejected, until a later one has lasted
         self._settling: dict[int, IDelayedCall] = {}
         self._removal_timers: dict[Link, IDelayedCall] = {}
@@ -377,7 +377,7 @@ class LinkManager:
             removal = self._removal_rejection(theirs.node_id)
             if removal is not None:
                 return removal
-        if theirs.peer and link.dialled is None and self._is_peer(link, theirs):  # it may have dialled to be found
+        if theirs.peer and link.dialled is None and self._is_peer(link, theirs):  # it may be announcing a move
             self.addresses_reported([MemberLine(theirs.node_id, "", theirs.peer)])
         further = self._unknown_members(theirs)
         reason = self.rejection_reason(theirs, link.dialled) or self._check_membership(theirs.node_id, further)
@@ -551,7 +551,7 @@ class LinkManager:
             self._reconnect(link)
 
     def _was_contact(self, link: Link, reason: str) -> bool:
-        """Return whether a connection was not meant to become a link: a probe, or a lower member making contact."""
+        """Return whether a connection was only a connect probe, or a member with a lower ID reporting its address."""
         return link.was_connect_probe or reason == self._only_higher_dials(link.claimed_id)
 
     def _on_left_without_tls(self, link: Link, reason: str) -> None:

@@ -161,7 +161,7 @@ class SelfProbe:
             await deferLater(self._reactor, PAUSE_S)
 
     async def _contact(self, address: Address, peer: int, if_unlisted: bool = False) -> None:
-        """Greet a member, and stop this process if the member responds that it must."""
+        """Send Hello to a member, and stop this process if the member reports it as removed or as a duplicate."""
         result = await self._dial(address, peer, if_unlisted)
         if isinstance(result, HelloRefused) and result.removed:
             self._links.removal_reported(printable(result.reason))

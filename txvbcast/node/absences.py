@@ -79,7 +79,7 @@ class Absences:
         self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
         self._halted = False
         self.wait_for_drain: Callable[[int, float], Deferred[None]] = lambda member, limit_s: succeed(None)
-        self._deadlines_s: dict[int, float] = {}  # of the callers of changes that the cluster has not answered yet
+        self._deadlines_s: dict[int, float] = {}  # the caller's deadline for each change that awaits a response
 
     @property
     def retry_s(self) -> float:

@@ -73,7 +73,7 @@ class ProcessResult:
 
     :ivar problem: why the command failed, or an empty string if it succeeded.
     :ivar printed: the end of its output.
-    :ivar exit_status: that of its main process; None if it was not started, or was terminated by a signal.
+    :ivar exit_status: the main process's exit status; None if it was not started, or was terminated by a signal.
     """
 
     problem: str

@@ -365,7 +365,7 @@ class Driver:
 
     def received(self, peer: int, message: Message) -> None:
         """Handle a message from a peer."""
-        if isinstance(message, (Draining, Clients)):  # no concern of the consensus protocol
+        if isinstance(message, (Draining, Clients)):  # not part of the consensus protocol
             self.on_drain_message(peer, message)
         else:
             self._step(inputs.Received(peer, message))

@@ -105,7 +105,7 @@ class ManagerSnapshots:
 
     @property
     def _unused(self) -> set[str]:
-        """The managers that have never had a row and say so with ``is_unused``.
+        """The names of the managers whose ``is_unused`` is true, because they have never had a row.
 
         Snapshots and checksums leave them out, and so stay comparable with those of versions that lack these managers.
         """

@@ -254,7 +254,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
 
 
 def _drain(context: ApiContext, connections: Connections) -> Drain:
-    """Create the node's part in drains.  A node without an etcd port has one too, to respond to the other members."""
+    """Create the node's :class:`Drain`. A node without an etcd port also needs one, to respond to other members."""
     components, driver, network = context.components, context.node.driver, context.node.network
     drain = Drain(
         driver.replica, driver.events, connections, network.send, components.clock, lambda: components.config.etcd

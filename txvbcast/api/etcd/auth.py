@@ -173,7 +173,7 @@ class AuthService:
     async def _catch_up(self) -> None:
         """Wait for the changes that were made through other nodes.
 
-        Without a master, the node's own users must do, so that clients can still log in for serializable reads.
+        Without a master, this returns at once, so that clients can still log in for serializable reads.
         """
         if self._node.driver.replica.master:
             await self._node.read_barrier()

@@ -1,4 +1,4 @@
-"""The connections of the etcd API port as :mod:`txvbcast.node.drain` sees them."""
+"""Track the etcd API port's connections, so that :mod:`txvbcast.node.drain` can drain them and hold them off."""
 
 from __future__ import annotations
 

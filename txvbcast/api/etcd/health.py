@@ -18,7 +18,7 @@ Check = Callable[[], str]
 def why_not_ready(replica: Replica) -> str:
     """Return why clients should prefer another node, or an empty string if this node is normal and has a master."""
     if not replica.master:
-        return "RAFT NO LEADER"  # etcd's words
+        return "RAFT NO LEADER"  # the same text as etcd's
     return "" if replica.own.state == "normal" else f"the node is {replica.own.state.replace('_', ' ')}"
 
 

@@ -321,7 +321,7 @@ class WatchStream:
     def _drain(self) -> None:
         """End the stream, so that the client resumes its watches on another node.
 
-        A client resumes after the last revision that it has heard of. A quiet watch is therefore sent a progress
+        A client resumes after the last revision that it has received. A quiet watch is therefore sent a progress
         notification first, if it accepts them or if that revision has left the key history.
         """
         if self._watches and not self._engine.is_current:

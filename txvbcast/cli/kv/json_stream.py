@@ -29,7 +29,7 @@ class JsonStream:
         self._file = file
         self._buffer = ""
         self._at = 0
-        self._line = 1  # of the start of the buffer
+        self._line = 1  # the line number at the start of the buffer
 
     @property
     def line(self) -> int:

@@ -38,7 +38,7 @@ def user_records(users: Mapping[str, User]) -> Iterator[Any]:
 def role_records(roles: Mapping[str, Iterable[Permission]]) -> Iterator[Any]:
     """Yield a ``Role`` message for each of these roles and for the built-in ones."""
     for name, permissions in {**BUILT_IN_ROLES, **roles}.items():
-        records = sorted(map(_permission_record, permissions), key=lambda record: record.key)  # etcd bisects them
+        records = sorted(map(_permission_record, permissions), key=lambda record: record.key)  # for binary search
         yield messages.Role(name=name.encode(), keyPermission=records)
 
 

@@ -35,5 +35,5 @@ DIGEST_BYTES: Final = 32
 
 
 def revision_key(revision: int, position: int = 0) -> bytes:
-    """Encode a revision."""
+    """Encode a revision, and a change's position within it, as a key of etcd's database."""
     return REVISION.pack(revision, b"_", position)

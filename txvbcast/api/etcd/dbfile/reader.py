@@ -166,7 +166,7 @@ class EtcdSnapshot:
         self.has_alarms = any(database.items(buckets.ALARMS))
 
     def _reach(self, encoded: bytes, extent: Extent) -> None:
-        """Raise :attr:`revision` to an encoded revision."""
+        """Decode a revision, and advance :attr:`revision` to it if it is higher."""
         if len(encoded) != buckets.REVISION.size or (revision := buckets.REVISION.unpack(encoded)[0]) > NUMBER_MAX:
             raise corrupt(extent.offset, "invalid revision")
         self.revision = max(self.revision, revision)
