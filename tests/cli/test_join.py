@@ -31,6 +31,7 @@ from txvbcast.cli.main import root
 from txvbcast.cli.signer import AnonymousApi, certificates_in
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
+from txvbcast.security import files
 from txvbcast.security.ca import AUTHORITY_LIFETIME, NODE_LIFETIME, hosts_of, new_key
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.credentials import read_authorities
@@ -255,6 +256,22 @@ class SignerTests(JoinCase):
         after = load_credentials(config)
         self.assertEqual(after.missing_hosts(["127.0.0.8", "two.example", "127.0.0.2"]), ["127.0.0.2"])
         self.assertNotEqual(after.key.public_key(), before.key.public_key())
+
+    async def test_member_can_start_and_renew_after_a_key_replacement_was_cut_short(self) -> None:
+        await self.join("h2", await self.invite())
+        config, write = self.host("h2").config(), files._write
+
+        def write_all_but_the_certificate(path: Path, *rest: Any) -> None:
+            if path == config.security.cert:
+                raise ConfigError("the disk is full")
+            write(path, *rest)
+
+        patched = self.patch(files, "_write", write_all_but_the_certificate)
+        await self.on("h2", "cert", "renew", "--new-key", code=ExitCode.REFUSED)
+        patched.restore()
+        key = load_credentials(config).key.public_key()
+        await self.on("h2", "cert", "renew")
+        self.assertEqual(read_certificates(config.security.cert)[0].public_key(), key)
 
     async def test_signer_renews_and_reloads_its_own_certificate(self) -> None:
         self.assertIn("The node uses it.", (await self.on("h1", "cert", "renew", "--host", "one.example")).stdout)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from twisted.trial import unittest
 
 from tests.security.samples import CLUSTER, DAY, NOW
 from txvbcast.errors import ConfigError
-from txvbcast.security import cert_dir
+from txvbcast.security import cert_dir, files
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import Credentials, load
@@ -64,13 +65,17 @@ class CertDirectoryTests(unittest.TestCase):
         self.assertNotIn("alpha.example.org", hosts_of(after))
         self.assertNotEqual(after.public_key(), before.chain[0].public_key())
 
-    def test_interrupted_key_replacement_is_repaired_by_the_next_renewal(self) -> None:
-        patched = self.patch(cert_dir, "write_certificates", self.interrupt)
-        self.assertRaises(KeyboardInterrupt, self.certs.renew, "node9", NOW, with_new_key=True)
-        patched.restore()
-        self.assertRaises(ConfigError, self.load, "node9")
-        self.certs.renew("node9", NOW)
-        self.load("node9")
+    def test_credentials_are_usable_after_each_step_of_a_key_replacement(self) -> None:
+        write, usable = files._write, []
+
+        def write_and_load(*arguments: Any) -> None:
+            write(*arguments)
+            usable.append(self.load("node9").principal)
+
+        self.patch(files, "_write", write_and_load)
+        self.certs.renew("node9", NOW, with_new_key=True)
+        self.assertEqual(set(usable), {NodeIdentity(CLUSTER, 9)})
+        self.assertNotIn("CERTIFICATE", self.certs.files("node9").key.read_text())
 
     def test_old_ca_can_be_retired_only_after_all_certificates_are_renewed(self) -> None:
         old = self.load("node9")

@@ -19,7 +19,14 @@ from txvbcast.security.ca import format_time, hosts_of, new_key
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.credentials import load_authority, read_authorities
 from txvbcast.security.expiry import client_hosts, now
-from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
+from txvbcast.security.files import (
+    PrivateKey,
+    certificate_file,
+    read_certificates,
+    read_key,
+    replace_key,
+    write_certificates,
+)
 from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.signing_requests import signing_request
 
@@ -37,7 +44,7 @@ def renew_node(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
     files = config.security
     if files is None:
         raise ConfigError(f"{config.file}: this node has no certificate; see docs/operations/security.md")
-    names = list(dict.fromkeys([*client_hosts(config), *(hosts or hosts_of(read_certificates(files.cert)[0]))]))
+    names = list(dict.fromkeys([*client_hosts(config), *(hosts or hosts_of(_current(files)))]))
     key = new_key() if with_new_key else read_key(files.key)
     written = [files.cert]
     if files.ca_key is not None:
@@ -49,9 +56,10 @@ def renew_node(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
             write_certificates(files.ca, authorities)
             written.append(files.ca)
     if with_new_key:
-        write_key(files.key, key)
+        replace_key(files.cert, files.key, certificate, key)
         written.append(files.key)
-    write_certificates(files.cert, [certificate])
+    else:
+        write_certificates(files.cert, [certificate])
     return written
 
 
@@ -63,11 +71,15 @@ def local_api(config: Config) -> Api:
     return Api(f"http://{Address(host, http.port)}", checks_owner=True)
 
 
+def _current(files: SecurityConfig) -> x509.Certificate:
+    return read_certificates(certificate_file(files.cert, files.key))[0]
+
+
 def _from_signer(
     config: Config, files: SecurityConfig, key: PrivateKey, hosts: Sequence[str], signer: str | None
 ) -> tuple[x509.Certificate, Sequence[x509.Certificate]]:
     """Get a new certificate and the cluster's current CAs, authenticated by the current certificate."""
-    end = read_certificates(files.cert)[0].not_valid_after_utc
+    end = _current(files).not_valid_after_utc
     if end < now():
         raise ConfigError(
             f"{files.cert} expired on {format_time(end)}, so the signer cannot identify this node; see 'Expired "

@@ -29,7 +29,7 @@ from txvbcast.security.ca import (
     new_key,
 )
 from txvbcast.security.credentials import CredentialFiles, load_authority, read_authorities
-from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
+from txvbcast.security.files import PrivateKey, read_certificates, read_key, replace_key, write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity, check_user, cluster_of, principal_of
 
 #: The user name of the first operator.
@@ -208,8 +208,9 @@ class CertDirectory:
         key = new_key() if with_new_key else read_key(files.key)
         certificate = _certify(authority, principal, key, now, tuple(hosts) or hosts_of(before), lifetime)
         if with_new_key:
-            write_key(files.key, key)
-        write_certificates(files.certificate, [certificate])
+            replace_key(files.certificate, files.key, certificate, key)
+        else:
+            write_certificates(files.certificate, [certificate])
         return certificate
 
     def _add(

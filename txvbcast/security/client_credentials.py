@@ -17,6 +17,7 @@ from OpenSSL import SSL, crypto
 
 from txvbcast.errors import ConfigError
 from txvbcast.security.credentials import CredentialFiles, Credentials, load, read_authorities
+from txvbcast.security.files import certificate_file
 from txvbcast.security.tls_errors import check_peer
 
 if TYPE_CHECKING:
@@ -65,7 +66,8 @@ class _LoadedFiles:
         """The TLS context for the standard library's ``ssl`` module."""
         context = client_context(self._authorities)
         if self.own is not None:
-            context.load_cert_chain(self.own.files.certificate, self.own.files.key)
+            files = self.own.files
+            context.load_cert_chain(certificate_file(files.certificate, files.key), files.key)
         return context
 
     @cached_property

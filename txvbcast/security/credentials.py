@@ -17,7 +17,7 @@ from OpenSSL import crypto
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import REPLACE_CA, CertificateAuthority, has_host, is_issued_by
 from txvbcast.security.ca import format_time as format_time
-from txvbcast.security.files import PrivateKey, read_certificates, read_key
+from txvbcast.security.files import PrivateKey, certificate_file, read_certificates, read_key
 from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 
 #: Warnings start this long before a certificate expires.
@@ -87,7 +87,7 @@ def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity 
     :raises ConfigError: for the first problem found. The message names the file, the problem and the remedy.
     """
     authorities = read_authorities(files.ca)
-    chain = read_certificates(files.certificate)
+    chain = read_certificates(certificate_file(files.certificate, files.key))
     key = read_key(files.key)
     try:
         if chain[0].public_key() != key.public_key():

@@ -50,7 +50,39 @@ def write_key(path: Path, key: PrivateKey) -> None:
 
     :raises ConfigError: if the file cannot be written. An existing file is then unchanged.
     """
-    _write(path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
+    _write(path, _encode_key(key), 0o600)
+
+
+def replace_key(certificate_path: Path, key_path: Path, certificate: x509.Certificate, key: PrivateKey) -> None:
+    """Replace a certificate and its key, so that a crash at any point leaves a matching pair.
+
+    Until the certificate file is replaced, the key file also holds the new certificate; see :func:`certificate_file`.
+
+    :raises ConfigError: if a file cannot be written.
+    """
+    _write(key_path, _encode_key(key) + certificate.public_bytes(Encoding.PEM), 0o600)
+    _sync_name(key_path)
+    write_certificates(certificate_path, [certificate])
+    _sync_name(certificate_path)
+    write_key(key_path, key)
+
+
+def certificate_file(certificate_path: Path, key_path: Path) -> Path:
+    """Return the file with a key's certificate: the key file itself if :func:`replace_key` was interrupted.
+
+    :raises ConfigError: if a file is unusable.
+    """
+    old = read_certificates(certificate_path)[0]
+    try:
+        new = decode_certificates(_read(key_path, "private key"))[0]
+    except ValueError:
+        return certificate_path
+    is_pending = new.subject == old.subject and old.public_key() != new.public_key() == read_key(key_path).public_key()
+    return key_path if is_pending else certificate_path
+
+
+def _encode_key(key: PrivateKey) -> bytes:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> None:
@@ -165,6 +197,18 @@ def _write(path: Path, content: bytes, mode: int) -> None:
         with contextlib.suppress(OSError):
             temporary.unlink()
         raise ConfigError(f"{path}: cannot be written: {error.strerror}") from error
+
+
+def _sync_name(path: Path) -> None:
+    """Make the replacement of a file durable."""
+    try:
+        descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise ConfigError(f"{path.parent}: cannot be synced to disk: {error.strerror}") from error
 
 
 def _keep_owner(descriptor: int, path: Path) -> None:
