@@ -98,3 +98,9 @@ class WebSocketTests(SynchronousTestCase):
     def test_incomplete_handshake_is_rejected(self) -> None:
         response = self.side.feed(request("/v3/watch", b"", "GET", upgrade="websocket"))
         self.assertTrue(response.startswith(b"HTTP/1.1 400 "), response)
+
+    def test_handshake_with_a_missing_or_invalid_header_is_rejected(self) -> None:
+        valid = self.client.send(events.Request("node", "/v3/watch"))
+        for host in (b"", b"Host: no\x0bde\r\n"):
+            response = Side().feed(valid.replace(b"Host: node\r\n", host))
+            self.assertTrue(response.startswith(b"HTTP/1.1 400 "), response)

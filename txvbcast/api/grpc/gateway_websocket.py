@@ -43,9 +43,9 @@ class WebSocket:
 
     def accept(self, request: WebRequest, gateway: Gateway) -> bool:
         """Complete the handshake and open the call. Return False if the request got an HTTP error instead."""
-        headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in request.fields.items()]
-        try:
-            self._socket.initiate_upgrade_connection(headers, request.path)
+        headers = "".join(f"{name}: {value}\r\n" for name, value in request.fields.items())
+        try:  # initiate_upgrade_connection would raise h11's own exception for an invalid header
+            self._socket.receive_data(f"GET {request.path} HTTP/1.1\r\n{headers}\r\n".encode("latin-1"))
         except (RemoteProtocolError, UnicodeError) as error:
             self._http.respond(400, TEXT, f"invalid WebSocket handshake: {error}\n".encode())
             return False
