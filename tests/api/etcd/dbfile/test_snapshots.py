@@ -157,6 +157,10 @@ class WritingTests(SynchronousTestCase):
         self.assertEqual((found.users.roles, found.report["warnings"]), (roles, []))
         self.assertNotIn(HASH, data)
 
+    def test_permission_for_no_key_does_not_become_one_for_all_keys(self) -> None:
+        roles = {"own": (Permission(Allowed.WRITE, b"", b"\0"), Permission(Allowed.WRITE, b"a", b"\0"))}
+        self.assertEqual(restored(encoded(Contents(1, (), roles=role_records(roles)))).users.roles, {"own": ()})
+
     def test_each_step_reads_a_limited_number_of_keys(self) -> None:
         self.patch(writer, "RUN_ITEMS", 100)
         work: list[Any] = []

@@ -38,13 +38,14 @@ def user_records(users: Mapping[str, User]) -> Iterator[Any]:
 def role_records(roles: Mapping[str, Iterable[Permission]]) -> Iterator[Any]:
     """Yield a ``Role`` message for each of these roles and for the built-in ones."""
     for name, permissions in {**BUILT_IN_ROLES, **roles}.items():
-        records = sorted(map(_permission_record, permissions), key=lambda record: record.key)  # for binary search
+        ranges = (each for each in permissions if each.end != b"\0")  # such a range is empty, but unbounded in etcd
+        records = sorted(map(_permission_record, ranges), key=lambda record: record.key)  # for binary search
         yield messages.Role(name=name.encode(), keyPermission=records)
 
 
 def _permission_record(permission: Permission) -> Any:
     key, end = permission.key, permission.end
-    range_end = b"\0" if end is None else b"" if key and end == key + b"\0" else end
+    range_end = b"\0" if end is None else b"" if end == key + b"\0" else end
     return messages.Permission(permType=_TYPES[permission.allowed], key=key or b"\0", range_end=range_end)
 
 
