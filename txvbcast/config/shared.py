@@ -30,7 +30,12 @@ def shared_settings(config: Config) -> dict[str, Any]:
         settings["limits"] = {"payload": format_size(limits.payload), "flight_bytes": format_size(limits.flight_bytes)}
     if config.resource_managers != DEFAULT_RESOURCE_MANAGERS:
         settings["resource_managers"] = [
-            {"name": each.name, "plugin": each.plugin, "options": dict(each.options)}
+            {
+                "name": each.name,
+                "plugin": each.plugin,
+                "options": dict(each.options),
+                "required_mode": each.required_mode,
+            }
             for each in config.resource_managers
         ]
     return settings

@@ -1,0 +1,29 @@
+"""Tests of the settings that a joining node takes over."""
+
+from __future__ import annotations
+
+import yaml
+from twisted.trial import unittest
+
+from tests.config.test_reloading import LEAST
+from txvbcast.config.file import parse
+from txvbcast.config.shared import shared_settings
+
+SHARED = """\
+heartbeat: {interval: 100ms, timeout: 2s}
+snapshot_every: 8MiB
+kv: {quota: 1GiB, history_changes: 500, history_bytes: 4MiB}
+limits: {payload: 1MiB}
+resource_managers:
+  - {name: kv, plugin: kv, required_mode: 2pc}
+  - {name: other, plugin: program}
+"""
+
+
+class SharedSettingsTests(unittest.TestCase):
+    def test_defaults_are_left_out(self) -> None:
+        self.assertEqual(shared_settings(parse(LEAST, "node1.yaml")), {})
+
+    def test_joining_node_reads_back_the_same_configuration(self) -> None:
+        config = parse(LEAST + SHARED, "node1.yaml")
+        self.assertEqual(parse(LEAST + yaml.safe_dump(shared_settings(config)), "node1.yaml"), config)
