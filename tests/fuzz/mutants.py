@@ -82,7 +82,7 @@ def _loses_a_bit() -> None:
 
 def _text_unescaped() -> None:
     """Log text from a peer without escaping it."""
-    _replace(link, "_printable", lambda text: text)
+    _replace(link, "printable", lambda text: text)
 
 
 # --- strangers ---------------------------------------------------------------------------
