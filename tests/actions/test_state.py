@@ -199,7 +199,7 @@ class RetentionTests(StateCase):
         self.complete("s", action="idle")
         self.complete("t", action="failed", failing=1)
         self.assertEqual(self.state.actions, ["behind", "failed"])
-        self.assertIn("other actions have unfinished or failed runs", self.propose("u"))
+        self.assertIn("too many actions have unfinished or failed runs", self.propose("u"))
 
 
 RUNS, NODES = st.sampled_from("rstu"), st.sampled_from(HOSTS)

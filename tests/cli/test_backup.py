@@ -135,7 +135,7 @@ class RestoreTests(BackupCase):
 
     async def test_either_a_host_or_a_directory_is_required(self) -> None:
         for words in ((), (str(self.new), "--host", "a"), ("--host", "a", "--node", "1")):
-            await self.refused(self.backup, *words, code=2, says="specify either --host")
+            await self.refused(self.backup, *words, code=2, says="give either DIR or --host")
 
     def items(self, log: tuple[Entry, ...]) -> list[object]:
         """Return the payloads of each entry in ``log``."""

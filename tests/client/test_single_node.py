@@ -105,7 +105,7 @@ class WriteTests(SingleNodeCase):
                     self.assertIs(bool(result), True)
                     self.assertIs(bool(KvResult(True, 1, 0)), True)
                 self.assertEqual([(each.category, each.filename) for each in emitted], [(RuntimeWarning, __file__)])
-            with self.assertRaisesRegex(ValueError, "otherwise may only read"):
+            with self.assertRaisesRegex(ValueError, "'otherwise' may only read"):
                 await call(client.txn, otherwise=[steps.delete("k")], check=True)
 
 

@@ -153,7 +153,7 @@ class ActionState:
         if busy := self._busy(request.action):
             return busy
         if request.action not in self._by_action and len(self._by_action) >= ACTIONS_KEPT and not self._forget_action():
-            return f"{ACTIONS_KEPT} other actions have unfinished or failed runs; see 'vbcast action list'"
+            return f"too many actions have unfinished or failed runs (limit {ACTIONS_KEPT}); see 'vbcast action list'"
         self._put(RunRecord(proposal, seq, tuple(HostRecord(node_id) for node_id in sorted(set(proposal.present)))))
         return ""
 

@@ -120,15 +120,15 @@ def restore(
     FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
     restored, and the output says what could not be carried over.
 
-    Nothing is overwritten. If FILE is corrupt or the command is interrupted, nothing is restored and you can run it
-    again.
+    Nothing is overwritten. If FILE is corrupt, nothing is restored. If the command is interrupted, run it again; it
+    names any directory that you must remove first.
     """
     if directory is not None and not (address or certs or port or no_start):
         _restore_into(directory, node_id, file, not skip_hash_check, as_json)
         return
     if directory is not None or address is None or node_id is not None:
         raise click.UsageError(
-            "specify either --host H to restore on this host, or DIR with no other option than --node"
+            "give either DIR or --host H; --node needs DIR, and --certs, --port and --no-start need --host"
         )
     host = Host.at(home)
     node, defaults = first_node(host, address, port)

@@ -213,13 +213,16 @@ def rotate(directory: Path, finish: bool, as_json: bool) -> None:
        Copy the certificates, and reload all nodes.
     3. vbcast cert rotate DIR --finish: removes the old CA from ca.pem.
        Copy ca.pem to all machines, and reload all nodes.
+
+    In a cluster with a signer, run steps 1 and 3 on the signer and reload it. After each, run vbcast cert renew on
+    every host, last on the signer, instead of copying files to the nodes.
     """
     certs = CertDirectory(directory)
     if finish:
         certs.retire()
     else:
         certs.rotate_ca(_now())
-    _print_files([certs.ca], "Written. Copy this file to all machines, and reload all nodes:", as_json)
+    _print_files([certs.ca], "Written. All nodes and clients need this file; see --help for the next step:", as_json)
 
 
 def _warn_if_shortened(certs: CertDirectory, written: Sequence[Path]) -> None:

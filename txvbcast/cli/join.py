@@ -33,7 +33,10 @@ RETRY_S: Final = 0.5
 @click.argument("text", metavar="[TOKEN]", required=False)
 @click.option("--file", metavar="FILE", help="Read the token from FILE.")
 @click.option(
-    "--host", "address", metavar="H", help="This host's name or address. Default: the one that reaches the signer."
+    "--host",
+    "address",
+    metavar="H",
+    help="This host's name or address. Default: the local address used to reach the signer.",
 )
 @click.option(
     "--port", metavar="P", type=PORT, help="First of the node's four ports. Default: as on the inviting node."

@@ -109,8 +109,11 @@ def promote(session: CommandSession, node_id: int) -> None:
 def set_address(session: CommandSession, node_id: int, address: str) -> None:
     """Change a member's peer address (listen.peer) to HOST:PORT.
 
-    Established links stay up. Afterwards stop the node, change listen.peer in its configuration, and start it at the
-    new address. If the host changes, also renew the node's certificate with vbcast cert renew.
+    A node that starts with a new address for itself in members is moved automatically. This command is for clusters
+    below feature level 10, and for addresses that changed before the cluster reached that level.
+
+    Established links stay up. Afterwards stop the node, change listen.peer and members in its configuration, and start
+    it at the new address. If the host changes, also renew the node's certificate with vbcast cert renew.
     """
     response = session.nodes.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
     advice = renewal_advice([parse_address(address).host], f"the host of node {node_id}")

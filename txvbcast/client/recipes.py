@@ -176,7 +176,7 @@ def transact(
     """
     transaction = _transaction(conditions, then, otherwise)
     if check and not all(isinstance(step, RangeOp) for step in transaction.chosen(False)):
-        raise ValueError("with check=True, otherwise may only read, because ConditionFailed means that nothing changed")
+        raise ValueError("with check=True, 'otherwise' may only read, because ConditionFailed means nothing changed")
     if transaction.changes_nothing:
         seq, result = yield from _read_only(rm, transaction, timeout_s)
     else:

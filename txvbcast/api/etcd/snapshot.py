@@ -85,7 +85,7 @@ class Snapshot:
             accounts = user_records(node.users.users.users.copy()), role_records(node.users.users.roles.copy())
         else:
             accounts = iter(()), iter(())
-            omitted = f"users and roles (the caller is no administrator), {omitted}"
+            omitted = f"users and roles (the caller is not an administrator), {omitted}"
         log.info(
             "sending an etcd snapshot of revision {revision} to {client}; it omits {omitted}; "
             "use 'vbcast backup' for a complete backup",

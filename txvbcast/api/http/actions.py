@@ -63,7 +63,7 @@ class ActionRequests:
     @property
     def _actions(self) -> ActionService:
         if self._optional_actions is None:
-            raise Problem("not-found", "this node keeps no actions; use another node")
+            raise Problem("not-found", "this node does not serve actions; use another node")
         return self._optional_actions
 
     async def _wait_until_current(self, request: Request, *parameters: str) -> dict[str, str]:

@@ -439,7 +439,7 @@ class ClientPort(Factory):
         bytes_max = UNREAD_TOTAL_FACTOR * self.unread_bytes_max
         while self.unread_bytes > bytes_max:
             slowest = max(self._open, key=lambda connection: connection.unread_bytes)
-            slowest.abort(f"clients have left more than {bytes_max} bytes of responses unread, and this one the most")
+            slowest.abort(f"more than {bytes_max} bytes of responses are unread, and this client has the largest share")
 
     def handshake_completed(self, connection: ClientProtocol) -> None:
         """Record that a connection has completed its handshake."""
