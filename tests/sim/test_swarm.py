@@ -18,11 +18,14 @@ from tests import ROOT
 from tests.sim.mutants import PROFILES, QUIET
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core.coverage import CoverageProbe
+from txvbcast.errors import NoQuorum
 from txvbcast.sim.campaign import CampaignResult, Result, run
 from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import ChangeMember, MemberChange
 
 #: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
@@ -51,7 +54,7 @@ CONTESTS = attrs.evolve(
 RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
     CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
-    CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 34),
+    CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 26),
 }
 #: Maximum number of seeds to try for each of those probes. About one run in a few dozen hits it.
 RARE_MAX = 400
@@ -71,7 +74,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         soaks = self.campaign(range(SOAKS) if THOROUGH else [seeds_of_commit()[0] % SOAKS], soak=True)
         results = list(soaks.results)
         reached = CoverageReport((CoverageProbe,))
-        for marks in (*(result.marks for result in results), *self.rare()):
+        for marks in (*(result.marks for result in results), *self.rare(), self.membership_timeout()):
             reached.add(marks)
         for seeds in self.seeds():
             found = self.campaign(seeds, soak=False).results
@@ -125,6 +128,20 @@ class SwarmTests(unittest.SynchronousTestCase):
                 yield watcher.reached
                 if mark in watcher.reached:
                     break
+
+    def membership_timeout(self) -> set[CoverageProbe]:
+        """Let a membership change time out, and return the probes that its node hit. Random outages are too short."""
+        world = World(1, 3)
+        world.run_until(world.quiet, 30.0, "everything is settled")
+        world.freeze(1)
+        world.freeze(3)
+        change = world.change_member(2, ChangeMember(MemberChange.REMOVE, 3))
+        world.run_until(lambda: change.called, 30.0, "an answer")
+        self.assertIn("may still take effect", str(self.failureResultOf(change, NoQuorum).value))
+        return world.nodes[2].driver.replica.context.reached
+
+    def test_membership_change_without_a_quorum_times_out(self) -> None:
+        self.assertIn(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME, self.membership_timeout())
 
     def test_fixed_seeds_violate_no_invariant(self) -> None:
         results = run(FIXED_SEEDS).results
