@@ -53,8 +53,8 @@ class PluginTests(unittest.TestCase):
 
 #: Patterns for the files that tests, tools and builds leave in the source tree.
 LEFTOVERS = (
-    ".git", ".venv", "__pycache__", "dropin.cache", "build", "dist", "*.egg-info", "_trial_temp*", ".*_cache",
-    ".hypothesis", "*.log", "*.pid",
+    ".git", ".venv", ".tools", "__pycache__", "dropin.cache", "build", "dist", "*.egg-info", "_trial_temp*",
+    ".*_cache", ".hypothesis", "*.log", "*.pid",
 )  # fmt: skip
 
 
