@@ -20,8 +20,15 @@ from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
 from txvbcast.api.http.metrics import METRICS
 
-#: Metrics that have no samples unless a disk is filling up or an external resource manager is configured.
-RARE = {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
+#: Metrics that have no samples unless a disk is filling up, an external resource manager is configured, or an
+#: action has run.
+RARE = {
+    "txvbcast_disk_full_in_seconds",
+    "txvbcast_programs_connected",
+    "txvbcast_action_failed",
+    "txvbcast_action_pending_runs",
+    "txvbcast_action_dropped_runs",
+}
 
 
 def queries() -> dict[str, str]:
