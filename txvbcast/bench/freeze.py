@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
@@ -81,7 +82,9 @@ def freeze(freeze_s: float, rate_per_s: float, as_json: bool) -> int:
     conditions = with_baselines((), freeze_s + AFTER_S, freeze_s=freeze_s, rate_per_s=rate_per_s)
     with local_nodes(tls=True) as nodes:
         certs = CertDirectory(nodes.cluster.admin.parent)
-        found = [_measure(nodes, certs, "announced", lambda: _announced(nodes, freeze_s), freeze_s, rate_per_s)]
+        nodes.wait_until_settled()
+        announced = partial(_announced, nodes, freeze_s)
+        found = [_measure(nodes, certs, "announced", announced, freeze_s, rate_per_s)]
         nodes.wait_until_settled()
         found.append(_measure(nodes, certs, "nothing", nullcontext, freeze_s, rate_per_s))
         nodes.cluster.stop_nodes()  # etcd uses their certificates
@@ -89,7 +92,7 @@ def freeze(freeze_s: float, rate_per_s: float, as_json: bool) -> int:
             with baselines.running(name, program, NODES, certs) as running:
                 conditions["peers"][name] = running.version
                 etcd = Baseline(running)
-                found.append(_measure(etcd, certs, "leader moved", lambda: _moved(running), freeze_s, rate_per_s))
+                found.append(_measure(etcd, certs, "leader moved", lambda _: _moved(running), freeze_s, rate_per_s))
                 found.append(_measure(etcd, certs, "nothing", nullcontext, freeze_s, rate_per_s))
     documents = {"freezes": [attrs.asdict(each) for each in found]}
     write_report(as_json, conditions, documents, lambda: _show(conditions, found))
@@ -100,21 +103,20 @@ def _measure(
     system: LocalNodes | Baseline,
     certs: CertDirectory,
     preparation: str,
-    prepared: Callable[[], AbstractContextManager[None]],
+    prepared: Callable[[int], AbstractContextManager[object]],
     freeze_s: float,
     rate_per_s: float,
 ) -> Freeze:
-    """Freeze the current leader under load, inside the context manager that ``prepared`` returns."""
+    """Freeze the current leader under load, inside the context manager that ``prepared`` returns for its PID."""
     from txvbcast.bench.grpc_load import GrpcLoad, open_channel  # grpcio is optional
 
     progress(f"freezing the leader of {system.name}; before that: {preparation}")
-    servers = system.etcd_servers()
-    leader = next(iter(servers.values()))
-    with open_channel(tuple(servers), certs.files(ADMIN)) as channel:
+    with open_channel(tuple(system.etcd_servers()), certs.files(ADMIN)) as channel:
         with GrpcLoad(channel, rate_per_s):  # opens the connections
             time.sleep(runner.WARM_UP_S)
+        leader = next(iter(system.etcd_servers().values()))  # a handback may have moved it during the warm-up
         with GrpcLoad(channel, rate_per_s) as load:
-            with prepared():
+            with prepared(leader):
                 os.kill(leader, signal.SIGSTOP)
                 try:
                     time.sleep(freeze_s)
@@ -128,8 +130,8 @@ def _measure(
 
 
 @contextmanager
-def _announced(nodes: LocalNodes, freeze_s: float) -> Iterator[None]:
-    master = nodes.cluster[nodes.sample().master]
+def _announced(nodes: LocalNodes, freeze_s: float, pid: int) -> Iterator[None]:
+    [master] = (node for node in nodes.cluster.nodes.values() if node.pid == pid)
     change_id = announce(master, freeze_s)
     yield
     master.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": "done"})
