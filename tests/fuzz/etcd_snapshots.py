@@ -33,7 +33,7 @@ def expanded(data: bytes) -> bytes:
 
 
 def check(data: bytes) -> None:
-    """Check that a file is rejected with a printable reason, or gives a state that a node can load and write again."""
+    """Check that a file is rejected with a printable reason, or yields data that a node can load and write again."""
     file = expanded(data)
     try:
         first = restored(sealed(file + bytes(-len(file) % _PAGE_BYTES)))

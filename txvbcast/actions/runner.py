@@ -61,7 +61,7 @@ class Machine(Protocol):
 
 
 class Runner:
-    """Performs this host's steps, one at a time per action.
+    """Executes this host's steps, one at a time per action.
 
     Two rules prevent a command from running twice. Each step is chosen after a read barrier, so it reflects every
     result in the log. And each result is saved on the local disk, and committed before the next step begins.
@@ -153,7 +153,7 @@ class Runner:
                     await self._wait(action, self._sleep(POLL_INTERVAL_S))
 
     async def _advance(self, action: str) -> bool:
-        """Commit this host's next report on an action, performing its step first. Return whether there was one.
+        """Commit this host's next report on an action, executing its step first. Return whether there was one.
 
         :raises SubmissionError: the node has no quorum, or the outcome of the report is unknown.
         :raises CancelledError: the node is stopping.
@@ -164,7 +164,7 @@ class Runner:
         await self._wait(action, self._sleep(0))  # the barrier fires during a step of the core
         report, step = self._unrecorded(action), self._step(action)
         if report is None and step is not None and self._is_present and not self._driver.halted:
-            report = await self._perform(step)
+            report = await self._execute_step(step)
         if report is not None:
             await self._driver.submit(ACTIONS_MANAGER, encode_command(report), Mode.BROADCAST, REQUEST_S)
         return report is not None
@@ -180,9 +180,9 @@ class Runner:
     def _sleep(self, delay_s: float) -> Deferred[None]:
         return deferLater(cast(IReactorTime, self._clock), delay_s)
 
-    # --- performing a step ---
+    # --- executing a step ---
 
-    async def _perform(self, step: ActionStep) -> HostReport | None:
+    async def _execute_step(self, step: ActionStep) -> HostReport | None:
         """Run the command of a step and save its report. Return None if stopping the node has interrupted a check."""
         run, config = step.run, self._configs().get(step.run.action)
         result = None if step.kind is StepKind.SKIP else await self._execute(step, config)

@@ -1,4 +1,4 @@
-"""The actions of one node: it starts and retries runs, performs this host's steps, and reports failures."""
+"""The actions of one node: it starts and retries runs, executes this host's steps, and reports failures."""
 
 from __future__ import annotations
 
