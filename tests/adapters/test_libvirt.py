@@ -487,6 +487,23 @@ class PollTests(AdapterCase):
         self.clock.advance(2)
         self.assertEqual(self.reports(), [("end", "vcpu", "done"), ("end", "memory", "done")])
 
+    def test_balloon_event_overrides_size_in_response_to_earlier_query(self) -> None:
+        tracker = self.make()
+        self.poll(tracker, self.guest(memory_bytes=1024))
+        query = tracker.begin_query(UUID, "web1")
+        self.send_event(tracker, "BALLOON_CHANGE", 3)
+        tracker.on_guest_state(self.guest(memory_bytes=1024), query.superseded)
+        self.assertEqual(self.reports(), [("begin", "memory", {"memory_bytes": 3072, "memory_delta_bytes": 2048}, {})])
+        self.clock.advance(2)
+        self.assertEqual(self.poll(tracker, self.guest(memory_bytes=3072)), [("end", "memory", "done")])
+
+    def test_balloon_event_for_size_that_was_already_polled_is_ignored(self) -> None:
+        tracker = self.make()
+        self.poll(tracker, self.guest(memory_bytes=1024))
+        self.poll(tracker, self.guest(memory_bytes=3072))
+        self.send_event(tracker, "BALLOON_CHANGE", 3)
+        self.assertEqual(self.reports(), [])
+
     def test_migration_of_own_guest_ends_on_suspend_event(self) -> None:
         """A node that receives this event is running, so its guest has resumed at the destination."""
         tracker = self.make(members=["web1=node1"])

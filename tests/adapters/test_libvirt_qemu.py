@@ -207,8 +207,8 @@ class GuestTests(DaemonCase):
     """Other VM changes, and daemons that are busy, old or frozen."""
 
     async def test_memory_and_vcpu_hotplug_are_reported(self) -> None:
-        sink = await self.listen(self.source, settle="100ms", hotplug=True)
-        await self.create(self.source)
+        sink = await self.listen_until_polled(settle="100ms", hotplug=True)
+        sink.calls.clear()
         await self.do(self.source, lambda guest: guest.attachDevice(DIMM))
         # The event arrives first. The next poll adds the size, to the same change unless that has already ended.
         await sink.until(lambda: self.deltas(sink, "memory_delta_bytes") == [128 * 2**20])
@@ -220,6 +220,20 @@ class GuestTests(DaemonCase):
         self.assertEqual(set(self.of_guest(sink)), {(w, k, *o) for k in ("memory", "vcpu") for w, *o in PAIR})
         self.assertEqual(self.deltas(sink, "memory_delta_bytes"), [128 * 2**20])
         self.assertEqual(self.deltas(sink, "vcpu_delta"), [1])
+
+    async def listen_until_polled(self, **options: object) -> RecordingSink:
+        """Start the guest and an adapter, and return the sink once a poll has recorded the guest's size.
+
+        The adapter finds a new size by comparing it with the previous poll. Only a poll can detect a suspend from
+        before the adapter started, so its report shows that the first poll is complete.
+        """
+        await self.create(self.source)
+        await self.do(self.source, lambda guest: guest.suspend())
+        sink = await self.listen(self.source, members=[f"{GUEST}=node2"], **options)
+        await sink.until_called("begin")
+        await self.do(self.source, lambda guest: guest.resume())
+        await sink.until_called("end")
+        return sink
 
     def deltas(self, sink: RecordingSink, fact: str) -> list[object]:
         """Return the values of a fact in all ``begin`` and ``update`` calls."""
@@ -289,10 +303,9 @@ class GuestTests(DaemonCase):
     async def test_busy_guest_does_not_block_polls_of_others(self) -> None:
         connection = await deferToThread(libvirt.open, self.source.uri)
         self.addCleanup(connection.close)
-        await self.create(self.source)
         unblock = await self.busy(connection, 1)
-        sink = await self.listen(self.source, hotplug=True, timeout="1s")
-        await deferLater(reactor, 2)
+        sink = await self.listen_until_polled(hotplug=True, timeout="3s")
+        await deferLater(reactor, 4)  # the query about the busy guest becomes overdue
         await self.do(self.source, lambda guest: guest.setVcpus(2))
         await sink.until(lambda: "vcpu" in [kind for kind, *_ in sink.of("begin")])
         self.assertEqual(sink.of("lost"), [])

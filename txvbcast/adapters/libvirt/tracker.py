@@ -152,7 +152,7 @@ class ChangeTracker:
         if subject.is_own_guest and guest.paused and not guest.incoming:
             return  # this node is running, so its guest has resumed, here or on another host
         self._reconcile(guest, subject, superseded)
-        self._guests[guest.uuid] = guest
+        self._guests[guest.uuid] = self._compare_sizes(guest, subject, superseded)
 
     def _end_gone(self, kind: str, uuid: str) -> None:
         if kind != "suspend":  # a suspended guest may have been saved to a file, and may resume later
@@ -167,16 +167,18 @@ class ChangeTracker:
                 self._begin(kind, guest.uuid, subject, now[kind])
             else:
                 self._end(kind, guest.uuid, outcome_of(kind, guest))
-        self._compare_sizes(guest, subject)
 
-    def _compare_sizes(self, guest: GuestState, subject: Subject) -> None:
+    def _compare_sizes(self, guest: GuestState, subject: Subject, superseded: Container[str]) -> GuestState:
+        """Report a changed CPU count or memory size, and return the state to compare the next poll with."""
         before = self._guests.get(guest.uuid)
         if before is None or not before.vcpus or before.incoming or guest.incoming:
-            return
+            return guest
         if guest.vcpus != before.vcpus:
             self._begin_hotplug("vcpu", guest.uuid, subject, {"vcpu_delta": guest.vcpus - before.vcpus})
-        if guest.memory_bytes != before.memory_bytes:
-            self._resized(guest.uuid, subject, guest.memory_bytes)
+        if f"memory {guest.uuid}" in superseded:
+            return attrs.evolve(guest, memory_bytes=before.memory_bytes)
+        self._resized(guest.uuid, subject, guest.memory_bytes)
+        return guest
 
     # --- events ---
 
@@ -315,9 +317,12 @@ class ChangeTracker:
         self._end(kind, uuid, "done")
 
     def _resized(self, uuid: str, subject: Subject, memory_bytes: int) -> None:
+        """Report a guest's memory size, unless an event or a poll has already reported that size."""
         facts = {"memory_bytes": memory_bytes}
         guest = self._guests.get(uuid)
         if guest is not None and guest.vcpus:
+            if memory_bytes == guest.memory_bytes:
+                return
             facts["memory_delta_bytes"] = memory_bytes - guest.memory_bytes
             self._guests[uuid] = attrs.evolve(guest, memory_bytes=memory_bytes)
         self._begin_hotplug("memory", uuid, subject, facts)
