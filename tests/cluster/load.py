@@ -24,6 +24,9 @@ from txvbcast.wire.kv import put_payload
 TIMEOUT_S = 5.0
 #: How long the client waits for a response before it treats the outcome as unknown.
 ANSWER_S = TIMEOUT_S + 10.0
+#: The number of connections to a node that are opened concurrently. Without a limit, a slow node would be slowed down
+#: further by one TLS handshake for each new transaction.
+CONNECTING_MAX = 4
 
 COMMITTED = "committed"
 #: The transaction was not submitted, because the connection failed.
@@ -108,6 +111,7 @@ class Load:
         self._make = make
         self._tls = tls
         self._idle: dict[int, list[Connection]] = {node_id: [] for node_id in addresses}
+        self._connecting = {node_id: asyncio.Semaphore(CONNECTING_MAX) for node_id in addresses}
         self._stopping = False
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="load", daemon=True)
@@ -211,10 +215,17 @@ class Load:
         return (COMMITTED if status == 200 else str(document["type"]).removeprefix(TYPE_PREFIX)), document
 
     async def _connection(self, node_id: int) -> Connection:
+        if connection := self._take_idle(node_id):
+            return connection
+        async with self._connecting[node_id]:
+            address = self._addresses[node_id]
+            return self._take_idle(node_id) or Connection(*await asyncio.open_connection(*address, ssl=self._tls))
+
+    def _take_idle(self, node_id: int) -> Connection | None:
         idle = self._idle[node_id]
         while idle:
             connection = idle.pop()
             if connection.usable:
                 return connection
             connection.close()
-        return Connection(*await asyncio.open_connection(*self._addresses[node_id], ssl=self._tls))
+        return None
