@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 from twisted.internet.threads import deferToThread
+from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cli.test_commands import CliCase
@@ -54,3 +55,11 @@ class ImportTests(CliCase):
     async def test_status_also_loads_only_its_formatting(self) -> None:
         formatting = {"rich", "typing_extensions", "attr", "attrs", "txvbcast.store", "txvbcast.store.space"}
         self.assertEqual(await self.imported("status") - BASICS - formatting, set())
+
+
+class CredentialsImportTests(unittest.TestCase):
+    def test_credentials_load_neither_the_settings_nor_the_messages_nor_twisted(self) -> None:
+        program = "import sys, txvbcast.security.client_credentials; print(*sys.modules)"
+        ran = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
+        slow = {"txvbcast.config.settings", "txvbcast.wire.messages", "twisted"}
+        self.assertEqual(slow.intersection(ran.stdout.split()), set())

@@ -21,8 +21,8 @@ from txvbcast.net.datagrams import Datagrams
 from txvbcast.security import sealing
 from txvbcast.security.sealing import OVERHEAD_BYTES, SEALED_BYTES_MAX
 from txvbcast.wire.datagram import HEADER_BYTES, MAGIC, decode_datagram, encode_datagram
-from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, VERSION
-from txvbcast.wire.messages import DATAGRAM_TYPES, NODE_ID_MAX, OPCODES, Message
+from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, NODE_ID_MAX, VERSION
+from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 
 _LEAD: Final = struct.Struct("!2sBBHI")  # magic, version, type, sender, checksum
 _CHECKED_BYTES: Final = 6

@@ -10,7 +10,8 @@ from txvbcast.managers.users import AccountRow, UsersManager
 from txvbcast.node.row_checksums import row_fields
 from txvbcast.security import invitations
 from txvbcast.security.users import Users
-from txvbcast.wire.messages import LEVEL, NODE_ID_MAX, Mode, Role
+from txvbcast.wire.limits import NODE_ID_MAX
+from txvbcast.wire.messages import LEVEL, Mode, Role
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddInvitation,

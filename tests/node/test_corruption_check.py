@@ -23,8 +23,8 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.labels import CHECK_MARKER
+from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import (
-    NODE_ID_MAX,
     U64_MAX,
     ChangeMember,
     ChecksumGroup,

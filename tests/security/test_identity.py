@@ -11,7 +11,7 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from tests.security.samples import AUTHORITY, CLUSTER, KEY, NOW, OTHER_AUTHORITY, node, user
-from txvbcast.config.validation import NAME_CHARS_MAX
+from txvbcast.config.names import NAME_CHARS_MAX
 from txvbcast.security.identity import (
     USER_BYTES_MAX,
     NodeIdentity,

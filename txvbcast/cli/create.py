@@ -16,7 +16,7 @@ from txvbcast.cli.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
 from txvbcast.cli.session import json_command, printable
 from txvbcast.config import Config
 from txvbcast.config.generation import new_generation
-from txvbcast.config.validation import check_name
+from txvbcast.config.names import check_name
 from txvbcast.errors import ConfigError
 from txvbcast.node.backup_format import BackupHeader, unpack
 from txvbcast.security.cert_dir import ADMIN, CertDirectory

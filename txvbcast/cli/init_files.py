@@ -16,8 +16,8 @@ import yaml
 from txvbcast.cli.unit import unit, unit_name
 from txvbcast.config import Address, KvConfig
 from txvbcast.config.addresses import check_host, is_wildcard
+from txvbcast.config.names import check_name
 from txvbcast.config.units import format_size
-from txvbcast.config.validation import check_name
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
 

@@ -12,11 +12,9 @@ import attrs
 from txvbcast.config import ANY_EVENT, CHANGE_KINDS, DRAIN_MODES, EVENT_KINDS, FLIGHTS_MAX, Address, Config
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, ARGUMENT_NAME, MISSED_POLICIES, ActionConfig
 from txvbcast.config.addresses import address_key, check_address, is_wildcard
+from txvbcast.config.names import check_name, short_repr
 from txvbcast.config.units import DURATION_S_MAX, format_duration, format_size
 from txvbcast.errors import ConfigError
-
-#: The longest name of a cluster, node, virtual machine or resource manager.
-NAME_CHARS_MAX: Final = 64
 
 #: The maximum payload size of one flight: half the frame limit, to leave space for encoding overhead.
 FLIGHT_BYTES_MAX: Final = 16 << 20
@@ -73,16 +71,6 @@ def validate(config: Config) -> None:
         raise ConfigError("\n".join(f"{problem.path}: {problem.text}" for problem in found))
 
 
-def check_name(name: str) -> None:
-    """Check that ``name`` is a valid name for a cluster, node, virtual machine or resource manager.
-
-    :raises ValueError: the name is invalid. The message says why.
-    """
-    if not 1 <= len(name) <= NAME_CHARS_MAX or not name.isprintable() or name != name.strip():
-        expected = f"expected 1 to {NAME_CHARS_MAX} printable characters, without spaces at the ends"
-        raise ValueError(f"{expected}, got {_shortened(name)}")
-
-
 def problems(config: Config) -> list[ConfigProblem]:
     """Return all problems with the values of ``config``, including conflicts between them."""
     checks: tuple[Callable[[Config], Iterator[ConfigProblem]], ...] = (
@@ -119,7 +107,7 @@ def _own_membership(config: Config) -> Iterator[ConfigProblem]:
             ids += ", ..."
         yield ConfigProblem("node.id", f"{config.node_id} is not among the member IDs ({ids})")
     elif own.name != config.node_name:
-        text = f"is {_shortened(config.node_name)}, but members lists node {own.id} as {_shortened(own.name)}"
+        text = f"is {short_repr(config.node_name)}, but members lists node {own.id} as {short_repr(own.name)}"
         yield ConfigProblem("node.name", text)
 
 
@@ -270,7 +258,7 @@ def _hooks(config: Config) -> Iterator[ConfigProblem]:
         path = f"hooks[{index}]"
         unknown = [event for event in hook.events if event not in (*EVENT_KINDS, ANY_EVENT)]
         if unknown or not hook.events:
-            got = _shortened(unknown[0]) if unknown else "none"
+            got = short_repr(unknown[0]) if unknown else "none"
             yield ConfigProblem(f"{path}.event", f"expected one of {', '.join((*EVENT_KINDS, ANY_EVENT))}, got {got}")
         if not hook.command or not hook.command[0]:
             yield ConfigProblem(f"{path}.command", "expected a program and its arguments, got no program")
@@ -287,7 +275,7 @@ def _actions(config: Config) -> Iterator[ConfigProblem]:
         if ACTION_NAME.match(name):
             yield from _action(f"actions.{name}", action)
         else:
-            yield ConfigProblem("actions", f"expected a name of {ACTION_NAME_WANTED}, got {_shortened(name)}")
+            yield ConfigProblem("actions", f"expected a name of {ACTION_NAME_WANTED}, got {short_repr(name)}")
 
 
 def _action(path: str, action: ActionConfig) -> Iterator[ConfigProblem]:
@@ -300,14 +288,14 @@ def _action(path: str, action: ActionConfig) -> Iterator[ConfigProblem]:
     if action.output_bytes < 1:
         yield ConfigProblem(f"{path}.output_limit", f"expected at least 1, got {action.output_bytes}")
     if action.missed not in MISSED_POLICIES:
-        text = f"expected one of {', '.join(MISSED_POLICIES)}, got {_shortened(action.missed)}"
+        text = f"expected one of {', '.join(MISSED_POLICIES)}, got {short_repr(action.missed)}"
         yield ConfigProblem(f"{path}.missed", text)
     if len({name.upper() for name in action.args}) < len(action.args):
         yield ConfigProblem(f"{path}.args", "two names differ only in case, and would set the same variable")
     for name, pattern in action.args.items():
         if not ARGUMENT_NAME.match(name):
             text = (
-                f"expected a name of up to 64 letters, digits or '_' that starts with a letter, got {_shortened(name)}"
+                f"expected a name of up to 64 letters, digits or '_' that starts with a letter, got {short_repr(name)}"
             )
             yield ConfigProblem(f"{path}.args", text)
             continue
@@ -347,17 +335,10 @@ def _duplicates(path: str, values: Iterable[object], what: str = "") -> Iterator
     first: dict[object, int] = {}
     for index, value in enumerate(values):
         if value in first:
-            named = f"the {what}" if what else _shortened(value)
+            named = f"the {what}" if what else short_repr(value)
             yield ConfigProblem(path.format(index), f"{named} is already used by {path.format(first[value])}")
         first.setdefault(value, index)
 
 
 def _unknown_kind(kind: str) -> str:
-    return f"unknown kind of change {_shortened(kind)}: expected one of {', '.join(CHANGE_KINDS)}"
-
-
-def _shortened(value: object) -> str:
-    """Return the repr of ``value``, truncating a long string."""
-    if isinstance(value, str) and len(value) > NAME_CHARS_MAX:
-        return repr(f"{value[:NAME_CHARS_MAX]}...")
-    return repr(value)
+    return f"unknown kind of change {short_repr(kind)}: expected one of {', '.join(CHANGE_KINDS)}"

@@ -27,7 +27,8 @@ from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.invitations import INVITATIONS_MAX, Invitation
 from txvbcast.security.join_token import SECRET_BYTES
 from txvbcast.security.signing_requests import key_digest
-from txvbcast.wire.messages import NODE_ID_MAX, OPERATIONS_LEVEL, ChangeMember, MemberChange, Role, Standing
+from txvbcast.wire.limits import NODE_ID_MAX
+from txvbcast.wire.messages import OPERATIONS_LEVEL, ChangeMember, MemberChange, Role, Standing
 from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand, RevokeInvitation
 
 log = Logger()

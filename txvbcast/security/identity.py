@@ -19,8 +19,8 @@ import attrs
 from cryptography import x509
 from OpenSSL import crypto
 
-from txvbcast.config.validation import check_name
-from txvbcast.wire.messages import NODE_ID_MAX
+from txvbcast.config.names import check_name
+from txvbcast.wire.limits import NODE_ID_MAX
 
 _PREFIX: Final = "txvbcast://"
 _NODE: Final = "node"

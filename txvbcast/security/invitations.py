@@ -10,7 +10,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from txvbcast.wire.messages import NODE_ID_MAX, Role
+from txvbcast.wire.limits import NODE_ID_MAX
+from txvbcast.wire.messages import Role
 from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand
 
 #: Maximum number of stored invitations. When it is reached, a new one replaces an expired or revoked one.

@@ -13,7 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from txvbcast.config.addresses import parse_address
-from txvbcast.wire.messages import NODE_ID_MAX
+from txvbcast.wire.limits import NODE_ID_MAX
 
 #: The start of every token. The number is the version of the format.
 PREFIX: Final = "vbcast1."

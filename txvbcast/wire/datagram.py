@@ -15,8 +15,8 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError
 from txvbcast.wire import bodies
-from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, VERSION
-from txvbcast.wire.messages import DATAGRAM_TYPES, NODE_ID_MAX, OPCODES, Message
+from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, NODE_ID_MAX, VERSION
+from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 
 MAGIC: Final = b"VB"
 _LEAD = struct.Struct("!2sBBH")  # magic, version, type, sender

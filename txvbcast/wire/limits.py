@@ -7,6 +7,9 @@ from typing import Final
 #: The version in every frame and datagram. :class:`~txvbcast.wire.messages.Hello` gives the supported range.
 VERSION: Final = 1
 
+#: The largest node ID.
+NODE_ID_MAX: Final = 65535
+
 #: The maximum size of a frame's body. The largest messages are Entries and Propose, which senders limit to a few MiB. A
 #: frame that declares a larger size is rejected without being read.
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024

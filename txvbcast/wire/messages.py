@@ -15,7 +15,8 @@ from typing import Annotated, Union
 import msgspec
 from msgspec import UNSET, UnsetType
 
-NODE_ID_MAX = 65535
+from txvbcast.wire.limits import NODE_ID_MAX
+
 U64_MAX = 2**63 - 1
 #: The ``source`` of an absence that the member itself has announced.
 SELF = "self"

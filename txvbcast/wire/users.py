@@ -10,7 +10,8 @@ from typing import Annotated, Final, Union
 
 import msgspec
 
-from txvbcast.wire.messages import NODE_ID_MAX, Role
+from txvbcast.wire.limits import NODE_ID_MAX
+from txvbcast.wire.messages import Role
 
 #: The name of the built-in resource manager for users and roles.
 USERS_MANAGER: Final = "(users)"

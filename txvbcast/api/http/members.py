@@ -13,9 +13,10 @@ from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Address
 from txvbcast.config.addresses import is_wildcard, parse_address
-from txvbcast.config.validation import check_name
+from txvbcast.config.names import check_name
 from txvbcast.errors import Unsafe
-from txvbcast.wire.messages import NODE_ID_MAX, ChangeMember, MemberChange, Role
+from txvbcast.wire.limits import NODE_ID_MAX
+from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
 MemberId = Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
 

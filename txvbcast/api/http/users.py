@@ -15,7 +15,7 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
-from txvbcast.config.validation import check_name
+from txvbcast.config.names import check_name
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Action
 from txvbcast.security.identity import check_user
