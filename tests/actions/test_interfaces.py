@@ -30,6 +30,7 @@ class OneNodeCase(RealActionCase):
         super().setUp()
         self.configure(1)
         self.run_cluster()
+        self.wait_until("the quota is in the log", lambda: self.cluster[1].status()["kv_stores"][0]["quota_bytes"])
         self.api = self.cluster[1].api
 
     def problem(self, api: Api, method: str, path: str, body: Any = None) -> str:

@@ -9,6 +9,7 @@ from twisted.internet import reactor
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
 from txvbcast.api.http.app import HttpApi
+from txvbcast.cli import failover
 from txvbcast.errors import NoQuorum
 from txvbcast.node.user_admin import UserAdmin
 
@@ -16,6 +17,7 @@ from txvbcast.node.user_admin import UserAdmin
 class FailoverTests(CliCase):
     def setUp(self) -> None:
         super().setUp()
+        self.patch(failover, "HEALTH_TIMEOUT_S", 20)  # a stall of the machine must not look like a silent node
         self.first, self.second = FakeNode(), FakeNode()
         self.urls = [self.serve(node) for node in (self.first, self.second)]
         self.url = ",".join(self.urls)

@@ -169,6 +169,8 @@ class ShortMemberListTests(MembersCase):
         ports = [self.base_port(cluster) + PORTS_PER_NODE * k for k in (1, 2, 3)]
         moved = [f"127.0.0.2:{port}" for port in ports]
         cluster.wait("the log has the new addresses", lambda: self.listed(cluster[1], "peer") == moved)
+        cluster.wait("all nodes are linked", lambda: common_master(cluster.nodes.values()) is not None)
+        cluster.wait_settled()
         self.assertEqual(self.keys(cluster[3])["first"], "1")
         self.assertEqual(self.listed(cluster[2], "version"), [__version__] * 3)
         statuses = [node.api.get("/v1/status").to_json() for node in cluster.nodes.values()]

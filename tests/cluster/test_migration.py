@@ -15,6 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.etcd.dbfile.samples import restored
 from tests.api.etcd.dbfile.servers import LEASES, PASSWORD, TIMEOUT_S, Server, etcd, run
 from tests.api.etcd.servers import etcd_address
+from tests.cluster.running import tolerate_stalls
 from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.kv.store import REVISION_JUMP
@@ -56,6 +57,7 @@ class MigrationCase(SynchronousTestCase):
         cluster = LocalCluster(snapshot.with_suffix(".txvbcast"), nodes, closed=closed)
         try:
             vbcast("restore", snapshot, cluster.directory)
+            tolerate_stalls(cluster)
             cluster.start()
             yield cluster
         finally:

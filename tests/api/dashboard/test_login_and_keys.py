@@ -9,7 +9,7 @@ from typing import Any
 
 import bcrypt
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException
+from selenium.common.exceptions import WebDriverException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
 from twisted.internet import reactor
@@ -123,7 +123,8 @@ class BrowserTests(LoginCase):
         return "\n".join(each.text for each in self.browser.find_elements(By.CSS_SELECTOR, selector))
 
     def wait(self, condition: Callable[[], object]) -> None:
-        WebDriverWait(self.browser, 30, 0.05, [StaleElementReferenceException]).until(lambda _: condition())
+        # An element that is read during a reload raises one of several exceptions.
+        WebDriverWait(self.browser, 30, 0.05, [WebDriverException]).until(lambda _: condition())
 
     def wait_for(self, selector: str, text: str) -> None:
         self.wait(lambda: text in self.text(selector))

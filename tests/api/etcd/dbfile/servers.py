@@ -61,7 +61,8 @@ class Server:
 
     def etcdctl(self, *words: object) -> str:
         """Run etcdctl against the server, and return its output."""
-        return run("etcdctl", "--endpoints", self.address, "--command-timeout=60s", *self._options, *words)
+        timeouts = ("--dial-timeout=30s", "--command-timeout=60s")
+        return run("etcdctl", "--endpoints", self.address, *timeouts, *self._options, *words)
 
     def revision(self) -> int:
         """Return the current revision."""
