@@ -32,6 +32,7 @@ class ConfigTests(unittest.SynchronousTestCase):
             ("a: {apply: [x], timeout: 0s}", "actions.a.timeout: expected at least 100ms"),
             ("a: {apply: [x], missed: some}", "actions.a.missed: expected one of all, latest, skip"),
             ("a: {apply: [x], args: {v: '('}}", "actions.a.args.v: is not a valid regular expression"),
+            ("a: {apply: [x], args: {v: '(?a)(?u)a'}}", "actions.a.args.v: is not a valid regular expression"),
             ("a: {apply: [x], args: {a-b: x}}", "actions.a.args: expected a name of"),
             ("a: {apply: [x], args: {v: x, V: x}}", "actions.a.args: two names differ only in case"),
             ("../a: {apply: [x]}", "actions: expected a name of"),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import os
 import pty
 import subprocess
 import sys
 from typing import Any
+from unittest import mock
 
 from twisted.trial import unittest
 
@@ -15,7 +17,8 @@ from tests.cluster.running import endpoint, environment_of_clients
 from tests.docs.test_configuration import LEAST
 from tests.tiers import extended
 from txvbcast import Service
-from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli import main as cli
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
 from txvbcast.client.blocking import connect
@@ -47,6 +50,14 @@ class EmbeddedTests(unittest.SynchronousTestCase):
         service = Service(parse(LEAST, "f"))
         for name in (ACTIONS_MANAGER, INTERNAL_PREFIX + ACTIONS_MANAGER):
             self.assertRaises(ValueError, service.submit, name, b"")
+
+
+class InputTests(unittest.SynchronousTestCase):
+    def test_closed_stdin_is_a_usage_error(self) -> None:
+        err = io.StringIO()
+        with mock.patch.multiple(sys, stdin=None, stderr=err):
+            self.assertEqual(cli.main(["action", "run", "deploy", "--input", "-"]), ExitCode.USAGE)
+        self.assertIn("stdin is closed", err.getvalue())
 
 
 class LifeCycleTests(OneNodeCase):

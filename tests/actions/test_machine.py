@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThread
 from twisted.logger import capturedLogs
 from twisted.trial import unittest
 
+from tests import ROOT
 from tests.cli.test_commands import until
 from tests.node.test_hooks import is_gone
 from txvbcast.actions.machine import LocalMachine
 from txvbcast.node.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.store import corrupt_files
 from txvbcast.wire.actions import INPUT_BYTES_MAX, HostReport, HostState
+
+#: A node that crashes as soon as it has started a command with the largest input.
+CRASHING_NODE = """\
+import os, sys
+from pathlib import Path
+from twisted.internet import reactor
+from txvbcast.node.command_process import CommandProcess, CommandSpec
+from txvbcast.wire.actions import INPUT_BYTES_MAX
+words = ("sh", "-c", "wc -c > size.new; mv size.new size")
+CommandProcess(reactor, CommandSpec(words, Path(sys.argv[1]), 30, bytes(INPUT_BYTES_MAX), {}), print).start()
+os._exit(0)
+"""
 
 
 class MachineTests(unittest.TestCase):
@@ -43,6 +59,11 @@ class MachineTests(unittest.TestCase):
         content = bytes(INPUT_BYTES_MAX)
         self.assertEqual(await self.start("wc -c", content), ProcessResult("", str(len(content)), 0))
         self.assertEqual(await self.start("exit 3", content), ProcessResult("exited with code 3", "", 3))
+
+    async def test_command_that_outlives_a_crashed_node_reads_its_whole_input(self) -> None:
+        await deferToThread(subprocess.run, [sys.executable, "-c", CRASHING_NODE, self.folder], cwd=ROOT, check=True)
+        await until((self.folder / "size").exists)
+        self.assertEqual(int((self.folder / "size").read_text()), INPUT_BYTES_MAX)
 
     async def test_command_that_prints_too_much_is_terminated(self) -> None:
         result = await self.start("yes | head -c 100000000", output_bytes_max=8192)

@@ -8,7 +8,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, BinaryIO, Final
+from typing import IO, Any, BinaryIO, Final
 from urllib.parse import quote
 
 import click
@@ -40,10 +40,19 @@ def action() -> None:
     """
 
 
+class _InputFile(click.File):
+    """A file option that reports a closed stdin as a usage error."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> IO[Any]:
+        if value == "-" and sys.stdin is None:
+            self.fail("stdin is closed", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 @action.command()
 @click.argument("name", metavar="NAME")
 @click.option(
-    "--input", "source", metavar="FILE", type=click.File("rb"), help="Standard input of the commands; - for stdin."
+    "--input", "source", metavar="FILE", type=_InputFile("rb"), help="Standard input of the commands; - for stdin."
 )
 @click.option("--arg", "args", metavar="NAME=VALUE", multiple=True, help="An argument that the action declares.")
 @click.option("--dry-run", is_flag=True, help="Only check; no host applies the run.")

@@ -301,7 +301,7 @@ def _action(path: str, action: ActionConfig) -> Iterator[ConfigProblem]:
             continue
         try:
             re.compile(pattern)
-        except (re.error, OverflowError, RecursionError) as error:
+        except (re.error, ValueError, OverflowError, RecursionError) as error:
             yield ConfigProblem(f"{path}.args.{name}", f"is not a valid regular expression: {error}")
 
 

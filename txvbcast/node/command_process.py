@@ -7,9 +7,10 @@ import os
 import shutil
 import signal
 import sys
+import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 import attrs
 from twisted.internet.error import ProcessExitedAlready, ProcessTerminated
@@ -51,7 +52,7 @@ class CommandSpec:
 
     :ivar words: the program and its arguments.
     :ivar folder: the working directory.
-    :ivar stdin: the bytes to write to its standard input.
+    :ivar stdin: its standard input.
     :ivar variables: environment variables in addition to the inherited ones.
     :ivar output_bytes_max: the command is terminated if it prints more; None means no limit.
     :ivar lock: a file that the command locks while it runs. If a command that a crashed node has left running still
@@ -114,7 +115,12 @@ class CommandProcess(ProcessProtocol):
         # Given a working directory or a user, Twisted would fork, which takes 20 ms in a 500 MB node.
         launcher = [sys.executable, "-I", "-S", str(_LAUNCHER), str(command.folder), str(command.lock or "")]
         try:
-            self._reactor.spawnProcess(self, launcher[0], [*launcher, *command.words], _environment(command.variables))
+            # From a pipe, a command that outlives a crashed node would take a truncated input for the whole.
+            with _anonymous_file() as stdin:
+                stdin.write(command.stdin)
+                stdin.seek(0)
+                words, files = [*launcher, *command.words], {0: stdin.fileno(), 1: "r", 2: "r"}
+                self._reactor.spawnProcess(self, words[0], words, _environment(command.variables), childFDs=files)
         except (OSError, ValueError) as error:  # ValueError: the system encoding lacks a character
             self._on_end(ProcessResult(f"cannot start the command: {error}"))
 
@@ -127,11 +133,9 @@ class CommandProcess(ProcessProtocol):
     # --- process events -----------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Write the command's standard input, and start the timeout."""
+        """Start the timeout."""
         self._process = self.transport
         self._group = self._process.pid
-        self._process.write(self._command.stdin)
-        self._process.closeStdin()
         self._ticks.start(TICK_S, now=False)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
@@ -206,6 +210,11 @@ class CommandProcess(ProcessProtocol):
         self._process.loseConnection()
         printed = self._printed.decode("utf-8", "replace").strip()
         self._on_end(ProcessResult(self._overdue or self._exit or "", printed, self._exit_status))
+
+
+def _anonymous_file() -> IO[bytes]:
+    """Open an empty file without a name. It is kept in memory if this build of Python supports that."""
+    return open(os.memfd_create("stdin"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile()
 
 
 def _describe_exit(error: BaseException | None) -> str:
