@@ -12,6 +12,7 @@ from zope.interface.verify import verifyObject
 from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AwsPages, CloudCase
 from tests.adapters.recording_sink import adapter_context
+from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, aws
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import IChangeAdapter
@@ -140,8 +141,9 @@ class ScheduledTests(AwsCase):
         self.assertEqual(self.sink.names("connected"), ["begin", "end"])
         self.assertEqual(self.sink.of("end"), [(name, "cancelled")])
 
+    @extended
     async def test_event_begins_at_lead_time_without_another_poll(self) -> None:
-        await self.running(lead="3598s")
+        await self.running(lead="3595s")
         self.pages.events = [event(in_s=3600.0)]
         await self.polled()
         self.assertEqual(self.begun(), [])
@@ -414,9 +416,10 @@ class FaultTests(AwsCase):
         self.assertEqual(self.sink.of("end"), [("A", "done")])
         self.assertEqual(self.sink.in_progress(), ("B",))
 
+    @extended
     async def test_hung_request_times_out(self) -> None:
-        await self.running(timeout="50ms")
-        await self.lost(broken.hang, "no response within 50ms", aws.SPOT_PATH)
+        await self.running(timeout="2s")
+        await self.lost(broken.hang, "no response within 2s", aws.SPOT_PATH)
 
     async def test_stop_during_hung_request_reports_nothing(self) -> None:
         self.server.inject_fault(broken.hang)

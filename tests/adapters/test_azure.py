@@ -13,6 +13,7 @@ from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AzurePages, CloudCase, azure_event
 from tests.adapters.recording_sink import adapter_context
 from tests.adapters.test_sink import RecordingNode
+from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, azure, polling
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.config import CHANGE_KINDS
@@ -166,8 +167,9 @@ class EventsTests(AzureCase):
         self.assertEqual(self.begun(), [("freeze", "C7061BAC", False, {})])
         self.assertEqual(self.sink.of("begin")[0][1]["expected_s"], 60.0 + 600.0 + 9.0)
 
+    @extended
     async def test_event_begins_at_lead_time_without_another_poll(self) -> None:
-        await self.running(approve=False, lead="3599s")
+        await self.running(approve=False, lead="3596s")
         self.pages.publish(azure_event(in_s=3601))
         await self.polled()
         self.assertEqual(self.begun(), [])
@@ -231,9 +233,10 @@ class EventsTests(AzureCase):
         await self.polled()
         self.assertEqual(set(self.sink.names()), {"connected"})
 
+    @extended
     async def test_removed_event_is_not_announced_at_its_lead_time(self) -> None:
-        await self.running(approve=False, lead="3598s")
-        # Times are rounded down to whole seconds: A is due in one to two seconds, and B a second later.
+        await self.running(approve=False, lead="3595s")
+        # Times are rounded down to whole seconds: A is due in four to five seconds, and B a second later.
         a, b = azure_event("A", in_s=3600), azure_event("B", in_s=3601)
         self.pages.publish(a, b)
         await self.polled()
@@ -253,10 +256,11 @@ class EventsTests(AzureCase):
         await self.sink.until_called("end")
         self.assertEqual(len(self.sink.of("update")), updates)
 
+    @extended
     async def test_estimate_renewal_stops_when_event_is_due(self) -> None:
         """If Azure does not start the event at NotBefore, the absence times out."""
         self.pages.starts = False
-        await self.running(start_within="20ms", lead="3599s")
+        await self.running(start_within="20ms", lead="3596s")
         self.pages.publish(azure_event(in_s=3600.5))
         await self.sink.until_called("update", 3)
         updates = 0
@@ -310,8 +314,9 @@ class EventsTests(AzureCase):
         await self.polled()
         self.assertEqual(self.begun(), [])
 
+    @extended
     async def test_rescheduled_event_is_announced_at_new_time(self) -> None:
-        await self.running(approve=False, lead="3599s")
+        await self.running(approve=False, lead="3596s")
         self.pages.publish(azure_event(in_s=3601))
         await self.polled()
         self.pages.publish(azure_event(in_s=7200))
@@ -620,6 +625,7 @@ class FaultTests(AzureCase):
 
     async def test_first_request_after_a_day_gets_long_timeout(self) -> None:
         await self.running(timeout="100ms", first_timeout="10s")
+        self.sink.calls.clear()  # on a slow machine, a request with the short timeout may already have failed
         self.patch(azure, "SLEEPS_AFTER_S", 0.0)
         self.server.inject_fault(
             broken.after(0.3, lambda request: self.pages.answer(self.server.asked[-1], request)), EVENTS

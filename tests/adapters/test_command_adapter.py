@@ -41,6 +41,11 @@ class CommandCase(unittest.TestCase):
     """A base class for tests that run the adapter with a program."""
 
     timeout = 60
+    #: How long a silent program must run to count as started. A slow start of Python must not reach it.
+    started_s = 30.0
+
+    def setUp(self) -> None:
+        self.patch(command, "STARTED_S", self.started_s)
 
     def make(self, program: str, *arguments: str, **options: object) -> RecordingSink:
         """Start the adapter with the Python code ``program``, which can call ``say`` to print a JSON line."""
@@ -185,6 +190,7 @@ if not os.path.exists(sys.argv[1]):
             str(received),
         )
         yield sink.until_called("lost")
+        self.patch(command, "STARTED_S", 0.1)
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
         self.assertEqual(
             sink.of("lost"),
@@ -406,6 +412,7 @@ class ExampleTests(CommandCase):
     """The example program shown in docs/adapters/command.md."""
 
     path = ROOT / "examples" / "watch_balloon.py"
+    started_s = command.STARTED_S
 
     @inlineCallbacks
     def test_memory_changes_are_reported(self) -> Any:

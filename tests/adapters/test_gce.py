@@ -6,7 +6,7 @@ import time
 from datetime import UTC, datetime
 
 from twisted.internet import reactor
-from twisted.internet.task import deferLater
+from twisted.internet.task import Clock
 from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
@@ -14,6 +14,7 @@ from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import CloudCase, GcePages
 from tests.adapters.recording_sink import adapter_context
 from txvbcast.adapters import BUILT_IN, gce, polling
+from txvbcast.adapters.cloud_metadata import NamedTimers
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import IChangeAdapter
 
@@ -69,12 +70,19 @@ class GceCase(CloudCase):
         self.patch(gce, "PAUSE_S", 0.002)
         self.patch(gce, "UNAVAILABLE_S", 0.1)
 
-    async def running(self, **options: object) -> None:
-        """Start the adapter and wait until it is blocked in its first long polls."""
+    async def running_on_clock(self, **options: object) -> Clock:
+        """Like :meth:`running`, with a fake clock for the notice and the lead time. Return that clock."""
+        adapter, clock = await self.running(wait="60s", **options), Clock()
+        adapter._reactor, adapter._timers = clock, NamedTimers(clock)
+        return clock
+
+    async def running(self, **options: object) -> gce.GceAdapter:
+        """Start the adapter, and return it once it is blocked in its first long polls."""
         asked = [self.server.until_requested(2, path) for path in (EVENT, "/preempted")]
-        self.start(**options)
+        adapter = self.start(**options)
         for each in asked:
             await each
+        return adapter
 
     async def lost(self, fault: broken.Fault, words: str, at: str = gce.PATH) -> str:
         """Complete the current long poll normally, so that the next one hits the fault."""
@@ -210,12 +218,10 @@ class EventsTests(GceCase):
         self.assertEqual(self.begun()[0], ("migrate_out", False, 120.0))
 
     async def test_change_begins_at_lead_time_without_another_poll(self) -> None:
-        await self.running(migration_notice="1800ms", migration_length="5s", lead="1s")
-        self.pages.set(MIGRATE)
-        await self.sink.until_called("connected", 2)
+        clock = await self.running_on_clock(migration_notice="3s", migration_length="5s", lead="1s")
+        await self.set(MIGRATE)
         self.assertEqual(self.begun(), [])
-        self.server.inject_fault(broken.hang, EVENT)
-        await self.sink.until_called("begin")
+        clock.advance(2)
         self.assertEqual(self.begun(), [("migrate_out", False, 6.0)])
 
     async def test_lead_longer_than_notice_begins_immediately(self) -> None:
@@ -231,10 +237,10 @@ class EventsTests(GceCase):
         self.assertEqual(set(self.sink.names()), {"connected"})
 
     async def test_value_cleared_before_lead_time_reports_nothing(self) -> None:
-        await self.running(migration_notice="1500ms", lead="1s")
+        clock = await self.running_on_clock(migration_notice="1500ms", lead="1s")
         await self.set(MIGRATE)
         await self.set("NONE")
-        await deferLater(reactor, 0.6)
+        clock.advance(2)
         self.assertEqual(set(self.sink.names()), {"connected"})
 
     async def test_timed_out_change_is_not_ended_again(self) -> None:

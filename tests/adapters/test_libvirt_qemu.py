@@ -129,7 +129,7 @@ class MigrationTests(DaemonCase):
         source, destination = await self.listen(self.source), await self.listen(self.destination)
         await self.create(self.source, memory_mib=3000)
         moving = deferToThread(migrate, self.source, self.destination, 1)
-        await destination.until_called("begin")
+        await gatherResults([source.until_called("begin"), destination.until_called("begin")])
         await self.do(self.source, lambda guest: guest.abortJob())
         await self.assertFailure(moving, libvirt.libvirtError)
         await gatherResults([source.until_called("end"), destination.until_called("end")])
@@ -169,7 +169,7 @@ class MigrationTests(DaemonCase):
         """The change tracker relies on this order."""
         order: list[tuple[str, str, tuple[Any, ...]]] = []
         for letter, daemon in (("S", self.source), ("D", self.destination)):
-            self.record(letter, daemon, order)
+            await self.record(letter, daemon, order)
         await self.create(self.source)
         await deferToThread(migrate, self.source, self.destination)
         while ("S", "JOB_COMPLETED") not in [(side, event) for side, event, _ in order]:
@@ -189,7 +189,7 @@ class MigrationTests(DaemonCase):
         self.assertEqual((order[completed][1], order[completed][2][0]["operation"]), ("JOB_COMPLETED", 5))
         self.assertLess(order.index(("D", "LIFECYCLE", (4, 1))), gone)
 
-    def record(self, letter: str, daemon: Daemon, order: list[tuple[str, str, tuple[Any, ...]]]) -> None:
+    async def record(self, letter: str, daemon: Daemon, order: list[tuple[str, str, tuple[Any, ...]]]) -> None:
         """Append a daemon's events to ``order``, labelled with ``letter``."""
 
         def on_event(received: DomainEvent) -> None:
@@ -198,8 +198,8 @@ class MigrationTests(DaemonCase):
         event_thread.acquire()
         self.addCleanup(event_thread.release)
         connection, lane = LibvirtConnection(daemon.uri, 5.0, EventQueue(reactor, on_event)), Lane(reactor)
-        lane.call(connection.open)
         self.addCleanup(lambda: lane.finish(connection.close))
+        await lane.call(connection.open)
 
 
 @extended
@@ -266,10 +266,10 @@ class GuestTests(DaemonCase):
         jobs: list[dict[str, int]] = [{}]
         while jobs[-1].get("type") != libvirt.VIR_DOMAIN_JOB_COMPLETED:
             await self.do(self.source, lambda guest: jobs.append(guest.jobStats(0)))
-        await sink.until(lambda: sink.in_progress() == ())
-        reports = self.of_guest(sink)
+        later = await self.listen(self.source)  # all its polls begin after the job has completed
         await deferLater(reactor, 0.5)  # several polls
-        self.assertEqual(self.of_guest(sink), reports)
+        self.assertEqual(self.of_guest(later), [])
+        await sink.until(lambda: sink.in_progress() == ())
         os.close(reading)
         await self.assertFailure(dumping, libvirt.libvirtError)
 
@@ -315,7 +315,7 @@ class GuestTests(DaemonCase):
         connection = await deferToThread(libvirt.open, self.source.uri)
         self.addCleanup(connection.close)
         unblock = await self.busy(connection, adapter.INSPECTIONS_AT_ONCE + 1)
-        sink = await self.listen(self.source, timeout="1s")
+        sink = await self.listen(self.source, timeout="3s")
         await sink.until_called("lost")
         ((problem,), *_) = sink.of("lost")
         self.assertRegex(
@@ -338,10 +338,10 @@ class GuestTests(DaemonCase):
 
     async def test_frozen_daemon_is_lost_then_reconnected_and_does_not_block_stop(self) -> None:
         await self.create(self.source)
-        sink = await self.listen(self.source, members=[f"{GUEST}=node2"], timeout="300ms")
+        sink = await self.listen(self.source, members=[f"{GUEST}=node2"], timeout="3s")
         self.source.freeze()
         await sink.until_called("lost")
-        self.assertEqual(sink.of("lost")[0], ("no response within 300ms",))
+        self.assertEqual(sink.of("lost")[0], ("no response within 3s",))
         self.source.thaw()
         await sink.until_called("connected", 2)
         await self.do(self.source, lambda guest: guest.suspend())

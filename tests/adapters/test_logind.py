@@ -206,6 +206,7 @@ class LockTests(LogindCase):
         fake = self.start_logind()
         self.start()
         yield self.wait_for("connected")
+        self.patch(logind, "DELAY_QUERY_TIMEOUT_S", 30.0)
         fake.properties["InhibitDelayMaxUSec"] = ("t", 15_000_000)
         fake.prepare("Sleep", True)
         yield self.wait_for("begin")
@@ -797,6 +798,7 @@ class RealTests(LogindCase):
         asked = new_method_call(PROPERTIES, "Get", "ss", (MANAGER.interface, "InhibitDelayMaxUSec"))
         with open_dbus_connection(self.bus.address) as connection:
             yield self.until(lambda: connection.send_and_get_reply(asked).body == (("t", 7_000_000),))
+        self.patch(logind, "DELAY_QUERY_TIMEOUT_S", 30.0)
         self.service.connection.send(new_method_call(MANAGER, "Reboot", "b", (False,)))
         yield self.wait_for("begin")
         self.assertEqual(self.sink.of("begin")[0][4], {"hold_s": 6.5})

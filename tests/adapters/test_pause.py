@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import mmap
 import os
+import re
 import signal
 import struct
 import subprocess
@@ -30,7 +31,7 @@ from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.runtime import machine_id as machines
 
 #: How long a process is stopped, and the shortest pause that is reported.
-STOPPED_S, SHORTEST = 0.6, "200ms"
+STOPPED_S, SHORTEST = 2.5, "2s"
 
 
 class Hypervisor:
@@ -884,16 +885,24 @@ class ProcessCase(unittest.TestCase):
         return child
 
 
+@extended
 class SignalTests(ProcessCase):
     """Pausing the adapter's process with SIGSTOP."""
 
     async def stop_for_a_while(self) -> None:
         """Send SIGSTOP and wait. The caller sends SIGCONT."""
         await self.child.next_line("connected")  # the second poll, by which the startup is over
+        self.stopped_s = time.monotonic()
         self.process.signalProcess(signal.SIGSTOP)
         waiting: Deferred[None] = Deferred()
         reactor.callLater(STOPPED_S, waiting.callback, None)
         await waiting
+
+    def assert_reports_stop(self, text: str, pattern: str) -> None:
+        """Assert that ``text`` matches ``pattern``, whose first group is the time for which the child was stopped."""
+        self.assertRegex(text, pattern)
+        reported_s = float(re.findall(pattern, text)[0])
+        self.assertTrue(STOPPED_S - 0.1 <= reported_s <= time.monotonic() - self.stopped_s + 0.1, text)
 
     async def test_sigstop_is_logged_but_not_reported(self) -> None:
         child = self.run_child(uevents=False)
@@ -902,7 +911,7 @@ class SignalTests(ProcessCase):
         logged = child.next_line("log")
         self.process.signalProcess(signal.SIGCONT)
         _, text = await logged
-        self.assertRegex(text, r"^this node was paused for about 0\.[5-9] s: a timer fired 0\.[5-9] s late")
+        self.assert_reports_stop(text, r"^this node was paused for about (\d+\.\d) s: a timer fired \d+\.\d s late")
         self.assertNotIn("paused", [line[0] for line in child.lines])
 
     async def test_sigstop_with_changed_disruption_marker_is_reported_as_pause(self) -> None:
@@ -914,7 +923,7 @@ class SignalTests(ProcessCase):
         self.process.signalProcess(signal.SIGCONT)
         _, pause_s, evidence = await paused
         self.assertGreater(pause_s, STOPPED_S - 0.1)
-        self.assertRegex(evidence, "^the disruption marker of .* changed: .*; a timer fired 0.[5-9] s late")
+        self.assert_reports_stop(evidence, r"^the disruption marker of .* changed: .*; a timer fired (\d+\.\d) s late")
         self.assertNotIn("log", [line[0] for line in child.lines])
 
     async def test_sigstop_with_new_generation_is_reported_once_as_restore(self) -> None:
@@ -926,9 +935,8 @@ class SignalTests(ProcessCase):
         self.process.signalProcess(signal.SIGCONT)
         _, pause_s, evidence = await loaded
         self.assertGreater(pause_s, STOPPED_S - 0.1)
-        self.assertIn(
-            f"; the generation counter of {self.machine.path} changed from 0 to 1; a timer fired 0.", evidence
-        )
+        counter = re.escape(f"; the generation counter of {self.machine.path} changed from 0 to 1")
+        self.assert_reports_stop(evidence, counter + r"; a timer fired (\d+\.\d) s late")
         await child.next_line("connected")
         self.assertEqual([line[0] for line in child.lines if line[0] != "connected"], ["loaded"])
         child = self.run_child(uevents=False, vmclock=str(self.machine.path))

@@ -155,7 +155,7 @@ class QmpCase(unittest.TestCase):
 
     def adapter(self, **options: Any) -> qmp.QmpAdapter:
         """Start an adapter with ``options``, which is stopped when the test ends."""
-        adapter = qmp.make({"socket": self.address, "timeout": "250ms", **options}, adapter_context(reactor))
+        adapter = qmp.make({"socket": self.address, "timeout": "10s", **options}, adapter_context(reactor))
         assert isinstance(adapter, qmp.QmpAdapter)
         self.addCleanup(lambda: maybeDeferred(adapter.stop))
         adapter.start(self.sink)
@@ -172,9 +172,9 @@ class QmpCase(unittest.TestCase):
         while not condition():
             await deferLater(reactor, 0.002)
 
-    async def problem(self) -> str:
+    async def problem(self, **options: Any) -> str:
         """Start an adapter, check that it reports the same problem three times, and return that problem."""
-        self.adapter()
+        self.adapter(**options)
         await self.sink.until_called("lost", 3)
         problems = {problem for (problem,) in self.sink.of("lost")}
         self.assertEqual(len(problems), 1, problems)
@@ -195,13 +195,13 @@ class FaultTests(QmpCase):
 
     async def test_missing_greeting_times_out(self) -> None:
         self.qemu.greeting = b""
-        self.assertEqual(await self.problem(), "no greeting within 250ms")
+        self.assertEqual(await self.problem(timeout="250ms"), "no greeting within 250ms")
         self.assertEqual(self.failures[:3], [0, 1, 2])
         self.assertEqual(self.qemu.asked, [])
 
     async def test_incomplete_greeting_times_out(self) -> None:
         self.qemu.greeting = json.dumps(GREETING).encode()[:20]
-        self.assertEqual(await self.problem(), "no greeting within 250ms")
+        self.assertEqual(await self.problem(timeout="250ms"), "no greeting within 250ms")
 
     async def test_truncated_json_line_is_reported(self) -> None:
         self.qemu.greeting = json.dumps(GREETING).encode()[:20] + b"\n"
@@ -233,7 +233,7 @@ class FaultTests(QmpCase):
         for command in ("qmp_capabilities", "migrate-set-capabilities", "query-status", "query-jobs"):
             self.sink = SequenceSink()
             self.qemu.answers = {**QUIET, command: None}
-            self.assertEqual(await self.problem(), f"no response to {command} within 250ms")
+            self.assertEqual(await self.problem(timeout="250ms"), f"no response to {command} within 250ms")
 
     async def test_invalid_response_is_reported(self) -> None:
         for command, answer in (

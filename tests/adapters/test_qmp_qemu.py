@@ -248,6 +248,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(reports(into), ["connected"])
         await source.begin_migration_to(destination)
         await into.until_called("end")
+        await destination.until_event("MIGRATION", status="active")
         self.assertEqual(qemu_events(destination, _MIGRATION)[:2], ["MIGRATION setup", "MIGRATION active"])
         self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
@@ -309,6 +310,7 @@ class PauseTests(WatchedQemuCase):
         await machine.execute("system_wakeup")
         await sink.until_called("end")
         self.assertEqual(reports(sink), ["connected", "begin suspend", "end suspend: done"])
+        await machine.until_event("WAKEUP")
         self.assertEqual([event.name for event in machine.events], ["SUSPEND", "WAKEUP"])
 
     async def disk(self, machine: Machine) -> str:
@@ -423,7 +425,7 @@ class HotplugTests(WatchedQemuCase):
 
     async def test_memory_plug_and_unplug_are_reported(self) -> None:
         """Whether the unplug succeeds depends on what the guest has stored in that memory."""
-        machine, sink = await self.plugged(settle="100ms")
+        machine, sink = await self.plugged()
         backend = {"qom-type": "memory-backend-ram", "id": "more", "size": 128 * _MIB}
         await machine.execute("object-add", backend)
         await machine.execute("device_add", {"driver": "pc-dimm", "id": "dimm1", "memdev": "more"})
@@ -493,14 +495,14 @@ class ReconnectTests(WatchedQemuCase):
 
     async def test_hung_qemu_times_out_and_adapter_reconnects(self) -> None:
         machine = await self.machine("machine")
-        sink = await self.watch(machine.address, timeout="200ms", poll_idle="100ms")
+        sink = await self.watch(machine.address, timeout="2s", poll_idle="100ms")
         machine.signal("STOP")
         await sink.until_called("lost", 2)
         machine.signal("CONT")
         await sink.until_called("connected", 2)
         problems = [problem.partition(": ")[2] for (problem,) in sink.of("lost")]
         self.assertIn("no response to query-", problems[0])
-        self.assertIn("no greeting within 200ms", problems[1])
+        self.assertIn("no greeting within 2s", problems[1])
 
     async def test_occupied_socket_is_reported_until_free(self) -> None:
         """QEMU serves only one client at a time on a socket."""
