@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import attrs
@@ -46,6 +47,16 @@ class GenerationTests(unittest.TestCase):
     def test_comments_are_kept(self) -> None:
         generation = begin_generation(self.path).generation
         self.assertEqual(self.path.read_text().replace(f"  generation: {generation}\n", ""), self.text)
+
+    def test_owner_and_mode_are_kept(self) -> None:
+        """Root changes the file, and the node's account must still be able to read it."""
+        if os.geteuid() == 0:
+            os.chown(self.path, 1, 2)
+        self.path.chmod(0o640)
+        before = self.path.stat()
+        begin_generation(self.path)
+        after = self.path.stat()
+        self.assertEqual((after.st_uid, after.st_gid, after.st_mode), (before.st_uid, before.st_gid, before.st_mode))
 
     def test_file_is_unchanged_if_no_higher_generation_exists(self) -> None:
         error = self.assertRaises(ConfigError, begin_generation, self.path, GENERATION_MAX)

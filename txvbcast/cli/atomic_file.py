@@ -7,7 +7,7 @@ import os
 import shutil
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -21,7 +21,7 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
 
     Devices and pipes are written directly.
 
-    :param keep_mode: copy the mode of the existing file. Otherwise the mode is 0600, whatever the umask.
+    :param keep_mode: copy the mode and the owner of the existing file. Otherwise the mode is 0600, whatever the umask.
     :raises OSError: if the file cannot be written.
     """
     if os.path.exists(name) and not os.path.isfile(name):
@@ -33,6 +33,9 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
     try:
         with open(draft, "xb", opener=open_private) as file:
             if keep_mode:
+                before = path.stat()
+                with suppress(PermissionError):  # only root can give a file to another user
+                    os.fchown(file.fileno(), before.st_uid, before.st_gid)
                 shutil.copymode(path, draft)
             yield file
             file.flush()
