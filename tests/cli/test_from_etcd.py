@@ -13,9 +13,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.etcd.dbfile.samples import database, lease, put, recorded, restored, sealed
 from tests.cli.test_backup import BackupCase
 from txvbcast.api.etcd.dbfile import buckets
+from txvbcast.cli import host
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.kv import json_stream
+from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.config import Config, KvConfig
 from txvbcast.config.file import load
 from txvbcast.errors import StoreError
 
@@ -77,6 +80,19 @@ class RestoreTests(BackupCase):
             self.assertEqual(contents(), before)
         await self.text("restore", self.file(SNAPSHOT[:-32]), str(self.new), "--skip-hash-check")
 
+    async def test_service_is_started_only_if_the_keys_fit_the_quota(self) -> None:
+        base, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        started: list[Config] = []
+        self.patch(host.Host, "has_service", True)
+        self.patch(host, "_systemctl", lambda verb, config, problem: started.append(config))
+        restore = ("restore", self.file(SNAPSHOT), "--host", "127.0.0.1", "--port", str(base + 10), "--home")
+        self.assertTrue((await self.to_json(*restore, str(self.folder / "fits")))["started"])
+        plan, small = host.Host.plan, KvConfig(quota_bytes=5)
+        self.patch(host.Host, "plan", lambda *arguments: attrs.evolve(plan(*arguments), kv=small))
+        self.assertFalse((await self.to_json(*restore, str(self.folder / "exceeds")))["started"])
+        self.assertEqual(len(started), 1)
+
     def test_limits_of_the_new_cluster_are_checked(self) -> None:
         config = self.config
         protocol = attrs.evolve(config.protocol, limits=attrs.evolve(config.protocol.limits, payload=5))
@@ -100,6 +116,7 @@ class ImportTests(BackupCase):
             (lines([{**RESPONSE, "kvs": KVS[:1]}, {"header": {}}, {**RESPONSE, "kvs": KVS[1:]}]),),
             (lines(KVS),),
             (lines(KVS, indent=2),),
+            (lines(KVS).replace(b"_revision", b"Revision"),),
             (lines([CONSUL], indent="\t"),),
             (lines(CONSUL),),
             (lines([from_api]),),

@@ -140,6 +140,7 @@ def restore(
     if kept is None:
         about_ca = f"The cluster has a new CA, so its clients need new certificates.\n{keep_the_ca(host)}"
     summary = f"Restored to {printable(str(config.data_dir))}: {text}\n{about_ca}"
+    no_start = no_start or (from_etcd is not None and from_etcd.exceeds_quota)
     host.start(config, no_start, as_json, summary, INVITE_OTHERS, **details, kept_ca=kept is not None)
 
 

@@ -50,6 +50,11 @@ class EtcdImport:
         self._counts: Counter[str] = Counter()
         self._size_bytes = sum(map(len, self._frames(self._counts)))
 
+    @property
+    def exceeds_quota(self) -> bool:
+        """Whether the keys and values exceed the node's ``kv.quota``."""
+        return self._config is not None and 0 < self._config.kv.quota_bytes < self._counts["bytes"]
+
     def backup(self) -> Iterator[bytes]:
         """Yield the backup in chunks. Its cluster ID is empty, because no txvbcast cluster has made it."""
         origin = ("etcd", "", _NODE_ID, (_NODE_ID,))
@@ -74,7 +79,7 @@ class EtcdImport:
         return {"keys": counts["keys"], "leases": counts["leases"], "users": accounts.users, "roles": accounts.roles}
 
     def _warnings(self) -> list[str]:
-        snapshot, counts, config = self._snapshot, self._counts, self._config
+        snapshot, counts = self._snapshot, self._counts
         found = self._accounts.warnings()
         if snapshot.is_key_list:
             found.append(
@@ -89,7 +94,7 @@ class EtcdImport:
             found.append(f"keys whose lease does not exist are kept without a lease: {counts['orphans']}")
         if counts["large"]:
             found.append(f"keys that exceed limits.payload can be read, but not written back: {counts['large']}")
-        if config is not None and 0 < config.kv.quota_bytes < counts["bytes"]:
+        if self.exceeds_quota:
             size = format_approximate_size(counts["bytes"])
             found.append(f"the keys and values take {size}, which exceeds kv.quota; raise it before the first start")
         return found

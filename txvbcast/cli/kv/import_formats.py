@@ -46,7 +46,7 @@ def etcd_entry(key: bytes, value: bytes, lease: object) -> Entry:
 def _form_of(document: Mapping[str, Any]) -> str:
     if "value_b64" in document or "revision" in document:  # txvbcast's own JSON can also have "create_revision"
         return "vbcast"
-    if "mod_revision" in document or "create_revision" in document:
+    if document.keys() & {"mod_revision", "create_revision", "modRevision", "createRevision"}:
         return "etcd"
     return "consul" if "Flags" in document or "flags" in document and "version" not in document else "vbcast"
 
