@@ -350,6 +350,18 @@ class RestoreTests(JoinCase):
         wrong = await self.rejected("wrong", *self.restore, "--certs", self.host("new").certs.path)
         self.assertIn("but the backup is of cluster", wrong)
 
+    async def test_admin_certificate_of_an_earlier_ca_is_set_aside_and_replaced(self) -> None:
+        await self.signer.stopService()
+        certs = self.host("h1").certs
+        old = certs.files("admin").certificate.read_bytes()
+        certs.ca_key.unlink()
+        await self.on("h1", "reset", "--yes")
+        await self.on("h1", *self.restore)
+        self.signer = await self.start("h1")
+        value = await deferToThread(self.client("h1", "admin").get, "/v1/kv/greeting", wait_s=20)
+        self.assertEqual(value.content, b"hello")
+        self.assertEqual([path.read_bytes() for path in certs.path.glob("admin.pem.old-*")], [old])
+
     async def test_corrupt_backup_leaves_the_host_without_a_node(self) -> None:
         await self.signer.stopService()
         whole = self.backup.read_bytes()
@@ -375,3 +387,21 @@ class TwoNodeTests(JoinCase):
         self.signer.reload()
         self.assertIn("The node uses it.", (await self.on("h2", "cert", "renew")).stdout)
         self.assertIn(rotated.certificate, second._components.credentials.authorities)
+
+    async def test_ca_is_rotated_through_the_signer_as_documented(self) -> None:
+        await self.join("h2", await self.invite())
+        second = await self.start("h2")
+        await until(lambda: second.status()["quorum"]["voters"] == [1, 2])
+        certs = self.host("h1").certs
+        await self.vbcast("cert", "rotate", certs.path)
+        self.signer.reload()
+        for name in ("h2", "h1"):
+            await self.on(name, "cert", "renew")
+        await self.vbcast("cert", "renew", certs.path, "admin")
+        await self.vbcast("cert", "rotate", certs.path, "--finish")
+        self.signer.reload()
+        await self.on("h2", "cert", "renew")
+        self.assertEqual(read_certificates(self.host("h2").certs.ca), (certs.authority().certificate,))
+        await second.stopService()
+        await self.start("h2")
+        await deferToThread(self.client("h1", "admin").send, "PUT", "/v1/kv/rotated", body=b"1", wait_s=20)

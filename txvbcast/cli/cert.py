@@ -215,7 +215,8 @@ def rotate(directory: Path, finish: bool, as_json: bool) -> None:
        Copy ca.pem to all machines, and reload all nodes.
 
     In a cluster with a signer, run steps 1 and 3 on the signer and reload it. After each, run vbcast cert renew on
-    every host, last on the signer, instead of copying files to the nodes.
+    every host, last on the signer, instead of copying files to the nodes. Clients need the new ca.pem before any
+    node is renewed.
     """
     certs = CertDirectory(directory)
     if finish:

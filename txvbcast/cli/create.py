@@ -11,7 +11,7 @@ from typing import Final
 import attrs
 import click
 
-from txvbcast.cli.host import FIRST_PORT, PORT, Host, home_option, node_at, refusing, start_option
+from txvbcast.cli.host import FIRST_PORT, PORT, Host, home_option, node_at, refusing, set_aside, start_option
 from txvbcast.cli.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
 from txvbcast.cli.session import json_command, printable
 from txvbcast.config import Config
@@ -20,7 +20,7 @@ from txvbcast.config.names import check_name
 from txvbcast.errors import ConfigError
 from txvbcast.node.backup_format import BackupHeader, unpack
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
-from txvbcast.security.credentials import read_authorities
+from txvbcast.security.credentials import load, read_authorities
 from txvbcast.security.expiry import now
 from txvbcast.security.files import write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity
@@ -118,7 +118,11 @@ def _install(host: Host, node: NodeSpec, cluster: ClusterSpec, kept: CertDirecto
     else:
         write_key(certs.ca_key, kept.authority().key)
         write_certificates(certs.ca, read_authorities(kept.ca))
-    if ADMIN not in certs.names():
+    admin = certs.files(ADMIN)
+    try:
+        load(admin, now())
+    except ConfigError:  # the certificate is missing, has expired, or is from an earlier CA
+        set_aside([admin.certificate, admin.key])
         certs.add_user(ADMIN, now())
     files = certs.files(node.name)
     for path in (files.certificate, files.key):  # those of the old cluster's node 1, if its directory was copied here

@@ -13,7 +13,8 @@ import pwd
 import shlex
 import socket
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -241,3 +242,9 @@ def _systemctl(action: str, config: Config, failure: str) -> None:
     if done.returncode:
         reason = " ".join(done.stderr.split())
         raise ConfigError(f"{failure}: {reason}; see 'journalctl -u {unit}'")
+
+
+def set_aside(paths: Iterable[Path]) -> list[Path]:
+    """Rename those of the files and directories that exist to ``NAME.old-TIME``, and return their new paths."""
+    suffix = time.strftime(".old-%Y%m%d-%H%M%S", time.gmtime())
+    return [path.rename(path.with_name(path.name + suffix)) for path in paths if path.exists()]

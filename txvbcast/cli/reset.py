@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 
 import click
 
-from txvbcast.cli.host import Host, home_option, refusing
+from txvbcast.cli.host import Host, home_option, refusing, set_aside
 from txvbcast.cli.session import json_command, printable
 from txvbcast.config import Config
 from txvbcast.errors import ConfigError, StoreError
@@ -43,8 +42,7 @@ def reset(yes: bool, home: Path | None, as_json: bool) -> None:
             DirectoryLock.take(config.data_dir).release()
         except StoreError as error:
             raise ConfigError(f"stop node {config.node_id} first: {str(error).partition(';')[0]}") from error
-    suffix = time.strftime(".old-%Y%m%d-%H%M%S", time.gmtime())
-    renamed = [path.rename(path.with_name(path.name + suffix)) for path in paths]
+    renamed = set_aside(paths)
     if as_json:
         click.echo(json.dumps({"node_id": config.node_id, "files": [str(path) for path in renamed]}))
         return
