@@ -156,9 +156,11 @@ class ClusterCase(unittest.TestCase):
     :ivar submissions: the test's transactions, except for those submitted by :meth:`load`.
     :ivar has_other_clients: whether the cluster receives transactions that the test does not record.
     :ivar closed: whether the cluster is TLS-only. False for tests of plaintext traffic and of earlier versions.
+    :ivar tolerates_stalls: whether extended tests use the long heartbeat timeout, as those of the default tier do.
     """
 
     timeout = 120
+    tolerates_stalls = False
     has_other_clients = False
     closed = True
     cluster: LocalCluster
@@ -191,7 +193,7 @@ class ClusterCase(unittest.TestCase):
         """
         directory = Path(self.mktemp()).absolute() / folder
         self.cluster = LocalCluster(directory, nodes, host=host, program=program, closed=self.closed)
-        if not is_marked(self, "is_extended"):  # the result must not depend on the machine's speed
+        if self.tolerates_stalls or not is_marked(self, "is_extended"):
             tolerate_stalls(self.cluster)
         self.addCleanup(self.cluster.stop)
         self.addCleanup(self.check_cluster)  # cleanups run in reverse order

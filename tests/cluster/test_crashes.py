@@ -10,7 +10,7 @@ from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase, Place, live_transactions
 from tests.cluster.stalled_disk import stalled_disk
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import HEARTBEAT_PRESETS
 from txvbcast.store.sqlite import dump, inspect
 
@@ -26,6 +26,15 @@ def last_seq(node: LocalNode) -> int:
 @extended
 class UncommittedEntryTests(ClusterCase):
     """The master dies after ORDER and before COMMITTED."""
+
+    tolerates_stalls = True
+
+    def start_idle(self) -> LocalCluster:
+        """Start a cluster, and wait until every node has the entry with the master's quota."""
+        cluster = self.start()
+        self.wait_until("the quota is in the log", lambda: cluster[1].status()["kv_stores"][0]["quota_bytes"])
+        self._wait_everywhere()
+        return cluster
 
     def wait_applied(self) -> None:
         """Wait until all nodes have applied the same entries."""
@@ -60,7 +69,7 @@ class UncommittedEntryTests(ClusterCase):
         return [self.outcome(node_id, submission.request_id) for node_id in self.cluster.nodes]
 
     def test_entry_that_reached_a_follower_is_committed_by_the_next_master(self) -> None:
-        cluster = self.start()
+        cluster = self.start_idle()
         before = self.committed(1)
         submission = put(2)
         with ThreadPoolExecutor(1) as pool:
@@ -76,7 +85,7 @@ class UncommittedEntryTests(ClusterCase):
         self.assertEqual((again.kind, again.place), (COMMITTED, submission.place))
 
     def test_entry_that_only_the_master_had_is_lost_and_can_be_retried(self) -> None:
-        cluster = self.start()
+        cluster = self.start_idle()
         before = self.committed(1)
         submission = put(1)
         with ThreadPoolExecutor(1) as pool:
@@ -129,6 +138,7 @@ class WholeClusterTests(ClusterCase):
                     node.signal(signal.SIGKILL)
                 for node in cluster.nodes.values():
                     node.reap()
+                self.wait_until("a transaction has failed", lambda load=load: bool(load.failed()))
             self.assertGreaterEqual(len(load.committed()), 200)
             self.assertGreater(len(load.failed()), 0)
             self.run_cluster()

@@ -172,6 +172,7 @@ class VotingTests(ServingCase):
         self.assertEqual(kind, "aborted")
         self.assertIn("the journal rejects this payload", reason)
         managers[1].kill()
+        self.wait_until("node 2 has noticed", lambda: not self.cluster[2].status()["programs"][0]["connected"])
         kind, reason = self.vote("yes", "2pc")
         self.assertEqual(kind, "aborted")
         self.assertIn("no client that serves 'journal' is connected to this node (node 2)", reason)

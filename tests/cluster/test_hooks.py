@@ -50,6 +50,7 @@ class HookExampleTests(ClusterCase):
         self.run_cluster()
         self.absence(2, stops_reports=False)
         self.absence(3, stops_reports=True)
+        self.wait_until("the hook has finished", lambda: not self.cluster[1].status()["hooks"][0]["running"])
         status = self.cluster[1].status()
         assert status is not None
         self.assertEqual(status["hooks"][0]["counters"], {"done": 2, "dropped": 0, "failed": 0})
