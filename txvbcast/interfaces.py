@@ -230,8 +230,14 @@ class ISlicedResourceManager(IResourceManager):
     def resume() -> None:
         """Undo :meth:`suspend`, because the next slice is about to run."""
 
+    def defer_notifications() -> None:
+        """Notify no reader until :meth:`publish` is called.
+
+        The node calls this before an entry with several runs, because a pause in a later run hides the earlier ones.
+        """
+
     def publish() -> None:
-        """Notify readers that the log entry for which :meth:`suspend` was called is now complete."""
+        """Notify readers that the entry is complete, after :meth:`suspend` or :meth:`defer_notifications`."""
 
 
 #: One record of a resource manager's state, as stored in snapshots: a tuple, or a :class:`msgspec.Struct` that is

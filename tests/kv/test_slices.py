@@ -167,6 +167,14 @@ class SliceTests(unittest.SynchronousTestCase):
         finish(node.apply([encode_command(DeleteRangeOp(b"", None)), b"", put_payload("a", b"")], other=1))
         self.assertEqual(counts, [1])
 
+    def test_listeners_are_not_notified_of_a_run_that_a_later_one_hides(self) -> None:
+        node, counts = self.filled(), []
+        node.kv.subscribe(lambda: counts.append(len(node.kv.store.values)))
+        finish(node.apply([put_payload("a", b""), b"", encode_command(DeleteRangeOp(b"b", None))], other=1))
+        finish(node.apply([put_payload("b", b""), b"", put_payload("c", b"")], other=1))
+        remaining = len(node.kv.store.values)
+        self.assertEqual(counts, [remaining - 2, remaining])
+
     def test_read_only_transaction_ignores_writes_between_its_slices(self) -> None:
         node = self.filled()
         expected, keys = node.kv.evaluate(compare_all(2)), node.visible()[0]

@@ -74,6 +74,17 @@ class WatchesTests(SynchronousTestCase):
         self.clock.advance(0)
         self.assertEqual((self.watches.delivered_seq(sink.watch), calls), (42, [True]))
 
+    def test_position_within_an_entry_does_not_skip_the_events_of_a_later_entry(self) -> None:
+        """The client has read part of an entry on another node, and this node has not applied that entry yet."""
+        sink = Sink()
+        sink.watch = self.watches.add(with_prefix(b"x"), Cursor(ENTRY, self.watches.upcoming(ENTRY), 5), sink)
+        self.watches.start(sink.watch)
+        self.delete_all()
+        self.clock.advance(0)
+        self.node.submit("kv", put_payload("x", b""))
+        self.clock.advance(0)
+        self.assertEqual(sink.received, ["x"])
+
     def test_many_lagging_watches_share_one_limit_per_turn(self) -> None:
         sinks = [self.watch(b"k", first=2) for _ in range(10)]
         self.held = []

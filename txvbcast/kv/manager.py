@@ -86,6 +86,7 @@ class KeyValueManager:
         self._reserved: dict[str, tuple[str, int]] = {}
         self._reservations: dict[tuple[str, int], str] = {}
         self._partial: PartialEntry | None = None
+        self._defers_notifications = False
         self._listeners: list[Callable[[], None]] = []
 
     # --- reading ---
@@ -219,9 +220,13 @@ class KeyValueManager:
         assert self._partial is not None
         self._partial.reveal()
 
+    def defer_notifications(self) -> None:
+        """Notify no listener until :meth:`publish`, because a later run of this entry may hide the earlier ones."""
+        self._defers_notifications = True
+
     def publish(self) -> None:
-        """Notify the listeners of the entry that was applied in slices."""
-        self._partial = None
+        """Notify the listeners of the entry that was applied in slices or in several runs."""
+        self._partial, self._defers_notifications = None, False
         self._notify()
 
     def _commit(self, run: Run) -> Steps[list[bytes]]:
@@ -406,7 +411,7 @@ class KeyValueManager:
     # --- internals ---
 
     def _notify(self) -> None:
-        if self._partial is not None:
+        if self._partial is not None or self._defers_notifications:
             return
         for listener in tuple(self._listeners):  # a listener may unsubscribe
             listener()

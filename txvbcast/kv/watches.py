@@ -237,7 +237,9 @@ class Watches:
     # --- watches that are behind ---
 
     def _fall_behind(self, watch: Watch, first: int) -> None:
-        watch.cursor.next, watch.is_behind = max(watch.cursor.next, first), True
+        if first > watch.cursor.next:
+            watch.cursor.next, watch.cursor.skip = first, 0
+        watch.is_behind = True
         self.schedule(watch)
 
     def schedule(self, watch: Watch) -> None:

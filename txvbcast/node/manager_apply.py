@@ -58,17 +58,27 @@ class Applier:
             if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
                 cast(Any, manager).jump_revision(min_revision, seq)
 
+    def defer_notifications(self, runs: Iterable[Run]) -> list[Any]:
+        """Make the sliced managers of ``runs`` wait for ``publish`` before they notify readers, and return them."""
+        managers = self._sliced_of(runs)
+        for manager in managers:
+            manager.defer_notifications()
+        return managers
+
     def isolated(self, steps: Steps[T], runs: Iterable[Run], seq: int) -> Steps[T]:
         """Hide the partly applied entry ``seq`` now, and return steps that reveal it only while they run.
 
         :param steps: the remaining steps of applying the entry.
         :param runs: all of the entry's transactions.
         """
-        names = {run.rm.removeprefix(INTERNAL_PREFIX) for run in runs}
-        managers = [manager for name, manager in self._sliced.items() if name in names]
+        managers = self._sliced_of(runs)
         for manager in managers:
             manager.suspend(seq)
         return _isolated(steps, managers, seq)
+
+    def _sliced_of(self, runs: Iterable[Run]) -> list[Any]:
+        names = {run.rm.removeprefix(INTERNAL_PREFIX) for run in runs}
+        return [manager for name, manager in self._sliced.items() if name in names]
 
     def apply_run(self, run: Run) -> Steps[Sequence[bytes]]:
         """Apply a batch of transactions to its resource manager, and return one result for each transaction."""

@@ -200,8 +200,11 @@ class ResourceManagers:
         grouped = tuple(runs_of(flight, entry.seq, labels, duplicates, entry.epoch))
         if flight.id in self._votes.ballots:
             self._votes.settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in grouped)))
+        deferred = self._applier.defer_notifications(run for _, run in grouped) if len(grouped) > 1 else ()
         outcome = steps.begin(self._apply_runs(entry.seq, flight, grouped, labels, duplicates))
         if isinstance(outcome, ApplyResult):
+            for manager in deferred:
+                manager.publish()
             return outcome
         return self._applier.isolated(outcome, [run for _, run in grouped], entry.seq)
 

@@ -59,6 +59,10 @@ class SlicedRecorder(Recorder):
         for _, payload in hidden:
             self._set(payload)
 
+    def defer_notifications(self) -> None:
+        """Check that no earlier entry is still hidden. A recorder has no readers to notify."""
+        self._check("defer notifications")
+
     def publish(self) -> None:
         """Check that the entry is no longer hidden."""
         self._check("publish")
