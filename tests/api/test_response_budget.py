@@ -202,6 +202,14 @@ class HttpTests(HttpCase):
         await self.ask("POST", "/v1/leases", {"ttl_s": 60, "lease": 7})
         self.assertEqual([each["lease"] for each in (await self.ask_when_full("GET", "/v1/leases"))["leases"]], [7])
 
+    async def test_keys_of_a_lease_are_sorted_across_steps(self) -> None:
+        self.patch(leases, "RUN_KEYS", 2)
+        await self.ask("POST", "/v1/leases", {"ttl_s": 60, "lease": 7})
+        for key in "ecadb":
+            await self.ask("PUT", f"/v1/kv/{key}?lease=7", b"")
+        _, document, _ = await self.ask("GET", "/v1/leases/7")
+        self.assertEqual([each["key"] for each in document["keys"]], list("abcde"))
+
     async def test_client_that_does_not_read_is_disconnected_when_another_waits(self) -> None:
         self.patch(response_budget, "BUDGET_BYTES", len(LARGE))
         body = b'{"then": [%b]}' % b",".join([b'{"get": "large"}'] * 64)

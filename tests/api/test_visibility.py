@@ -20,6 +20,7 @@ from txvbcast.api.etcd.lease import LeaseService
 from txvbcast.api.etcd.permissions import DENIED
 from txvbcast.api.etcd.proto.services import UNARY
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.kv import put_payload
@@ -155,7 +156,8 @@ class EtcdTests(VisibilityCase):
         self.patch(Backend, "header", lambda backend: None)
         self.node.replica = SimpleNamespace(master=1)
         kv, access = self.node.service(Clock()), self.node.users
-        service = LeaseService(Backend(driver=self.node, kv=kv, cluster_id=5, node_id=1, addresses=dict, access=access))
+        backend = Backend(driver=self.node, kv=kv, cluster_id=5, node_id=1, addresses=dict, access=access)
+        service = LeaseService(backend, Clock(), ResponseBudget(Clock()))
         (method,) = (each for each in service.methods() if each.path.endswith(name))
         return ensureDeferred(method.call(UNARY[method.path].request(**fields), CallInfo({}, "", EVE)))
 

@@ -10,7 +10,7 @@ import attrs
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.wire.actions import ACTIONS_MANAGER
-from txvbcast.wire.key_names import key_of, range_of
+from txvbcast.wire.key_names import FIRST_TEXT, key_of, range_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation
 from txvbcast.wire.kv_operations import Command, DeleteRangeOp, GrantLease, PutOp, RangeOp, RevokeLease, Txn, TxnCommand
@@ -148,6 +148,9 @@ def check_lease(access: Access, auth: AuthContext, names: Collection[str], actio
     :raises Forbidden: if the caller lacks the permission on one of the keys.
     """
     if names and not access.may(auth, action):
+        first = min(names)  # text keys sort as their bytes do, so one range covers them all
+        if first >= FIRST_TEXT and access.may(auth, action, KeyRange(key_of(first), key_of(max(names)) + b"\0")):
+            return
         for name in names:
             _check_attached(access, auth, action, name)
 

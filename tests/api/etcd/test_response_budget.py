@@ -5,15 +5,24 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from twisted.internet.defer import succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc import in_memory_port
-from txvbcast.api.etcd import kv, ranges
-from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse, TxnRequest, TxnResponse
+from txvbcast.api.etcd import lease, ranges, server
+from txvbcast.api.etcd.proto.messages import (
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
 from txvbcast.api.grpc import dispatch, json_codec
 from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.response_budget import STALL_S, ResponseBudget
+from txvbcast.wire.messages import LeaseTime
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 KEYS, VALUE_BYTES = 40, 10_000
@@ -27,7 +36,7 @@ class BudgetTests(SynchronousTestCase):
         self.patch(response_budget, "BUDGET_BYTES", LISTING_BYTES // 2)
         self.patch(ranges, "CHUNK_KEYS", 2)
         self.patch(dispatch, "PIECE_BYTES", 2 * VALUE_BYTES)
-        self.patch(kv, "ResponseBudget", self.make_budget)
+        self.patch(server, "ResponseBudget", self.make_budget)
         self.side = StoredSide()
         self.client = StoredClient(self.side, 65_535)
         for number in range(KEYS):
@@ -73,6 +82,38 @@ class BudgetTests(SynchronousTestCase):
         self.read(first)
         [response] = self.client.messages(stream, TxnResponse)
         self.assertEqual(len(response.responses[1].response_range.kvs), KEYS + 1)
+        self.assert_released()
+
+    def test_transaction_with_many_single_keys_waits(self) -> None:
+        keys = [b"%d" % number for number in range(KEYS)]
+        first = self.list()
+        gets = TxnRequest(success=[{"request_range": {"key": key}} for key in keys])
+        puts = TxnRequest(success=[{"request_put": {"key": key, "prev_kv": True}} for key in keys])
+        streams = [self.client.call(in_memory_port.TXN, request) for request in (gets, puts)]
+        self.read(*streams)
+        self.assertEqual([self.client.status(each) for each in streams], [None, None])
+        self.read(first)
+        for stream in streams:
+            [response] = self.client.messages(stream, TxnResponse)
+            self.assertGreater(response.ByteSize(), LISTING_BYTES)
+        self.assert_released()
+
+    def test_many_keys_of_a_lease_wait(self) -> None:
+        self.patch(lease, "RUN_KEYS", 2)
+        self.patch(self.side.driver.leases, "look_up", lambda lease: succeed(LeaseTime(60, 1000)))
+        keys = [b"%d" % number + bytes(VALUE_BYTES) for number in range(KEYS)]
+        self.client.acknowledges = True
+        self.client.ask("/etcdserverpb.Lease/LeaseGrant", ID=7, TTL=60)
+        for key in keys:
+            self.client.ask(in_memory_port.PUT, key=key, lease=7)
+        self.client.acknowledges = False
+        first = self.list()
+        stream = self.client.call("/etcdserverpb.Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(ID=7, keys=True))
+        self.read(stream)
+        self.assertIsNone(self.client.status(stream))
+        self.read(first)
+        [response] = self.client.messages(stream, LeaseTimeToLiveResponse)
+        self.assertEqual((response.ID, response.grantedTTL, sorted(response.keys)), (7, 60, sorted(keys)))
         self.assert_released()
 
     def test_unread_response_is_reset_only_when_another_waits(self) -> None:

@@ -27,7 +27,7 @@ from txvbcast.api.etcd.validation import (
 )
 from txvbcast.api.grpc.calls import ChunkedResponse, Method
 from txvbcast.api.listeners.caller import CallInfo
-from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
@@ -37,10 +37,10 @@ from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
 class KvService:
     """etcd's KV service on one node."""
 
-    def __init__(self, node: Backend, clock: Clock, budget: ResponseBudget | None = None) -> None:
+    def __init__(self, node: Backend, clock: Clock, budget: ResponseBudget) -> None:
         self._node = node
         self._clock = clock
-        self._budget = budget or ResponseBudget(clock)
+        self._budget = budget
 
     def methods(self) -> Sequence[Method]:
         """Return the service's gRPC methods."""
@@ -131,18 +131,22 @@ def _delete_chunks(reader: KvReader, request: Any, step: OpResponse, header: Any
 
 
 def _txn_chunks(response: Any, steps: Iterator[int | None]) -> Iterator[Any]:
-    """Yield the growth of a TxnResponse in each step that builds it, and then the response itself."""
+    """Yield the growth of a TxnResponse at each pause and whenever it is large, and then the response itself."""
+    grown_bytes = 0
     with etcd_errors():
         for size_bytes in steps:
-            yield size_bytes or 0
+            grown_bytes += size_bytes or 0
+            if not size_bytes or grown_bytes > SMALL_BYTES:
+                yield grown_bytes
+                grown_bytes = 0
     yield response
 
 
 def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -> Iterator[int | None]:
     """Add the responses of all operations in the branch that ran to a TxnResponse.
 
-    They are built in place, because protobuf copies a message that is put into another. Yield after each step of the
-    work, with the number of bytes that it added if there are any.
+    They are built in place, because protobuf copies a message that is put into another. Yield the number of bytes
+    that each step of the work adds, and None where the work must pause.
     """
     response.succeeded = step.succeeded
     for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
@@ -158,6 +162,8 @@ def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpR
     elif kind == "request_put":
         response.response_put.MergeFrom(_put_response(reader, request, step))
         response.response_put.header.CopyFrom(revision)
+        if request.prev_kv:
+            yield response.ByteSize()
     elif kind == "request_delete_range":
         yield from _merge(response.response_delete_range, _delete_chunks(reader, request, step, revision))
     else:
@@ -168,8 +174,10 @@ def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpR
 def _merge(response: Any, chunks: Iterator[Any]) -> Iterator[int | None]:
     for number, chunk in enumerate(chunks):
         response.MergeFrom(chunk)
+        if size_bytes := chunk.ByteSize():
+            yield size_bytes
         if number > 1:  # most responses have at most two chunks
-            yield chunk.ByteSize()
+            yield None
 
 
 def _ranges(request: Any) -> Iterable[Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any, Final
@@ -22,12 +22,15 @@ from txvbcast.api.etcd.proto.messages import (
     LeaseTimeToLiveResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.grpc.calls import CallError, CallStream, ChunkedResponse, Code, Method
 from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.kv.reader import CommandFailed
 from txvbcast.kv.service import REQUEST_S
+from txvbcast.kv.sorted_keys import RUN_KEYS
+from txvbcast.runtime.clock import Clock
 from txvbcast.security.access import Action, AuthContext
 from txvbcast.security.requirements import check_lease, check_renewal
 from txvbcast.security.visibility import Visibility
@@ -47,8 +50,10 @@ TOO_LONG: Final = CallError(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"
 class LeaseService:
     """etcd's Lease service on one node. The master keeps the leases' timers."""
 
-    def __init__(self, node: Backend) -> None:
+    def __init__(self, node: Backend, clock: Clock, budget: ResponseBudget) -> None:
         self._node = node
+        self._clock = clock
+        self._budget = budget
         begin_ms = int(time.time() * 1000) % (1 << 40)
         self._ids = count((node.node_id % (1 << 15)) << 48 | begin_ms << 8)  # unique across nodes and incarnations
 
@@ -102,6 +107,8 @@ class LeaseService:
                 check_lease(self._node.access, caller.auth, names, Action.READ)
             except Forbidden as error:
                 raise denial(caller.auth) from error
+            if len(names) > RUN_KEYS:
+                return ChunkedResponse(_key_chunks(tuple(names), response), self._clock, self._budget)
             response.keys.extend(map(key_of, names))
         return response
 
@@ -114,6 +121,13 @@ class LeaseService:
         visibility = Visibility(self._node.access, caller.auth)
         found = [LeaseStatus(ID=lease) for lease in leases if visibility.sees_lease(self._node.kv.lease_keys(lease))]
         return LeaseLeasesResponse(header=self._node.header(), leases=found)
+
+
+def _key_chunks(names: Sequence[str], response: Any) -> Iterator[Any]:
+    """Yield a LeaseTimeToLiveResponse with the keys ``names`` in chunks; see :class:`ChunkedResponse`."""
+    for begin in range(0, len(names), RUN_KEYS):
+        yield LeaseTimeToLiveResponse(keys=map(key_of, names[begin : begin + RUN_KEYS]))
+    yield response
 
 
 def _is_taken(error: CallError) -> bool:

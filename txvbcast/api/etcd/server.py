@@ -31,7 +31,8 @@ def methods(
     node: Backend, clock: IReactorTime, settings: EtcdConfig | None = None, responses: ResponseBudget | None = None
 ) -> Sequence[Method]:
     """Return the methods of all services, wrapped with the "require leader" and permission checks."""
-    leases = LeaseService(node)
+    responses = responses or ResponseBudget(clock)
+    leases = LeaseService(node, clock, responses)
     services = (
         KvService(node, clock, responses),
         WatchService(node, clock, (settings or EtcdConfig()).progress_interval_s),

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
+from heapq import merge
+from itertools import islice
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -16,6 +19,8 @@ from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.config.units import DURATION_S_MAX
+from txvbcast.kv.sorted_keys import RUN_KEYS
+from txvbcast.runtime.steps import Steps
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import check_lease, check_renewal
 from txvbcast.security.visibility import Visibility
@@ -80,7 +85,7 @@ class LeaseRequests:
             time = await kv.look_up(lease, timeout_s)
             names = (await kv.reader()).lease_keys(lease)
             check_lease(self._access, auth_of(request), names, Action.READ)
-            keys = [bytes_field("key", key_of(name)) for name in sorted(names)]
+            keys = await kv.run(_keys_json(tuple(names)))
             return respond(request, {**_existing(lease, time), "keys": keys})
 
         return await within_budget(request, LEASE_BYTES * len(kv.lease_keys(lease)), build)
@@ -119,6 +124,21 @@ def no_such_lease(lease: int) -> Problem:
 
 def _lease_json(lease: int, time: LeaseTime) -> dict[str, Any]:
     return {"lease": lease, "ttl_s": time.full_s, "left_ms": time.left_ms}
+
+
+def _keys_json(names: Sequence[str]) -> Steps[list[Any]]:
+    """Sort and convert a lease's keys in steps, so that heartbeats continue."""
+    runs: list[list[str]] = []
+    for begin in range(0, len(names), RUN_KEYS):
+        if runs:
+            yield
+        runs.append(sorted(names[begin : begin + RUN_KEYS]))
+    merged, keys = merge(*runs), list[Any]()
+    while some := [*islice(merged, RUN_KEYS)]:
+        if keys:
+            yield
+        keys += [bytes_field("key", key_of(name)) for name in some]
+    return keys
 
 
 def _check_id(lease: int) -> None:
