@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from twisted.internet import reactor
+from twisted.internet.threads import deferToThread
 
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
@@ -60,6 +61,16 @@ class FailoverTests(CliCase):
             self.first.failure = NoQuorum("cut off")
             await self.text(*words)
             self.assertIsNone(self.first.failure, words)
+
+    async def test_request_for_data_moves_on_from_a_witness(self) -> None:
+        witness = FakeNode()
+        status = {**witness.status(), "witness": True}
+        self.patch(witness, "status", lambda: status)
+        http = HttpApi(witness, 1, reactor, None)
+        self.addCleanup(http.close)
+        await self.text("kv", "put", "k", "v", node=self.urls[1])
+        nodes = failover.Failover(failover.apis(f"http://127.0.0.1:{self.listen(http.site)},{self.urls[1]}"))
+        self.assertEqual((await deferToThread(nodes.get, "/v1/kv/k")).content, b"v")
 
     async def test_commands_about_one_node_stay_with_it(self) -> None:
         self.cut_off()

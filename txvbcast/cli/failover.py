@@ -100,6 +100,9 @@ class Failover:
             try:
                 result = request(api)
             except CommandError as failed:
+                if self.has_others and failed.document.get("witness"):
+                    failures.append(CommandError("unreachable", failed.message))
+                    continue
                 may_repeat = failed.code is ExitCode.UNKNOWN and is_idempotent
                 if failed.code is not ExitCode.UNREACHABLE and not may_repeat:
                     raise

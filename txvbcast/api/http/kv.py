@@ -79,7 +79,7 @@ class KeyRequests:
         if self._kv is None:
             is_witness = self._node.status().get("witness")
             detail = WITNESS if is_witness else "this node has no key-value store in its resource_managers"
-            raise Problem("not-found", detail)
+            raise Problem("not-found", detail, {"witness": True} if is_witness else None)
         return self._kv
 
     async def store_with_revisions(self, what: str, query: dict[str, str]) -> KeyValueService:
