@@ -114,6 +114,7 @@ class ImportTests(BackupCase):
             (lines([RESPONSE]),),
             (lines([RESPONSE], indent=2, sort_keys=True).decode().encode("utf-16"),),
             (lines([{**RESPONSE, "kvs": KVS[:1]}, {"header": {}}, {**RESPONSE, "kvs": KVS[1:]}]),),
+            (lines([{"kvs": [{"key": each["key"], "value": each.get("value")} for each in KVS]}]),),
             (lines(KVS),),
             (lines(KVS, indent=2),),
             (lines(KVS).replace(b"_revision", b"Revision"),),
@@ -161,9 +162,10 @@ class JsonStreamTests(SynchronousTestCase):
 
     def test_result_does_not_depend_on_where_chunks_end(self) -> None:
         text = json.dumps({"header": {}, "kvs": self.ITEMS, "count": 4}) + json.dumps(self.ITEMS, indent=1) + "[] 123"
+        of_etcd = [{"mod_revision": 0, **self.ITEMS[0]}, *self.ITEMS[1:]]
         for size in range(1, 200):
             self.patch(json_stream, "_CHUNK_CHARS", size)
-            self.assertEqual(self.entries(text), [*self.ITEMS, *self.ITEMS, 123])
+            self.assertEqual(self.entries(text), [*of_etcd, *self.ITEMS, 123])
 
     def test_every_truncation_is_rejected(self) -> None:
         text = json.dumps({"header": {}, "kvs": self.ITEMS, "count": 4})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import warnings
 from collections.abc import Generator
 from pathlib import Path
@@ -100,6 +101,7 @@ class WriteTests(SingleNodeCase):
                 with self.assertRaises(ConditionFailed) as caught:
                     await call(method, *arguments, **options, check=True)
                 self.assertIs(type(caught.exception.result), type(result))
+                self.assertEqual(pickle.loads(pickle.dumps(caught.exception)).result, caught.exception.result)
                 with warnings.catch_warnings(record=True) as emitted:
                     warnings.simplefilter("always")
                     self.assertIs(bool(result), True)

@@ -18,7 +18,9 @@ from txvbcast.security import passwords, sessions
 from txvbcast.security.access import LOCAL, NOBODY, OPEN, Action, AuthContext, Trust, Unauthenticated
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.permissions import KeyRangeSet
+from txvbcast.security.requirements import check_lease
 from txvbcast.security.users import Token, User, Users
+from txvbcast.wire.key_names import name_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange, with_prefix
 from txvbcast.wire.users import Allowed, Permission
 
@@ -161,6 +163,16 @@ class PermissionTests(UsersCase):
         self.assertEqual(len(lost), 1)
         self.denial(self.users.hold, eve, None, EVERYTHING, lost.append)
 
+    def test_keys_of_a_lease_within_one_permitted_range_are_checked_together(self) -> None:
+        self.users.roles["r"] = (Permission(Allowed.WRITE, b"a", b"b"), Permission(Allowed.WRITE, b"c", b"d"))
+        eve, check, checked = self.put_user("eve", "r"), self.users.check, []
+        self.patch(self.users, "check", lambda *arguments: (checked.append(arguments), check(*arguments)))
+        check_lease(self.users, eve, {"a1", "a2", "a3"})
+        self.assertEqual(checked, [])
+        check_lease(self.users, eve, {"a1", "c1"})
+        for names in ({"a1", "b", "c1"}, {"a1", "b"}, {name_of(b"\xff"), "a1"}):
+            self.assertRaises(Forbidden, check_lease, self.users, eve, names)
+
 
 class AuthenticationTests(UsersCase):
     """Authentication by token, password and session."""
@@ -232,6 +244,12 @@ class AuthenticationTests(UsersCase):
         self.failureResultOf(Deferred.fromCoroutine(hasher.hash("x")), Overloaded)
         waiting[0].callback(b"hash")
         self.assertEqual((self.successResultOf(begun[0]), len(waiting)), (b"hash", passwords.AT_ONCE + 1))
+
+    def test_session_token_is_valid_without_its_padding(self) -> None:
+        """A WebSocket subprotocol cannot contain ``=``."""
+        for name in ("eve", "root", "admin"):
+            user = self.put_user(name, password=b"hash")
+            self.assertEqual(self.users.by_token(self.users.begin_session(name).rstrip("=")), user)
 
     def test_session_ends_after_an_idle_hour_or_a_password_change(self) -> None:
         stored = passwords.hash_of("secret")

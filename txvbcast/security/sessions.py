@@ -59,7 +59,7 @@ class Sessions:
         if len(token) > _CHARS_MAX:
             return None
         try:
-            data = urlsafe_b64decode(token)
+            data = urlsafe_b64decode(token + "==")  # a WebSocket subprotocol cannot contain the padding
             signature, payload = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
             session = _sessions.decode(payload)
         except (ValueError, msgspec.MsgspecError):

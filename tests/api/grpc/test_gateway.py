@@ -319,6 +319,11 @@ class Http2Tests(GatewayTestsMixin, Http2Case):
         self.client.pump()
         self.assertEqual((self.client.fields(stream)[":status"], self.client.fields(half)), ("503", {}))
 
+    def test_content_length_with_thousands_of_digits_is_not_an_internal_error(self) -> None:
+        stream = self.client.begin("/v3/kv/range", ("content-length", "9" * 5000), kind="application/json")
+        self.client.send(stream, b"{", ends=False)
+        self.assertEqual((self.flushLoggedErrors(), self.fetch("/v3/kv/range", b"{}")[0]), ([], 200))
+
 
 class JsonCodecTests(TestCase):
     """Conversion between protobuf messages and JSON."""

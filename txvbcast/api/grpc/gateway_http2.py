@@ -46,7 +46,8 @@ class WebStream:
         If the header is missing or exceeds the size limit, return the limit plus one.
         """
         length = self._headers.fields.get("content-length", "")
-        return min(int(length), self._body_bytes_max + 1) if length.isdecimal() else self._body_bytes_max + 1
+        is_number = length.isdecimal() and len(length) <= 20  # int() raises an error for thousands of digits
+        return min(int(length), self._body_bytes_max + 1) if is_number else self._body_bytes_max + 1
 
     def _begin(self) -> None:
         self._stream.release_budget()

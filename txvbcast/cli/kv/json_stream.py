@@ -39,6 +39,8 @@ class JsonStream:
     def entries(self) -> Iterator[Any]:
         """Yield the items of each array and of each response's ``kvs``, and every other document as it is.
 
+        An object in ``kvs`` always has ``mod_revision``, which marks it as etcd's even if a filter has removed that.
+
         :raises ValueError: the JSON is invalid or truncated.
         """
         while first := self._peek():
@@ -60,7 +62,8 @@ class JsonStream:
                 raise ValueError('expected an object with "key" or "kvs"')
             self._take(":")
             if name == "kvs" and self._peek() == "[":
-                yield from self._array()
+                for item in self._array():
+                    yield {"mod_revision": 0, **item} if isinstance(item, dict) else item
                 fields.append((name, None))
             else:
                 fields.append((name, self._value()))
