@@ -174,6 +174,7 @@ class CorruptionTests(BackupsCase):
         path = cluster.directory / "backup"
         self.vbcast("--node", cluster[1].api.url, "backup", path)
         cluster.stop_nodes()
+        self.write_after_last_snapshot(cluster)
         random = Random(SEED)
         for position in flipped(path, random, 50):
             self.check_reported(path, f"byte {position}")
@@ -188,6 +189,14 @@ class CorruptionTests(BackupsCase):
         os.truncate(segment, used + 4096)  # most of a closed segment can be a hole, which it does not need
         found = sum(self.count_found(path, data_dir, before, random) for path in (data_dir / DATABASE_NAME, segment))
         self.assertGreater(found, 10)  # the other flips hit unused space or compacted entries
+
+    def write_after_last_snapshot(self, cluster: LocalCluster) -> None:
+        """Fill part of the stopped node's last segment with entries that no snapshot makes obsolete."""
+        cluster[1].words = (*cluster[1].words[:-1], str(1 << 30))
+        cluster.start()
+        for number in range(8):
+            cluster[1].api.send("PUT", f"/v1/kv/late{number}", body=b"x" * (256 << 10), wait_s=30)
+        cluster.stop_nodes()
 
     def count_found(self, path: Path, data_dir: Path, before: object, random: Random) -> int:
         """Return how many bit flips in a file are detected, and check that the others change no data."""
