@@ -177,10 +177,10 @@ class DialTargets:
 
     def problems(self) -> str:
         """Return a message that lists the last error of each address."""
-        lines = [f"{target.address}: {target.problem}" for target in self._all.values() if target.problem]
-        return "; ".join(lines) or (
-            f"no response yet from {', '.join(self._all)}; is that a node's native client port (listen.client)?"
-        )
+        targets = self._all.values()
+        if any(target.problem for target in targets):
+            return "; ".join(f"{target.address}: {target.problem or 'no response yet'}" for target in targets)
+        return f"no response yet from {', '.join(self._all)}; is that a node's native client port (listen.client)?"
 
 
 def endpoint(client: str) -> str:

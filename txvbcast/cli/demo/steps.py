@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import attrs
@@ -125,6 +126,8 @@ class StepRunner:
         self._take_away()
         gone_s = time.monotonic()
         time.sleep(DEAD_S if self._plan.how is AbsenceKind.KILLED else FREEZE_S)
+        with suppress(TimeoutError):  # if this process has just stalled, all samples are stale
+            self._cluster.wait("the others respond", lambda: self._poller.fresh().keys() >= {*self._others}, TIMEOUT_S)
         during = self._poller.master()
         back_s, back_unix_s = time.monotonic(), time.time()
         self._bring_back()
