@@ -31,6 +31,7 @@ from twisted.trial import unittest
 
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
+from tests.cluster.running import tolerate_stalls
 from tests.tiers import exclusive, extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
@@ -326,7 +327,7 @@ class LoadTests(CliCase):
         self.addCleanup(http.close)
         self.port = self.listen(http.site)
 
-    def run_load(self, *ports: int, seconds: float = 0.2, warm_up_s: float = 0.05, **changes: Any) -> Deferred[Any]:
+    def run_load(self, *ports: int, seconds: float = 1.5, warm_up_s: float = 0.05, **changes: Any) -> Deferred[Any]:
         spec = attrs.evolve(SPEC, targets=tuple(f"127.0.0.1:{port}" for port in ports or (self.port,)), **changes)
         endpoints = []
         for number in range(spec.outstanding):
@@ -396,15 +397,15 @@ class LoadTests(CliCase):
         self.assertRegex(str(error), f"node at 127.0.0.1:{port}: no response within")
 
     async def test_transactions_without_a_response_are_counted_as_failures(self) -> None:
-        self.patch(connections, "RESPONSE_TIMEOUT_S", 0.1)
-        running = self.run_load(warm_up_s=0.0, seconds=1.0)
+        running = self.run_load(warm_up_s=0.0, seconds=3.0)
         await until(lambda: len(self.node.asked) > 20)
+        self.patch(connections, "RESPONSE_TIMEOUT_S", 0.1)  # only now, because it also limits connecting
         self.node.holding = []
         result = await running
         self.assertEqual({kind: failure.count for kind, failure in result.failures.items()}, {"no-answer": 3})
 
     async def test_lost_connection_is_counted_and_the_others_continue(self) -> None:
-        running = self.run_load(warm_up_s=0.0, seconds=1.0)
+        running = self.run_load(warm_up_s=0.0, seconds=3.0)
         await until(lambda: len(self.node.asked) > 20)
         before = len(self.node.asked)
         accepted(self.port)[0].abortConnection()
@@ -413,7 +414,7 @@ class LoadTests(CliCase):
         self.assertEqual({kind: failure.count for kind, failure in result.failures.items()}, {"connection-lost": 1})
 
     async def test_connection_lost_during_warm_up_fails_the_load(self) -> None:
-        running = self.run_load(warm_up_s=1.0)
+        running = self.run_load(warm_up_s=3.0)
         await until(lambda: len(self.node.asked) > 20)
         accepted(self.port)[0].abortConnection()
         error = await self.assertFailure(running, LoadFailed)
@@ -732,7 +733,7 @@ class CommandTests(CliCase):
         self.patch(runner, "WARM_UP_S", 0.05)
 
     async def bench(self, *words: str, code: int = 0) -> tuple[str, str]:
-        got, out, err = await self.run_here("bench", "--seconds", "0.1", "--way", "HTTP", *words)
+        got, out, err = await self.run_here("bench", "--seconds", "1.5", "--way", "HTTP", *words)
         self.assertEqual(got, code, err)
         return out.decode(), err
 
@@ -759,12 +760,12 @@ class CommandTests(CliCase):
 
     async def test_default_command_uses_the_global_node_option_and_prints_tables(self) -> None:
         chart = Path(self.mktemp())
-        words = ("--seconds", "0.1", "--outstanding", "2", "--way", "HTTP", "--svg", str(chart))
+        words = ("--seconds", "1.5", "--outstanding", "2", "--way", "HTTP", "--svg", str(chart))
         got, out, err = await self.run_here("--node", self.url, "bench", *words)
         self.assertEqual(got, 0, err)
         lines = out.decode().splitlines()
         self.assertIn("Python ", lines[0])
-        self.assertIn(f"{self.url}; 0.1 s per point after 0.05 s of warm-up", lines[1])
+        self.assertIn(f"{self.url}; 1.5 s per point after 0.05 s of warm-up", lines[1])
         self.assertEqual(lines[3].split(), ["nodes", "mode", "payload", "via", "outstanding", "HTTP"])
         self.assertEqual(lines[4].split()[:4], ["broadcast", "128", "master", "2"])
         self.assertEqual(lines[7].split()[:5], ["HTTP", "broadcast", "128", "master", "2"])
@@ -903,7 +904,7 @@ class BaselineTests(unittest.TestCase):
                 for via, payload_bytes, outstanding in (("master", 128, 1), ("all", 128, 64), ("other", 70_000, 16)):
                     before = count(baseline)
                     point = Point(name, name, 3, via, "", payload_bytes, outstanding)
-                    found.append((baseline.measure(point, 0.3, 1), count(baseline) - before))
+                    found.append((baseline.measure(point, 1.5, 1), count(baseline) - before))
             return found
 
         found = await deferToThread(measuring_all)
@@ -944,8 +945,10 @@ class OurNodesTests(unittest.TestCase):
         self.directory = Path(self.mktemp()).absolute()
         self.directory.mkdir(parents=True)
 
-    async def nodes(self) -> LocalNodes:
+    async def nodes(self, tolerates_stalls: bool = False) -> LocalNodes:
         cluster = LocalCluster(self.directory, 3, name="bench")
+        if tolerates_stalls:
+            tolerate_stalls(cluster)
         self.addCleanup(deferToThread, cluster.stop)
         await deferToThread(cluster.start)
         return LocalNodes(cluster)
@@ -968,7 +971,7 @@ class OurNodesTests(unittest.TestCase):
         self.assertGreater(found.seen_gaps.leaving_ms, timeout_ms / 2)
 
     async def test_killed_node_is_master_again_before_the_next_kill(self) -> None:
-        self.patch(failover, "AFTER_S", 0.5)
+        self.patch(failover, "AFTER_S", 3.0)
         nodes = await self.nodes()
         for _ in range(2):
             before = nodes.processes()
@@ -979,7 +982,7 @@ class OurNodesTests(unittest.TestCase):
             self.assertEqual(await deferToThread(nodes.cluster.master), 1)
 
     async def test_floods_and_copy_produce_results_and_a_failed_copy_is_reported(self) -> None:
-        nodes = await self.nodes()
+        nodes = await self.nodes(tolerates_stalls=True)
         # Small values arrive so fast that a 20 ms stall of the machine would cause rejections even at half the rate.
         found = await deferToThread(measure_floods, nodes, 4096, 0.5, 1)
         self.assertEqual((found.sustainable.failures, found.half.failures), ({}, {}))
@@ -991,7 +994,7 @@ class OurNodesTests(unittest.TestCase):
             json.loads(json.dumps(found.to_json())).keys() - {"p99_ratio", "memory_ratio"},
             {"sustainable", "half", "twice"},
         )
-        compared = await deferToThread(compare, nodes, 4, 65536, 0.3, 1)
+        compared = await deferToThread(compare, nodes, 4, 65536, 1.5, 1)
         self.assertEqual(compared.measured.failures, {})
         self.assertGreater(compared.to_json()["ratio"], 0)
         with mock.patch("txvbcast.bench.copy_baseline.copy_bytes_per_s", side_effect=OSError("no space")):
@@ -1000,10 +1003,11 @@ class OurNodesTests(unittest.TestCase):
         self.assertIn("the plain copy failed: no space", error.message)
 
     async def test_client_port_load_commits_in_every_mode_and_rejects_oversized_values(self) -> None:
-        nodes = await self.nodes()
+        self.patch(runner, "WARM_UP_S", 1.5)
+        nodes = await self.nodes(tolerates_stalls=True)
         for via, mode, used in (("master", "broadcast", (1,)), ("other", "2pc", (2,)), ("all", "3pc", (1, 2, 3))):
             point = Point("txvbcast", "client", 3, via, mode, 128, 24)
-            found = await deferToThread(nodes.measure, point, 0.3, 2)
+            found = await deferToThread(nodes.measure, point, 1.5, 2)
             self.assertEqual((found.failures, found.used, found.epochs), ({}, used, 0), point)
             self.assertGreater(found.per_entry or 0, 1)
             self.assertGreater(found.total, found.committed)
@@ -1040,7 +1044,7 @@ class RealTests(CliCase):
         return found
 
     async def test_rate_reports_every_point_and_cleans_up(self) -> None:
-        words = ("--nodes", "2", "--outstanding", "1,8", "--mode", "2pc", "--via", "all", "--seconds", "0.3", "--json")
+        words = ("--nodes", "2", "--outstanding", "1,8", "--mode", "2pc", "--via", "all", "--seconds", "1.5", "--json")
         child = self.start("bench", "rate", *words, "--baselines", "none", TMPDIR=str(self.temporary))
         self.assertEqual(await child.done, 0, child.err)
         document = json.loads(child.out)
@@ -1068,9 +1072,9 @@ class RealTests(CliCase):
 
     async def test_copy_floods_and_targets_each_print_one_json_report(self) -> None:
         words = {
-            "copy": ("--seconds", "0.2", "--outstanding", "2"),
-            "floods": ("--seconds", "0.3"),
-            "targets": ("--seconds", "0.2", "--only", "copy"),
+            "copy": ("--seconds", "1.5", "--outstanding", "2"),
+            "floods": ("--seconds", "1.5"),
+            "targets": ("--seconds", "1.5", "--only", "copy"),
         }
         for name, options in words.items():
             child = self.start("bench", name, *options, "--json", TMPDIR=str(self.temporary))

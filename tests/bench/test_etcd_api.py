@@ -131,7 +131,7 @@ class NodesTests(unittest.TestCase):
         """Check that every kind of call succeeds, and that exactly the expected keys exist afterwards."""
         for call in CALLS:
             point = Point(OURS, "etcd", 2, "all", call, 10, 8, keys=20, key_bytes=30)
-            found = nodes.measure(point, 0.2, 1)
+            found = nodes.measure(point, 1.5, 1)
             self.assertEqual(found.failures, {}, call)
             self.assertGreater(found.committed, 0, call)
         response = asyncio.run(

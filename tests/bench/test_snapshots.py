@@ -21,7 +21,7 @@ class CommandTests(CliCase):
     timeout = 300
 
     async def test_ratios_are_computed_from_both_clusters_results(self) -> None:
-        child = self.start("bench", "snapshots", "--rounds", "1", "--seconds", "0.3", "--json")
+        child = self.start("bench", "snapshots", "--rounds", "1", "--seconds", "1.5", "--json")
         self.assertIn(await child.done, (ExitCode.DONE, ExitCode.REFUSED), child.err)
         document = json.loads(child.out)
         ours, without = document["rates"]

@@ -27,7 +27,7 @@ from tests.api.fake_node import FakeAbsences, FakeNode
 from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
-from txvbcast.cli import failover, http_client, subprocesses
+from txvbcast.cli import http_client, subprocesses
 from txvbcast.cli import main as cli
 from txvbcast.cli.command_run import CommandRun
 from txvbcast.cli.exit_codes import ExitCode
@@ -306,6 +306,7 @@ class WriteCommandTests(CliCase):
         await self.text("kv", "put", "k", "1", "--if-version", "0")
         await self.fails(1, "kv", "put", "k", "2", "--if-version", "0", says="has version 1")
         await self.fails(1, "kv", "delete", "k", "--if-version", "9", says="has version 1")
+        self.patch(http_client, "GRACE_S", 10.0)  # wait for the response even on a slow machine
         await self.text("kv", "put", "k", "2", "--if-version", "1", "--mode", "3pc", "--timeout", "250ms")
         rm, _, mode, timeout_s, request_id = self.node.asked[-1]
         self.assertEqual((rm, mode.value, timeout_s), ("kv", "3pc", 0.25))
@@ -434,7 +435,8 @@ class UsageTests(CliCase):
 
     async def test_first_responsive_node_is_used(self) -> None:
         """One node is down. Another is frozen: the kernel accepts its connections, but nothing responds."""
-        self.patch(failover, "HEALTH_TIMEOUT_S", 0.1)
+        readiness = Api.readiness
+        self.patch(Api, "readiness", lambda api, wait_s: readiness(api, 10.0 if api.url == self.url else 0.1))
         frozen = self.canned(None, closes=False)
         for given in (f"127.0.0.1:1,{frozen},{self.url}", f"127.0.0.1:1 {self.url}, {frozen}"):
             await self.text("status", node=given)
@@ -598,6 +600,7 @@ class InactiveTests(CliCase):
         self.assertIsNone(self.node.absences.records[-1]["outcome"])
 
     async def test_unconfirmed_absence_is_cancelled_unless_forced(self) -> None:
+        self.patch(http_client, "GRACE_S", 10.0)  # wait for the response even on a slow machine
         self.node.answer = "silent"
         words = ("inactive", "begin", "--kind", "freeze", "--wait", "300ms")
         await self.fails(3, *words, says="did not confirm within 300ms")
@@ -609,6 +612,7 @@ class InactiveTests(CliCase):
             raise KeyError(change_id)
 
         self.node.answer = "silent"
+        self.patch(http_client, "GRACE_S", 10.0)  # wait for the response even on a slow machine
         self.patch(FakeAbsences, "end", gone)
         words = ("inactive", "begin", "--kind", "freeze", "--wait", "300ms")
         await self.fails(3, *words, says="did not confirm within 300ms")

@@ -184,6 +184,7 @@ class InProcessTests(unittest.TestCase):
             mock.patch.multiple(demo_steps, FREEZE_S=0.2, CONFIRM_S=0.001, TIMEOUT_S=0.0),
             mock.patch.object(demo_show.ActionDemo, "run", lambda step: []),
             mock.patch.object(LocalCluster, "logs", corrupt_logs),
+            mock.patch("txvbcast.cli.http_client.GRACE_S", 10.0),  # the node's response to the announcement must count
         ):
             code, report, text = self.run_here("--nodes", "2", "--directory", str(directory))
         broken = "\n".join(report["broken"])

@@ -154,6 +154,7 @@ class BeginTests(HookCase):
         code, err = await self.hook("migrate", "begin", options=("--bound", "200ms"), node=node)
         self.assertEqual((code, self.notes()), (0, []))
         self.assertIn("the node did not respond within 200ms", err)
+        await until(lambda: connections)
         (connection,) = connections
         connection.transport.loseConnection()
 

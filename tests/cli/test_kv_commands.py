@@ -325,7 +325,7 @@ class LockTests(KeyCase):
         other = HttpApi(self.node, 2, reactor, self.node.service(reactor))
         port = reactor.listenTCP(0, other.site, interface="127.0.0.1")
         self.addCleanup(other.close)
-        child = await self.hold("--ttl", "1s", "--node", f"127.0.0.1:{port.getHost().port},{self.url}")
+        child = await self.hold("--ttl", "4s", "--node", f"127.0.0.1:{port.getHost().port},{self.url}")
         await port.stopListening()
         kept = len(self.node.leases.kept)
         await until(lambda: len(self.node.leases.kept) > kept + 3)

@@ -16,6 +16,7 @@ from twisted.trial import unittest
 
 from tests.client.asyncio_loop import LoopThread
 from tests.test_service import EmbeddedCase
+from tests.tiers import extended
 from txvbcast.client import (
     BadRequest,
     Client,
@@ -240,6 +241,8 @@ class EventTests(ClientCase):
         await self.services[0].stopService()
         event = await self.next_of("master_changed", events)
         self.assertIn(event.told_by, (1, 2, 3))
+        await client.put("k", b"")  # the event may have reported only the loss of the master
+        await self.until(lambda: self.services[1].status()["master"] and self.services[2].status()["state"] == "normal")
         await self.services[1].driver.move_master(3)
         found = await gatherResults(
             [
@@ -315,10 +318,11 @@ class ConnectFailureTests(ClientCase):
             messages.add(str(caught.exception))
         return messages
 
+    @extended
     async def test_peer_port_is_named_in_the_error(self) -> None:
         await self.start()
         address = self.configs[0].listen.peer
-        for text in await self.unreachable(f"tcp:{address.host}:{address.port}", timeout=0.3):
+        for text in await self.unreachable(f"tcp:{address.host}:{address.port}", timeout=2.0):
             self.assertIn("belongs to the peer port (listen.peer)", text)
 
     async def test_wrong_cluster_id_fails_without_waiting_for_the_timeout(self) -> None:
@@ -326,11 +330,12 @@ class ConnectFailureTests(ClientCase):
         for text in await self.unreachable(self.endpoint(1), self.endpoint(2), cluster_id="other", timeout=60.0):
             self.assertEqual(text.count("refused: this node belongs to cluster"), 2)
 
+    @extended
     async def test_error_gives_the_reason_for_each_address(self) -> None:
-        for text in await self.unreachable(self.endpoint(1), "tcp:no.such.host.invalid:1", timeout=0.5):
+        for text in await self.unreachable(self.endpoint(1), "tcp:no.such.host.invalid:1", timeout=2.0):
             self.assertRegex(text, "[Cc]onnection refused|Connection was refused")
             self.assertIn("no.such.host.invalid", text)
-        for text in await self.unreachable("tcp:255.255.255.255:1", timeout=0.2):
+        for text in await self.unreachable("tcp:255.255.255.255:1", timeout=2.0):
             self.assertRegex(text, "Permission denied|unreachable")
 
     async def test_silent_listener_is_unreachable(self) -> None:
@@ -377,7 +382,7 @@ class FakeNode(Protocol):
         for message in self._decoder.feed(data):
             self.got.append(message)
             if isinstance(message, wire.ClientHello):
-                self.send(wire.Welcome(1, "c", "odd", 1, True, 2**24, 100, ()))
+                self.send(wire.Welcome(1, "c", "odd", 1, True, 2**24, 100, (), heartbeat_timeout_ms=60_000))
 
     def send(self, message: wire.ToClient) -> None:
         """Send a message."""

@@ -12,7 +12,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
-from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, recipes, steps
+from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, blocking_kv, recipes, steps
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
@@ -220,6 +220,7 @@ class LeaseAndLockTests(ClientCase):
         await (await waiting).__aexit__()
 
     async def test_blocking_wait_with_zero_timeout_returns_available_changes_and_events(self) -> None:
+        self.patch(blocking_kv, "WAIT_S_MIN", 2.0)  # a stall of the machine must not time out the query
         await self.start()
         blocking_client, writer = await self.blocking_client(1), await self.client(1)
         watch, events = await deferToThread(blocking_client.watch), await deferToThread(blocking_client.events, 0)

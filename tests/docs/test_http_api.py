@@ -85,6 +85,7 @@ class HttpTests(unittest.SynchronousTestCase):
         assert cluster.credentials is not None
         self.tls = cluster.credentials.context
         cluster.wait("node 1 knows every member's progress", lambda: self.has_progress(cluster[1].status()))
+        cluster.wait("the quota is in the log", lambda: cluster[1].status()["kv_stores"][0]["quota_bytes"])
         page = examples((DOCS / "reference/http-api.md").read_text())
         self.assertGreater(len(page), 15)
         for example in page:

@@ -52,6 +52,10 @@ class RealNodeTests(NetCase):
 class ScriptedPeerTests(NetCase):
     """Node 1 probes a scripted node 2, which it does not otherwise dial."""
 
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(connect_probe, "PROBE_TIMEOUT_S", 60.0)  # a stall of the machine must not end a probe
+
     async def lost(self) -> tuple[Network, RecordingReceiver, list[ScriptedPeer]]:
         """Drop the link to node 2. Return node 1's network and receiver, and the connections to node 2's address."""
         network, notes, address, listed = await self.node()

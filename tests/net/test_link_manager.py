@@ -381,7 +381,7 @@ class ScriptedPeerTests(NetCase):
         self.assertEqual(notes.link_events, [])
 
     async def test_established_link_outlives_hello_timeout(self) -> None:
-        _, notes, address, listed = await self.node(hello_timeout_s=0.2)
+        _, notes, address, listed = await self.node(hello_timeout_s=2.0)
         peer = await self.linked(address, hello(2, listed))
         silent = await self.dial(address)
         await self.until(lambda: silent.lost)

@@ -343,7 +343,8 @@ class UnauthenticatedPeerTests(ModesCase):
 
     async def test_unfinished_handshake_times_out(self) -> None:
         _, listed = await self.node_1(hello_timeout_s=0.02)
-        peer = await self.linked(listed[0].peer, StartTls(2))
+        peer = await self.dial(listed[0].peer)
+        peer.send(StartTls(2))
         await self.until(lambda: peer.lost)
         self.assertTrue(self.log_has("no Hello received within 0.02 s"))
 

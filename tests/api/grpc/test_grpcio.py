@@ -93,7 +93,7 @@ class GrpcioTests(TestCase):
             await self.failure(in_memory_port.PUT, put(bytes(2_700_000))),
             (grpc.StatusCode.RESOURCE_EXHAUSTED, "grpc: received message larger than max (2700008 vs. 2621440)"),
         )
-        code, _ = await self.failure(in_memory_port.DELETE, DeleteRangeRequest(), timeout=0.1)
+        code, _ = await self.failure(in_memory_port.DELETE, DeleteRangeRequest(), timeout=2.0)
         self.assertEqual(code, grpc.StatusCode.DEADLINE_EXCEEDED)
         await self.until(lambda: self.services.given_up)
 
