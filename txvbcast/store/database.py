@@ -29,15 +29,7 @@ from txvbcast.store import absence_history, segments
 from txvbcast.store.directory import REPAIR_HINT, OpenFiles, sync_directory
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
-from txvbcast.wire.messages import (
-    BRIEF_HISTORY_LEVEL,
-    INTEGRITY_LEVEL,
-    KV_LIMITS_LEVEL,
-    MEMBERS_LEVEL,
-    OPERATIONS_LEVEL,
-    SEGMENTS_LEVEL,
-    USERS_LEVEL,
-)
+from txvbcast.wire.messages import MEMBERS_LEVEL
 
 T = TypeVar("T")
 
@@ -48,26 +40,18 @@ UNFINISHED_NAME = "restoring"
 
 #: The highest format that this version reads. All formats have the same tables. Up to format 2, the log is never
 #: compacted.
-FORMAT = 10
+FORMAT = 11
 #: The format of a new database. Format 1 has no ``members`` entries, and is the only format that versions at feature
 #: level 1 can read.
 FORMAT_WITH_MEMBERS = 2
 #: The log may be compacted.
 FORMAT_WITH_STATES = 3
-#: The log records the members' addresses.
-FORMAT_WITH_ADDRESSES = 4
 #: The log records the users.
 FORMAT_WITH_USERS = 5
 #: New log entries are stored in segment files instead of database rows.
 FORMAT_WITH_SEGMENTS = 6
-#: The key history in a snapshot omits redundant values.
-FORMAT_WITH_BRIEF_HISTORY = 7
 #: The log has a hash chain, and the files of the data directory are cross-checked.
 FORMAT_WITH_INTEGRITY_CHECKS = 8
-#: The log and the snapshots hold lease checkpoints and the limits of the key-value store.
-FORMAT_WITH_KV_LIMITS = 9
-#: The log and the snapshots hold the runs of actions, invitations and advertised addresses.
-FORMAT_WITH_OPERATIONS = 10
 
 #: The page size of a new database.  The outstanding transactions of 64 clients fill one or two pages.  Smaller pages
 #: cost more system calls; with larger ones, a single transaction writes too much.
@@ -392,20 +376,8 @@ def write_log(connection: apsw.Connection, write: Persist) -> int:
 
 def needed_format(write: Persist) -> int:
     """Return the lowest database format that can hold ``write``."""
-    if write.level >= OPERATIONS_LEVEL:
-        return FORMAT_WITH_OPERATIONS
-    if write.level >= KV_LIMITS_LEVEL:
-        return FORMAT_WITH_KV_LIMITS
-    if write.level >= INTEGRITY_LEVEL:
-        return FORMAT_WITH_INTEGRITY_CHECKS
-    if write.level >= BRIEF_HISTORY_LEVEL:
-        return FORMAT_WITH_BRIEF_HISTORY
-    if write.level >= SEGMENTS_LEVEL:
-        return FORMAT_WITH_SEGMENTS
-    if write.level >= USERS_LEVEL:
-        return FORMAT_WITH_USERS
-    if write.level >= MEMBERS_LEVEL:
-        return FORMAT_WITH_ADDRESSES
+    if write.level >= MEMBERS_LEVEL:  # from here on, each feature level has the format with the same number
+        return min(write.level, FORMAT)
     if write.begin is not None:
         return FORMAT_WITH_STATES
     return FORMAT_WITH_MEMBERS if any(entry.members is not UNSET for entry in write.entries) else 1

@@ -23,7 +23,7 @@ SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
-LEVEL = 10
+LEVEL = 11
 #: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
 #: From this feature level on, the log defines the members, and membership can change.
@@ -41,6 +41,9 @@ INTEGRITY_LEVEL = 8
 KV_LIMITS_LEVEL = 9
 #: From this feature level on, the log holds the runs of actions, invitations and the members' advertised addresses.
 OPERATIONS_LEVEL = 10
+#: From this feature level on, the cost of a log entry is limited, a key-value store can be added to a running cluster,
+#: and a recovery uses the small revision jump.
+SAFEGUARDS_LEVEL = 11
 
 
 class Mode(enum.Enum):
