@@ -27,6 +27,7 @@ UNLOCK = "/v3lockpb.Lock/Unlock"
 LEADER = "/v3electionpb.Election/Leader"
 TIME_TO_LIVE = "/etcdserverpb.Lease/LeaseTimeToLive"
 LEASES = "/etcdserverpb.Lease/LeaseLeases"
+REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
 NO_LEADER = (14, "etcdserver: no leader")
@@ -172,6 +173,39 @@ class LockTests(ServicesCase):
         self.client.pump()
         self.assertEqual(self.client.status(last), (0, ""))
         self.assertEqual(len(self.side.store.values), 1)
+
+    def hold_barriers(self) -> list[Deferred[int]]:
+        """Make the node lag: read barriers wait until the test fires them."""
+        barriers: list[Deferred[int]] = []
+        self.patch(self.driver, "read_barrier", lambda timeout_s: barriers.append(Deferred()) or barriers[-1])
+        return barriers
+
+    def assert_not_granted_after_expiry(self, stream: int, barriers: list[Deferred[int]]) -> None:
+        self.assertIsNone(self.client.status(stream))
+        self.ask(REVOKE, ID=5)
+        barriers.pop().callback(0)
+        self.client.pump()
+        self.assertEqual(self.client.status(stream), (2, "etcdserver: session is expired"))
+
+    def test_lagging_node_does_not_grant_the_lock_to_a_waiter_whose_lease_has_ended(self) -> None:
+        self.ask(in_memory_port.GRANT, ID=5, TTL=10)
+        first = self.ask(LOCK, name=b"n")
+        stream, barriers = self.wait(lease=5), self.hold_barriers()
+        self.ask(UNLOCK, key=first.key)
+        self.assert_not_granted_after_expiry(stream, barriers)
+
+    def test_lagging_node_does_not_grant_a_free_lock_after_the_lease_has_ended(self) -> None:
+        self.ask(in_memory_port.GRANT, ID=5, TTL=10)
+        barriers = self.hold_barriers()
+        self.assert_not_granted_after_expiry(self.wait(lease=5), barriers)
+
+    def test_first_waiter_keeps_its_place_while_there_is_no_quorum(self) -> None:
+        barriers, stream = self.hold_barriers(), self.wait()
+        barriers.pop().errback(NoQuorum("no master"))
+        self.side.clock.advance(1)
+        barriers.pop().callback(0)
+        self.client.pump()
+        self.assertEqual(self.client.status(stream), (0, ""))
 
     def test_waiter_cancelled_before_its_key_is_written_does_not_block_others(self) -> None:
         first = self.ask(LOCK, name=b"n")
@@ -319,4 +353,4 @@ class RevokeTests(ServicesCase):
             return result
 
         self.patch(self.driver.kv, "commit", commit_with_another_put)
-        self.assertEqual(self.ask("/etcdserverpb.Lease/LeaseRevoke", ID=1).header.revision, written + 1)
+        self.assertEqual(self.ask(REVOKE, ID=1).header.revision, written + 1)

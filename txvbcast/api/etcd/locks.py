@@ -9,6 +9,7 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 
 from txvbcast.api.etcd.backend import TIMED_OUT, Backend
 from txvbcast.api.etcd.convert import key_value
@@ -48,6 +49,8 @@ from txvbcast.wire.kv_operations import (
 
 #: The TTL of the lease that the node grants for a client that supplies none.
 IMPLICIT_LEASE_S: Final = 60
+#: The delay before a failed read barrier is repeated.
+RETRY_S: Final = 0.1
 NO_LEADER: Final = CallError(Code.UNKNOWN, "election: no leader")
 NOT_LEADER: Final = CallError(Code.UNKNOWN, "election: not leader")
 MISSING_LEADER: Final = CallError(Code.UNKNOWN, '"leader" field must be provided')
@@ -148,7 +151,8 @@ class LockService:
         try:
             position, acquired_at = await self._enter(request.name, key, value, lease)
             cleanup = cleanup or DeleteRangeOp(key, key + b"\0")
-            return position, acquired_at or await self._wait(request.name, position)
+            confirmed_at = await self._wait(request.name, position)
+            return position, acquired_at or confirmed_at
         except CancelledError:
             if cleanup is not None:
                 submitted = Deferred.fromCoroutine(self._node.submit(cleanup))
@@ -173,15 +177,28 @@ class LockService:
 
         Creation revisions are compared, because a key can be deleted and created again within one entry or snapshot.
         """
+        is_confirmed = False
         while True:
             reader = await self._node.kv.reader(is_range=True)
             own = reader.row(position.key)
             if own is None or own.created != position.created:
                 raise LEASE_LOST
             predecessor = _predecessor(reader, name, position)
-            if predecessor is None:
+            if predecessor is not None:
+                await self._node.kv.watches.next_change([KeyRange(*range_of(k)) for k in (predecessor, position.key)])
+            elif is_confirmed:
                 return reader.revision
-            await self._node.kv.watches.next_change([KeyRange(*range_of(key)) for key in (predecessor, position.key)])
+            else:  # this node may be behind, and the caller's lease may have ended since
+                is_confirmed = await self._catch_up()
+
+    async def _catch_up(self) -> bool:
+        """Wait for a read barrier, and return whether it has passed. A waiter keeps its place without a quorum."""
+        try:
+            await self._node.read_barrier()
+        except CallError:
+            await deferLater(self._clock, RETRY_S)
+            return False
+        return True
 
     # --- implicit leases -----------------------------------------------------------------------------
 
