@@ -288,7 +288,8 @@ class FakeNode:
     def outcome(self, request_id: str, user: str = "") -> Committed | None:
         return self.outcomes.get(request_id) if user in ("", self.submitters.get(request_id)) else None
 
-    serves_local_reads = True
+    serves_local_reads = has_caught_up = True
+    lacks_master = is_catching_up = False
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         self.asked.append(("barrier", timeout_s))

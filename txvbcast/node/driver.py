@@ -474,6 +474,11 @@ class Driver:
         """
         return self.replica.submissions.refusing
 
+    @property
+    def lacks_master(self) -> bool:
+        """Whether this node has had no master yet, or none for longer than a handover or an election takes."""
+        return not self.replica.master and bool(self.no_quorum_reason or not self.replica.watch.reported_master)
+
     def _prepare(self, effect: effects.Prepare) -> None:
         def done(refused: tuple[Refusal, ...]) -> None:
             self._step(inputs.Prepared(effect.flight.id, refused))

@@ -122,10 +122,16 @@ class MasterTests(ServicesCase):
     def test_require_leader_calls_fail_without_a_master(self) -> None:
         self.assertEqual(self.ask(in_memory_port.RANGE, HAS_LEADER, key=b"a").count, 1)
         self.lose_master()
+        self.driver.lacks_master = True
         self.assertEqual(self.ask(in_memory_port.RANGE, key=b"a", serializable=True).count, 1)
         self.assertEqual(self.ask(in_memory_port.RANGE, HAS_LEADER, key=b"a", serializable=True), NO_LEADER)
         self.assertEqual(self.ask(STATUS, HAS_LEADER), NO_LEADER)
         self.assertEqual(self.client.status(self.client.begin(in_memory_port.WATCH, HAS_LEADER)), NO_LEADER)
+
+    def test_require_leader_calls_are_accepted_during_a_handover(self) -> None:
+        self.lose_master()
+        self.assertIsNone(self.client.status(self.client.begin(in_memory_port.WATCH, HAS_LEADER)))
+        self.assertEqual(self.ask(in_memory_port.RANGE, HAS_LEADER, key=b"a", serializable=True).count, 1)
 
     def test_require_leader_streams_survive_an_election_but_not_a_long_outage(self) -> None:
         streams = [self.client.begin(path, HAS_LEADER) for path in (in_memory_port.WATCH, in_memory_port.KEEP_ALIVE)]

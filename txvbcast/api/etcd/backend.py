@@ -50,6 +50,10 @@ class BackendHost(Protocol):
     def replica(self) -> Any:
         """The node's replica, which holds its view of the cluster."""
 
+    @property
+    def lacks_master(self) -> bool:
+        """Whether this node has had no master yet, or none for longer than a handover or an election takes."""
+
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
         """Return a Deferred that fires once this node has applied everything that was committed at the time of the
         call.

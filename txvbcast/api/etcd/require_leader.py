@@ -50,8 +50,8 @@ class _Guarded:
 class LeaderGuard:
     """Enforces etcd's "require leader" option.
 
-    Calls with this option are rejected while there is no master. Open streams are ended once there has been no master
-    for several seconds.
+    Calls with this option are rejected once the node has given up waiting for a master, so a handover fails none of
+    them. Open streams are ended once there has been no master for several seconds.
     """
 
     def __init__(self, node: Backend, clock: Clock) -> None:
@@ -84,7 +84,7 @@ class LeaderGuard:
         return guarded
 
     def _check(self) -> None:
-        if not self._node.driver.replica.master:
+        if self._node.driver.lacks_master:
             raise NO_LEADER
 
     def _poll(self) -> None:
