@@ -40,3 +40,14 @@ class EndOfTurnQueueTests(unittest.TestCase):
             self.clock.advance(0)
         self.clock.advance(0)
         self.assertEqual((self.called, self.clock.getDelayedCalls()), (["b"], []))
+
+    def test_failure_to_set_the_timer_does_not_disable_the_queue(self) -> None:
+        def overflow(*args: object) -> None:
+            raise RecursionError
+
+        patch = self.patch(self.clock, "callLater", overflow)
+        self.assertRaises(RecursionError, self.queue, "a")
+        patch.restore()
+        self.queue("b")
+        self.clock.advance(0)
+        self.assertEqual(self.called, ["a", "b"])

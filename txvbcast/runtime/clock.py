@@ -76,8 +76,8 @@ class EndOfTurnQueue:
 
     def _arm(self) -> None:
         if not self._is_armed:
-            self._is_armed = True
             self._clock.callLater(0, self._end)
+            self._is_armed = True  # only now, so that the next call tries again if callLater raises
 
     def _end(self) -> None:
         try:

@@ -16,10 +16,11 @@ from typing import Annotated, Any, Final
 
 import bcrypt
 import msgspec
-from twisted.internet.defer import Deferred, DeferredSemaphore
+from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from txvbcast.errors import Overloaded
+from txvbcast.runtime.semaphore import Semaphore
 
 #: The number of hashes computed concurrently, each in a thread, and the number that may be queued in addition.
 AT_ONCE: Final = 2
@@ -143,7 +144,7 @@ class Passwords:
     ) -> None:
         self._in_thread = in_thread
         self._seconds = seconds
-        self._semaphore = DeferredSemaphore(AT_ONCE)
+        self._semaphore = Semaphore(AT_ONCE)
         self._cache: dict[bytes, _CacheEntry] = {}  # keyed by stored hash, oldest first
 
     async def hash(self, password: str) -> bytes:

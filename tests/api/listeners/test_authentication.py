@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -82,3 +83,25 @@ class RateLimitTests(unittest.SynchronousTestCase):
         self.assertEqual(kinds.count(Paused), 100 - len(slow.compared))
         late = Deferred.fromCoroutine(authenticator.by_password("bob", PASSWORD, "192.0.2.1"))
         self.failureResultOf(late, Paused)
+
+    def test_queued_logins_that_find_the_password_cached_all_succeed_at_the_same_stack_depth(self) -> None:
+        hashing: list[Deferred[None]] = [Deferred() for _ in range(CHECKS_MAX)]
+        uncached, depths = list(hashing), set()
+
+        class Caching(Users):
+            async def by_password(self, name: str, password: str) -> AuthContext:
+                if uncached:
+                    await uncached.pop()
+                else:
+                    depths.add(sum(1 for _ in traceback.walk_stack(None)))
+                return await super().by_password(name, password)
+
+        authenticator = Authenticator(Caching(), self.clock)
+        logins = [
+            Deferred.fromCoroutine(authenticator.by_password("bob", PASSWORD, "192.0.2.1"))
+            for _ in range(CHECKS_MAX + authentication.WAITING_MAX)
+        ]
+        for each in hashing:
+            each.callback(None)
+        self.assertEqual(len(depths), 1)
+        self.assertEqual({self.successResultOf(login).user for login in logins}, {"bob"})

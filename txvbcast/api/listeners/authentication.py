@@ -13,10 +13,10 @@ import math
 from typing import Final
 
 import attrs
-from twisted.internet.defer import DeferredSemaphore
 from twisted.logger import Logger
 
 from txvbcast.runtime.clock import Clock
+from txvbcast.runtime.semaphore import Semaphore
 from txvbcast.security.access import Access, AuthContext, Unauthenticated
 from txvbcast.security.log_once import LogOnce
 
@@ -110,7 +110,7 @@ class Authenticator:
         self._access = access
         self._attempts = Attempts(clock)
         self._token_attempts = Attempts(clock)
-        self._checks = DeferredSemaphore(CHECKS_MAX)
+        self._checks = Semaphore(CHECKS_MAX)
 
     def by_token(self, token: str, address: str) -> AuthContext:
         """Authenticate a caller by token.
