@@ -85,7 +85,8 @@ class ExternalManagerRunner:
         if work.state_seq:
             self._receive_snapshot(work)
         for each in work.performed:
-            self._apply(_tx(self.rm, each))
+            if each.seq <= work.applied:  # a node of version 0.2.0 repeats an entry until it has applied all of it
+                self._apply(_tx(self.rm, each))
         self._applied, self._newest_received = max(work.applied, self._applied), work.newest
         asked = {(each.flight, each.index): _tx(self.rm, each) for each in work.asked}  # may contain duplicates
         self._pending |= dict.fromkeys(self._pending.keys() & asked, _Pending.WANTED)

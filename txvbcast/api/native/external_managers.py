@@ -16,7 +16,7 @@ from txvbcast.wire import client_messages as m
 class ExternalManagerHost:
     """Wraps an external resource manager, and wakes its clients' long polls when new transactions arrive.
 
-    :param later: calls a function at the end of the current reactor turn, when no entry is partially applied.
+    :param later: calls a function at the end of the current reactor turn.
     """
 
     def __init__(self, manager: ExternalManagerView, later: Callable[[Callable[[], None]], None]) -> None:

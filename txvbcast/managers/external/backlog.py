@@ -38,21 +38,21 @@ class ExternalBacklog:
         self._ends.append(self._ends[-1] + _size(tx))
         self._changed[_key(tx)] = tx
 
-    def since(self, seq: int, bytes_max: int) -> Sequence[ExternalTx]:
-        """Return the transactions after log entry ``seq``, up to about ``bytes_max`` bytes.
+    def since(self, seq: int, applied: int, bytes_max: int) -> tuple[Sequence[ExternalTx], int]:
+        """Return about ``bytes_max`` bytes of transactions after log entry ``seq``, and the last seq that they cover.
 
         The result covers whole log entries, and at least one entry if any exists.
+
+        :param applied: the last entry to return. The backlog may already hold a part of the next one.
         """
         begin = self._offset_after(seq)
         end = bisect_right(self._ends, self._ends[begin] + bytes_max) - 1
         if end < len(self._kept):
             end = self._offset_after(self._kept[max(begin, end)].seq)
-        return self._kept[begin:end]
-
-    @property
-    def newest_seq(self) -> int:
-        """The seq of the last transaction, or 0 if there is none."""
-        return self._kept[-1].seq if self._kept else 0
+        complete = self._offset_after(applied)
+        if end < complete:
+            return self._kept[begin:end], self._kept[end - 1].seq
+        return self._kept[begin:complete], max(seq, applied)
 
     def reaches(self, seq: int) -> bool:
         """Return whether the backlog is known to hold every transaction after log entry ``seq``."""

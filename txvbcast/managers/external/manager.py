@@ -20,13 +20,16 @@ from txvbcast.interfaces import (
     IResourceManager,
     IResourceManagerFactory,
     IScannableRows,
+    ISlicedResourceManager,
     PrepareAnswer,
+    Run,
     Tx,
 )
 from txvbcast.managers.external.backlog import ExternalBacklog
 from txvbcast.managers.external.snapshot import ExternalSnapshot
 from txvbcast.managers.external.votes import ExternalVotes, Registration
 from txvbcast.managers.external.work import snapshot_for, starts_download, work_for
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.external_messages import ExternalTx
 
@@ -35,7 +38,7 @@ KEEP_BYTES: Final = 64 << 20
 KEEP_BYTES_MIN: Final = 1 << 20
 
 
-@implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows)
+@implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows, ISlicedResourceManager)
 class ExternalManager:
     """Represents an external resource manager on a node, and stores its transactions until clients apply them.
 
@@ -133,6 +136,26 @@ class ExternalManager:
     def restore(self, state: bytes, seq: int) -> None:
         """Raise NotImplementedError: nodes call :meth:`restore_rows` instead."""
         raise NotImplementedError(f"{self.name} does not support restore(); use restore_rows()")
+
+    # --- ISlicedResourceManager ---
+
+    def commit_in_slices(self, run: Run) -> Steps[list[bytes]]:
+        """Commit ``run`` without pausing. Only other managers' transactions can make the entry take several slices."""
+        yield from ()
+        return [self.commit(tx) for tx in run]
+
+    def suspend(self, seq: int) -> None:
+        """Do nothing, because :meth:`work` returns no transaction of a partly applied entry."""
+
+    def resume(self) -> None:
+        """Do nothing; see :meth:`suspend`."""
+
+    def defer_notifications(self) -> None:
+        """Do nothing, because a poll that is woken too early keeps waiting."""
+
+    def publish(self) -> None:
+        """Wake the polls, which can now receive the entry."""
+        self._notify()
 
     # --- IIncrementalResourceManager ---
 

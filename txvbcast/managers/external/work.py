@@ -49,25 +49,24 @@ def work_for(
     if registration.life == query.life:
         registration.acknowledge(query.heard)
     instructions = registration.instructions
-    transactions = tuple(backlog.since(query.applied, WORK_BYTES))
+    transactions, covered = backlog.since(query.applied, applied, WORK_BYTES)
     wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
     is_behind = registration.life != query.life or query.applied < snapshot.seq
     if not (is_behind or instructions or transactions or wants_snapshot):
         return None
     if wants_snapshot:
         registration.round = snapshot.round
-    is_all = not transactions or transactions[-1].seq == backlog.newest_seq
     return Work(
         query=query.query,
         life=registration.life,
-        applied=max(applied, query.applied) if is_all else transactions[-1].seq,
+        applied=covered,
         newest=registration.newest,
         given_up=tuple(
             TxName(instruction.vote.tx.flight, instruction.vote.tx.index)
             for instruction in instructions
             if instruction.is_aborted
         ),
-        performed=transactions,
+        performed=tuple(transactions),
         asked=tuple(instruction.vote.tx for instruction in instructions if not instruction.is_aborted),
         state_above=snapshot.keep_bytes if wants_snapshot else 0,
     )
