@@ -191,7 +191,13 @@ class AbsenceProtocol:
             self.context.send(master, self._announcement())
 
     def continue_leaving(self) -> None:
-        """Become inactive once outstanding flights are complete and mastership is handed over, or after a timeout."""
+        """Become inactive once outstanding flights are complete and mastership is handed over, or after a timeout.
+
+        An inactive node can still be the master, for example if a HANDOFF has crossed its announcement. The other
+        members send no transactions to an inactive master, so it keeps trying to hand over.
+        """
+        if self.own.state == "inactive" and self._term is not None and not self._is_handing_over():
+            self._answer_unsafe()
         if self.own.state != "leaving":
             return
         late = self.context.now_s >= self._leave_by_s
@@ -204,21 +210,29 @@ class AbsenceProtocol:
         self.own.machine.cleared()
 
     def _is_handing_over(self) -> bool:
-        """Advance a leaving master's handover, and return whether the node must keep waiting for it."""
+        """Advance an absent master's handover, and return whether the node must keep waiting for it."""
         successor = self.election.successor()
+        if successor and self.election.plan is None:
+            self._depart(successor)
         give_up_s = self._leave_by_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if not successor or self.context.now_s >= give_up_s:
             self.context.reach(CoverageProbe.LEAVES_AS_MASTER if successor else CoverageProbe.LEAVES_WITHOUT_SUCCESSOR)
             return False
-        if self.election.plan is not None:
-            return True
+        return True
+
+    def _depart(self, successor: int) -> None:
+        """Record this master's absence in the log, and then plan the handover."""
         if self.monitor.departing is None:
             self._mark_announced()
             self.monitor.departing = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
             self.reconcile()
         if self.monitor.has_departed:
             self.election.plan_handover(successor, HandoverWhy.ABSENCE)
-        return True
+
+    def _answer_unsafe(self) -> None:
+        """Report that the cluster will stall during this node's absence, because no member has taken over."""
+        step = leave_step(self.journal.table, self.context.me, self.context.config.quorum.planned_floor)
+        self.changes.answer(self.own.core.announced_number, step.unsafe or "no normal voter can take over as master")
 
     def on_answer(self, peer: int, message: Confirmed | Unsafe) -> None:
         """Record the master's verdict on this node's absence: confirmed or unsafe."""
@@ -232,22 +246,14 @@ class AbsenceProtocol:
         if signal.state == "leaving":
             self.continue_leaving()
         elif signal.state == "inactive":
-            self._on_gone()
+            self._announce()
+            self.continue_leaving()
         elif signal.state == "returning":
             # RESUMED is meant for the master; any other member that receives it forwards it.
             self.context.send_others(self._resumed())
             self.reconcile()
         elif signal.state == "normal":
             self._on_back()
-
-    def _on_gone(self) -> None:
-        self._announce()
-        if self._term is not None:
-            # No member can take over mastership, so the cluster stalls while this node is away.
-            step = leave_step(self.journal.table, self.context.me, self.context.config.quorum.planned_floor)
-            self.changes.answer(
-                self.own.core.announced_number, step.unsafe or "no normal voter can take over as master"
-            )
 
     def _on_back(self) -> None:
         """Tell all members that this node is back (NORMAL), and vote on the proposals from its absence."""

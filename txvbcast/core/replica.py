@@ -566,6 +566,7 @@ class Replica:
         self._reconcile()
         if self.term is not None:
             self.checks.begin(self.term)  # serve reads that arrived before the term opened
+        self.absence.continue_leaving()
 
     def _on_term_ended(self, signal: signals.TermEnded) -> None:
         self.election.plan = None
