@@ -114,6 +114,10 @@ class ApiHost(Protocol):
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether this node's disk has held the cluster's data at some time."""
+
+    @property
     def serves_local_reads(self) -> bool:
         """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 

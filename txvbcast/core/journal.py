@@ -20,7 +20,7 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Effect, Install, Persist, Send
 from txvbcast.core.hash_chain import Chain
-from txvbcast.core.membership_table import Member, MembershipTable, with_members, with_standing
+from txvbcast.core.membership_table import Member, MembershipTable, is_same_disk, with_members, with_standing
 from txvbcast.core.signals import IncarnationKept, Signal, SnapshotInstalled
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine, MembersEntry, Run
@@ -175,6 +175,14 @@ class Journal:
     def is_bootstrapped(self) -> bool:
         """Whether the cluster is bootstrapped: the log is not empty and does not end with a bootstrap entry."""
         return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
+
+    @property
+    def has_applied_admission(self) -> bool:
+        """Whether the applied log registers this node's disk, under its current ID or a former one."""
+        context = self._context
+        registered = self.applied_table[context.me].disk_id
+        own_ids = (context.disk_id, *context.was.split())
+        return self.applied > 0 and any(is_same_disk(registered, each) for each in own_ids)
 
     @property
     def founding(self) -> MembersEntry | None:

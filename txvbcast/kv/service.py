@@ -48,6 +48,10 @@ class ServiceHost(BatchSubmitter, Protocol):
     """The part of the node's driver that the key-value service uses. See the driver for the full contracts."""
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether this node's disk has held the cluster's data at some time."""
+
+    @property
     def serves_local_reads(self) -> bool:
         """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 
@@ -118,11 +122,11 @@ class KeyValueService:
             raise Aborted(not_yet(feature))
 
     async def wait_for_revisions(self, feature: str, timeout_s: float = REQUEST_S) -> None:
-        """Like :meth:`require_revisions`, but first wait for a new node to learn the cluster's feature level.
+        """Like :meth:`require_revisions`, but first wait for a new node to catch up.
 
         :raises NoQuorum: no master responded in time.
         """
-        if not self.revision:
+        if not (self.revision and self._node.has_caught_up):
             await self._node.read_barrier(timeout_s)
         self.require_revisions(feature)
 

@@ -151,6 +151,7 @@ class Driver:
         self._on_halt = on_halt
         self._inputs: deque[Input] = deque()
         self._stepping = False
+        self._is_admitted = False
         self._timers: dict[str, Timer] = {}
         self._stopper: Deferred[None] | None = None
         self._event_levels = EventLevels(lambda: self.replica.election.master_heard_s)
@@ -338,6 +339,8 @@ class Driver:
                     self.on_step(event, produced)
                 if produced:
                     self._execute(produced)
+                if not self._is_admitted:
+                    self._check_admission()
         except BaseException as error:  # noqa: BLE001
             self._on_error(error)
         finally:
@@ -459,12 +462,33 @@ class Driver:
         return self.backlog.applied if self.backlog.is_active else self.replica.journal.applied
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether this node's disk has held the cluster's data at some time, or holds a restored backup.
+
+        A disk that has not is empty, or stands at some point of the cluster's history.
+        """
+        return self._is_admitted or self.replica.journal.table.is_restored
+
+    def _check_admission(self) -> None:
+        """Record whether the resource managers have applied the log up to the entry that registers this disk.
+
+        That entry follows everything that was committed before the disk first connected.
+        """
+        if not self.backlog.is_active:  # the core is ahead during a backlog
+            self._is_admitted = self.replica.journal.has_applied_admission
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this node may have missed entries, as after a start or a pause, and expects to receive them."""
+        return self.replica.own.state in ("returning", "catching_up") and not self.no_quorum_reason
+
+    @property
     def serves_local_reads(self) -> bool:
         """Whether this node may serve non-linearizable reads from its own data.
 
-        It may not after a restore from a backup, until a cluster has been bootstrapped from the restored log.
+        It may not until its disk has caught up once, or a cluster has been bootstrapped from its restored log.
         """
-        return not self.replica.journal.table.is_restored
+        return self._is_admitted and not self.replica.journal.table.is_restored
 
     @property
     def no_quorum_reason(self) -> str:

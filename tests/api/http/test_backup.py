@@ -117,6 +117,10 @@ class BackupTests(HttpCase):
         document = await self.refused(404, "not-found", "GET", "/v1/backup")
         self.assertIn("use another node", document["detail"])
 
+    async def test_new_disk_with_a_part_of_the_log_has_no_backup(self) -> None:
+        self.node.has_caught_up, self.node.failure = False, NoQuorum("this node is lagging")
+        await self.refused(503, "no-quorum", "GET", "/v1/backup")
+
     async def test_query_parameter_is_rejected(self) -> None:
         await self.refused(400, "bad-request", "GET", "/v1/backup?seq=1")
 

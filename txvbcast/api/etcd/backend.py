@@ -51,6 +51,10 @@ class BackendHost(Protocol):
         """The node's replica, which holds its view of the cluster."""
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether this node's disk has held the cluster's data at some time."""
+
+    @property
     def lacks_master(self) -> bool:
         """Whether this node has had no master yet, or none for longer than a handover or an election takes."""
 

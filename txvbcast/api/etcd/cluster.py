@@ -177,7 +177,7 @@ class ClusterService:
 
         Return the response header as of the start of the scan, and the checksum.
         """
-        reader = await self._node.kv.reader(is_range=True)
+        reader = await self._node.read(is_local=True, is_range=True)
         with etcd_errors():
             rows = await self._node.kv.run(reader.range_of_revision(b"", None, revision))
         header, checksum = self._node.header(), 0

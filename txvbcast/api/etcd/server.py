@@ -15,6 +15,7 @@ from txvbcast.api.etcd.health_service import HealthService
 from txvbcast.api.etcd.kv import KvService
 from txvbcast.api.etcd.lease import LeaseService
 from txvbcast.api.etcd.locks import LockService
+from txvbcast.api.etcd.new_node import once_caught_up
 from txvbcast.api.etcd.permissions import PermissionGuard
 from txvbcast.api.etcd.require_leader import LeaderGuard
 from txvbcast.api.etcd.snapshot import SnapshotService
@@ -44,7 +45,11 @@ def methods(
         HealthService(node, clock),
     )
     require_leader, require_permission = LeaderGuard(node, clock).guard, PermissionGuard(node).guard
-    return tuple(require_leader(require_permission(method)) for service in services for method in service.methods())
+    return tuple(
+        require_leader(require_permission(once_caught_up(node, method)))
+        for service in services
+        for method in service.methods()
+    )
 
 
 def documents(

@@ -28,6 +28,7 @@ QUORUM_S: Final = 3.0
 #: A transfer is cancelled if the client reads nothing for this long.
 STALL_S: Final = 60.0
 
+BEHIND: Final = CallError(Code.UNAVAILABLE, "etcdserver: this node is behind the cluster; use another node")
 STALLED: Final = CallError(Code.DEADLINE_EXCEEDED, "etcdserver: the client stopped reading the snapshot")
 FAILED: Final = CallError(Code.INTERNAL, "etcdserver: cannot encode the snapshot; see the node's log")
 
@@ -77,6 +78,9 @@ class Snapshot:
         with suppress(SubmissionError):  # a stale snapshot may be all that can be saved
             await node.driver.read_barrier(QUORUM_S)
             is_current = True
+        if not is_current and node.driver.replica.has_quorum:  # the file cannot be marked as stale
+            self._stream.end(BEHIND)
+            return
         reader = await node.kv.reader(is_range=True)
         if self not in self._service.transfers:
             return

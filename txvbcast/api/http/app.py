@@ -514,6 +514,8 @@ class HttpApi:
                 "not-found",
                 "this node has not applied any entries yet, so there is nothing to back up; use another node",
             )
+        if without_quorum and not self._node.has_caught_up:
+            raise NoQuorum("this node has a new disk, and has fetched only a part of the data; use another node")
         if len(self._backup_streams) >= self._limits.backups_max:
             raise Problem("overloaded", f"too many backups in progress ({len(self._backup_streams)}); retry later")
         request.setHeader(b"Content-Type", b"application/octet-stream")

@@ -85,6 +85,10 @@ class QueryNode(Protocol):
         """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether this node's disk has held the cluster's data at some time."""
+
+    @property
     def serves_local_reads(self) -> bool:
         """Whether this node may serve reads from its own data without first confirming that it is up to date."""
 
@@ -486,8 +490,8 @@ class QueryHandler:
         return m.Place(seq=self._node.applied + 1, epoch=next(epochs, 0), inactive=inactive)
 
     def _lacks_revisions(self, name: str) -> bool:
-        """Return whether a store has no revisions yet, as on a new node that has not learned the feature level."""
-        return name in self._key_values and not self._key_values[name].revision
+        """Return whether a store lacks the cluster's revisions, as on a new node that has not caught up."""
+        return name in self._key_values and not (self._key_values[name].revision and self._node.has_caught_up)
 
     def _is_behind(self, query: Any) -> bool:
         """Return whether the client has seen log entries on another node that this node has not applied yet."""
