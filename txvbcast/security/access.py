@@ -68,7 +68,10 @@ class Unauthenticated(Exception):
 
 
 class Access(Protocol):
-    """Authentication and permission checks, based on this node's view of the cluster's users and roles."""
+    """Authentication and permission checks, based on this node's view of the cluster's users and roles.
+
+    If that view may be outdated, a check raises :class:`~txvbcast.errors.NoQuorum` instead of denying a user.
+    """
 
     def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
         """Return whether the caller may perform ``action`` on every key in ``key_range``."""

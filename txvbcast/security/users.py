@@ -6,12 +6,12 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
-from typing import Final
+from typing import Final, Protocol
 
 import attrs
 from twisted.logger import Logger
 
-from txvbcast.errors import Forbidden
+from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.security.access import OPEN, Action, AuthContext, Trust, Unauthenticated
 from txvbcast.security.invitations import Invitations
 from txvbcast.security.log_once import LogOnce
@@ -25,6 +25,24 @@ log = Logger()
 
 #: How much of a key is quoted in a message.
 _QUOTED_CHARS_MAX: Final = 100
+_BEHIND: Final = "this node is catching up, so its users and roles may be outdated; retry, or use another node"
+
+
+class NodeProgress(Protocol):
+    """The part of a node's state that decides whether its users and roles can be relied on."""
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the node's disk has held the cluster's data at some time."""
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the node may have missed entries, and expects to receive them."""
+
+
+class _UpToDate:
+    has_caught_up = True
+    is_catching_up = False
 
 
 @attrs.frozen
@@ -76,6 +94,10 @@ class Users:
 
     Call :meth:`recheck_held` after changing users or roles.
 
+    While the node is catching up, each check raises :class:`~txvbcast.errors.NoQuorum` instead of denying a user.
+    A new disk passes through the cluster's past users, so until it has caught up, only admin's certificate is valid.
+
+    :ivar progress: the node that applies the changes.
     :ivar users: the users, by name.
     :ivar roles: the permissions of each role that is not built in, by role name.
     :ivar invitations: the invitations with which hosts can join the cluster.
@@ -84,6 +106,7 @@ class Users:
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
+        self.progress: NodeProgress = _UpToDate()
         self.users: dict[str, User] = dict(FIRST_USERS)
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.actions: dict[str, tuple[str, ...]] = {}
@@ -120,10 +143,9 @@ class Users:
         """
         self._permissions.clear()
         for held in tuple(self._held):
-            error = self._find_denial(held.auth, held.action, held.key_range)
-            if error is not None and held in self._held:
+            if held in self._held and not self._may_hold(held):
                 del self._held[held]
-                held.lost(error)
+                held.lost(self._forbidden(held.auth, held.action, held.key_range))
 
     # --- authorization --------------------------------------------------------------------------
 
@@ -165,6 +187,8 @@ class Users:
         """
         if not self.may_run(auth, name):
             self.check_known(auth)
+            if self._is_behind:
+                raise NoQuorum(_BEHIND)
             quoted = repr(name[:_QUOTED_CHARS_MAX])
             reason = f"user {auth.user} may not run action {quoted}"
             if self._should_log((auth.user, "run")):
@@ -189,32 +213,26 @@ class Users:
         """
         if auth.has_all_permissions:
             return _release_nothing
-        error = self._find_denial(auth, action, key_range)
-        if error is not None:
-            raise error
         held = _HeldPermission(auth, action, key_range, lost)
+        if not self._may_hold(held):
+            raise self._deny(auth, action, key_range)
         self._held[held] = None
         return lambda: self._release(held)
 
     def _release(self, held: _HeldPermission) -> None:
         self._held.pop(held, None)
 
-    def _find_denial(self, auth: AuthContext, action: Action | None, key_range: KeyRange) -> Forbidden | None:
-        try:
-            if action is None:
-                self.check_known(auth)
-            else:
-                self.check(auth, action, key_range)
-        except Forbidden as error:
-            return error
-        return None
+    def _may_hold(self, held: _HeldPermission) -> bool:
+        if held.action is None:
+            return bool(self._permissions_of(held.auth.user))
+        return self.may(held.auth, held.action, held.key_range)
 
     def _permissions_of(self, name: str) -> PermissionSet:
         found = self._permissions.get(name)
         if found is not None:
             return found
         user = self.users.get(name)
-        if user is None:
+        if user is None or not (self.progress.has_caught_up or name == ADMIN):
             return NO_PERMISSIONS
         built_in = [BUILT_IN[role] for role in user.roles if role in BUILT_IN]
         permissions = [each for role in user.roles for each in self.roles.get(role, ())]
@@ -222,7 +240,14 @@ class Users:
         found = self._permissions[name] = PermissionSet(built_in, permissions, runnable)
         return found
 
-    def _deny(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden:
+    @property
+    def _is_behind(self) -> bool:
+        return self.progress.is_catching_up or not self.progress.has_caught_up
+
+    def _deny(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden | NoQuorum:
+        return NoQuorum(_BEHIND) if auth.user and self._is_behind else self._forbidden(auth, action, key_range)
+
+    def _forbidden(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden:
         """Return the error for a denied request. The denial is logged, at most once an hour per user and action."""
         reason = self._reason(auth, action, key_range)
         if auth.user and self._should_log((auth.user, action)):
@@ -251,9 +276,7 @@ class Users:
         """
         digest = sha256(token.encode(errors="surrogatepass")).digest()
         name = self._owners.get(digest) or self._sessions.use(token)
-        if name is None:
-            raise Unauthenticated("invalid token: it has expired, was removed, or never existed")
-        return AuthContext(Trust.NAMED, name)
+        return self._identity(name, "invalid token: it has expired, was removed, or never existed")
 
     async def by_password(self, name: str, password: str) -> AuthContext:
         """Authenticate a caller by user name and password. The CPU-intensive hashing runs in a thread.
@@ -262,8 +285,13 @@ class Users:
         :raises Overloaded: if too many password checks are queued.
         """
         stored = self._password_of(name)
-        if not await self.passwords.compare(password, stored) or self._password_of(name) != stored:
-            raise Unauthenticated("invalid user name or password")
+        is_valid = await self.passwords.compare(password, stored) and self._password_of(name) == stored
+        return self._identity(name if is_valid else None, "invalid user name or password")
+
+    def _identity(self, name: str | None, reason: str) -> AuthContext:
+        """Return the identity of an authenticated user, or reject the caller with ``reason`` if ``name`` is None."""
+        if name is None or not self.progress.has_caught_up:
+            raise NoQuorum(_BEHIND) if self._is_behind else Unauthenticated(reason)
         return AuthContext(Trust.NAMED, name)
 
     def begin_session(self, name: str) -> str:

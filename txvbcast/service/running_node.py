@@ -133,6 +133,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
         network, driver = make_driver(components, store, stored, resource_managers, callbacks, page_key)
+        components.users.progress = driver
         leases = None
         if components.kv_managers:
             kv = components.kv_managers[0]

@@ -24,7 +24,7 @@ from txvbcast.api.grpc.calls import Method
 from txvbcast.api.grpc.gateway import JSON, TEXT, Document, Page, WebRequest
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.config import EtcdConfig
-from txvbcast.errors import Forbidden
+from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.security.access import AuthContext, Unauthenticated
 
 
@@ -77,6 +77,8 @@ def documents(
             node.access.check_known(auth)
         except (Unauthenticated, Forbidden) as error:
             return 403 if isinstance(error, Forbidden) and auth.user else 401, TEXT, f"{error}\n".encode()
+        except NoQuorum as error:
+            return 503, TEXT, f"{error}\n".encode()
         body, content_type = await render_metrics(request.fields.get("accept", ""))
         return 200, content_type, body
 

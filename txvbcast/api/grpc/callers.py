@@ -8,7 +8,9 @@ from typing import Final
 import attrs
 
 from txvbcast.api.grpc.calls import CallError, Code, Method
+from txvbcast.api.grpc.dispatch import as_call_error
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.errors import NoQuorum
 from txvbcast.security.access import WITHOUT_TLS, AuthContext, Unauthenticated
 from txvbcast.security.requirements import NOTHING
 
@@ -45,3 +47,5 @@ def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInf
         return attrs.evolve(caller, auth=by_token(token, caller.peer.rpartition(":")[0]))
     except Unauthenticated:  # even if the address is throttled: no other error makes clients log in again
         raise BAD_TOKEN from None
+    except NoQuorum as error:
+        raise as_call_error(method, error) from None

@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import Share
+from txvbcast.errors import NoQuorum
 from txvbcast.runtime.steps import Steps, run
 
 log = Logger()
@@ -92,6 +93,8 @@ def as_call_error(method: Method, error: BaseException) -> CallError:
     """Convert an exception to the error that the client receives. Unexpected exceptions are logged."""
     if isinstance(error, CallError):
         return error
+    if isinstance(error, NoQuorum):
+        return CallError(Code.UNAVAILABLE, f"etcdserver: {error}")
     if isinstance(error, CancelledError):
         return CallError(Code.CANCELLED, "context canceled")
     log.failure("unexpected error while handling {path}", Failure(error), path=method.path)

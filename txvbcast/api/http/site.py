@@ -21,7 +21,7 @@ from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, Connectio
 from txvbcast.api.listeners.http_request import BoundedRequest, other_site
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.api.listeners.response_budget import ResponseBudget
-from txvbcast.errors import Overloaded
+from txvbcast.errors import NoQuorum, Overloaded
 from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext, Open, Unauthenticated
 
 _log = Logger()
@@ -102,7 +102,7 @@ class ApiRequest(BoundedRequest):
         client: Any = self.getClientAddress()  # type: ignore[no-untyped-call]
         try:
             self.auth = await site.by_authorization(header, str(client.host))
-        except (Unauthenticated, Overloaded) as error:
+        except (Unauthenticated, Overloaded, NoQuorum) as error:
             if not self._client_has_left:
                 self._reject(_authentication_problem(error))
             return
@@ -285,10 +285,12 @@ def problem_body(request: Request, problem: Problem) -> bytes:
     return _respond(request, encode(problem.to_json()), _PROBLEM_KIND, problem.status, headers)
 
 
-def _authentication_problem(error: Unauthenticated | Overloaded) -> Problem:
+def _authentication_problem(error: Unauthenticated | Overloaded | NoQuorum) -> Problem:
     """Convert an authentication failure to an HTTP :class:`Problem`."""
     if isinstance(error, Overloaded):
         return Problem("overloaded", str(error))
+    if isinstance(error, NoQuorum):
+        return Problem("no-quorum", str(error))
     if isinstance(error, Paused):
         return Problem("overloaded", str(error), {"retry_after_s": error.wait_s})
     return Problem("unauthenticated", str(error))

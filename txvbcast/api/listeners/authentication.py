@@ -15,6 +15,7 @@ from typing import Final
 import attrs
 from twisted.logger import Logger
 
+from txvbcast.errors import NoQuorum
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.semaphore import Semaphore
 from txvbcast.security.access import Access, AuthContext, Unauthenticated
@@ -141,7 +142,7 @@ class Authenticator:
             return await self._access.by_password(name, password)
         except Paused:
             raise
-        except Unauthenticated:
+        except (Unauthenticated, NoQuorum):  # either response reveals that the password did not match
             self._attempts.fail(address)
             raise
         finally:

@@ -17,7 +17,7 @@ import msgspec
 from txvbcast.api.interfaces import EventSource
 from txvbcast.api.native.external_managers import ExternalManagerHost
 from txvbcast.api.native.queries import QueryHandler, QueryNode, kind_of
-from txvbcast.errors import Aborted, Forbidden, SubmissionError
+from txvbcast.errors import Aborted, Forbidden, NoQuorum, SubmissionError
 from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, AuthContext, Unauthenticated
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
@@ -313,7 +313,11 @@ class ClientConnection:
 
     def _on_hello(self, hello: ClientHello) -> None:
         reason = "received a second ClientHello on one connection" if self.session else self._rejection_reason(hello)
-        reason = reason or self._identify(hello.token)
+        try:
+            reason = reason or self._identify(hello.token)
+        except NoQuorum as error:
+            self.reject(error.reason, should_log=False)
+            return
         if reason:
             self.refuse(reason)
             return
@@ -418,8 +422,8 @@ class ClientConnection:
             try:
                 check_transaction(access, auth, payload, None if store is None else store.lease_keys)
                 found.append(offset)
-            except Forbidden as error:
-                self.send(Failed(message.batch, (offset,), FailureKind.FORBIDDEN, error.reason))
+            except (Forbidden, NoQuorum) as error:
+                self.send(Failed(message.batch, (offset,), kind_of(error), error.reason))
         for run in neighbours(found):
             yield run.start, _part(message, run)
 
