@@ -179,7 +179,6 @@ class JoinTests(JoinCase):
         self.assertNotIn("authentication failed", "".join(map(formatEvent, events)))
 
 
-@extended
 class RepeatedJoinTests(JoinCase):
     async def test_only_the_same_key_can_repeat_a_join_also_with_another_address(self) -> None:
         token = await self.invite()
@@ -311,7 +310,6 @@ class SignerTests(JoinCase):
         )
 
 
-@extended
 class RestoreTests(JoinCase):
     async def setUp(self) -> None:
         await super().setUp()

@@ -245,6 +245,11 @@ class AuthenticationTests(UsersCase):
         waiting[0].callback(b"hash")
         self.assertEqual((self.successResultOf(begun[0]), len(waiting)), (b"hash", passwords.AT_ONCE + 1))
 
+    def test_session_that_is_signed_with_the_empty_key_is_rejected(self) -> None:
+        """Anyone could make such a token for a user without a password, such as a new cluster's admin."""
+        forged = sessions.Sessions(lambda name: b"", lambda: self.now_s).begin("admin")
+        self.assertRaises(Unauthenticated, self.users.by_token, forged)
+
     def test_session_token_is_valid_without_its_padding(self) -> None:
         """A WebSocket subprotocol cannot contain ``=``."""
         for name in ("eve", "root", "admin"):

@@ -159,6 +159,29 @@ class InvalidEnumTests(ServicesCase):
             self.assertEqual(status, (3, "etcdserver: invalid target or result of a compare"))
 
 
+class RangeBoundaryTests(ServicesCase):
+    """Reads exactly at a limit."""
+
+    def test_more_is_set_only_if_the_limit_excludes_a_key(self) -> None:
+        for key in (b"a", b"b"):
+            self.ask(in_memory_port.PUT, key=key)
+        for order in (0, 2):
+            request = {"key": b"a", "range_end": b"z", "sort_order": order}
+            found = [self.ask(in_memory_port.RANGE, limit=limit, **request).more for limit in (1, 2, 3)]
+            self.assertEqual(found, [True, False, False])
+
+    def test_transaction_can_read_at_the_compaction_revision_but_not_before(self) -> None:
+        _, revision, _ = (self.ask(in_memory_port.PUT, key=b"a", value=b"%d" % n).header.revision for n in range(3))
+        self.ask(in_memory_port.COMPACT, revision=revision)
+
+        def read(at: int) -> Any:
+            operations = [{"request_range": {"key": b"a", "revision": at}}, {"request_put": {"key": b"b"}}]
+            return self.ask(in_memory_port.TXN, success=operations)
+
+        self.assertEqual(read(revision).responses[0].response_range.kvs[0].value, b"1")
+        self.assertEqual(read(revision - 1), (11, "etcdserver: mvcc: required revision has been compacted"))
+
+
 class LockTests(ServicesCase):
     """Clients that wait for a lock."""
 
