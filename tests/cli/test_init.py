@@ -9,24 +9,23 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import attrs
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from tests.tiers import extended
+from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.init import init
 from txvbcast.cli.init_files import (
     DEFAULT_PORT,
     NODES_MAX,
-    ClusterSpec,
-    MemberSpec,
     NodeSpec,
     write_cluster,
     write_nodes,
 )
-from txvbcast.cli.init_join import _data_of_others, _kv_limits
+from txvbcast.cli.init_join import _data_of_others
+from txvbcast.cli.join_settings import joined_cluster, limits_in_effect
 from txvbcast.cli.unit import package_unit
 from txvbcast.config import Address, Config, KvConfig
 from txvbcast.config.file import load
@@ -136,10 +135,9 @@ class WriteTests(unittest.TestCase):
             kv = KeyValueManager()
             kv.on_level(LEVEL, 1)
             kv.store.set_limits(StoreLimits(*attrs.astuple(limits)))
-            api = mock.Mock(**{"get.return_value.to_json.return_value": {"kv_stores": [kv.to_json()]}})
+            listed = ApiResponse("", {}, b'{"cluster": "rack", "cluster_id": "6f1e", "members": []}', changes=False)
             node = NodeSpec(number, "127.0.0.1", DEFAULT_PORT, False)
-            members = [MemberSpec(number, node.name, node.address(0))]
-            cluster = ClusterSpec("rack", "6f1e", members, "plain", kv=_kv_limits(api))
+            cluster = joined_cluster(listed, node, "plain", limits_in_effect({"kv_stores": [kv.to_json()]}))
             (path,) = write_nodes(self.directory, [node], cluster, False, None)
             self.assertEqual(load(path).kv, limits)
 

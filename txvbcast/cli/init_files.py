@@ -17,6 +17,7 @@ from txvbcast.cli.unit import unit, unit_name
 from txvbcast.config import Address, KvConfig
 from txvbcast.config.addresses import check_host, is_wildcard
 from txvbcast.config.names import check_name
+from txvbcast.config.schema import COPIED
 from txvbcast.config.units import format_size
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
@@ -114,20 +115,11 @@ class MemberSpec(NamedTuple):
     peer: str
 
 
-DEFAULT_HEARTBEAT: Final = """\
-#heartbeat:
-#  preset: lan
-#  interval: 50ms
-#  timeout: 400ms
-"""
-
-
 @attrs.frozen
 class ClusterSpec:
     """The settings that all nodes of a generated cluster share.
 
     :ivar mode: the security mode: ``tls``, ``plain`` (no TLS) or ``both``.
-    :ivar heartbeat: the YAML text of the ``heartbeat`` section.
     :ivar is_new: whether the cluster has yet to be bootstrapped.
     :ivar kv: the limits of the key-value store.
     :ivar generation: the cluster's generation, which is 0 unless it was restored.
@@ -138,7 +130,6 @@ class ClusterSpec:
     cluster_id: str
     members: Sequence[MemberSpec]
     mode: str
-    heartbeat: str = DEFAULT_HEARTBEAT
     is_new: bool = False
     kv: KvConfig = KvConfig(quota_bytes=QUOTA_BYTES)
     generation: int = 0
@@ -318,7 +309,6 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
         is_served="#" if node.witness else "",
         members=lines,
         access=_MODES[cluster.mode].format(security=f"security: {{{security}}}"),
-        heartbeat=cluster.heartbeat,
         kv=_kv_section(cluster.kv),
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
@@ -327,10 +317,9 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
         permit=_PERMIT_KEY.format(path=path(f"{node.name}/{PERMIT}")) if needs_permit else "",
         data_dir=path(node.name),
     )
-    if not cluster.settings:
-        return text
-    settings = yaml.safe_dump(dict(cluster.settings), allow_unicode=True, sort_keys=False)
-    return f"{text}\n# Settings that this node took over from the cluster when it joined.\n{settings}"
+    for key, value in cluster.settings.items():
+        text += f"\n{COPIED}\n{yaml.safe_dump({key: value}, allow_unicode=True, sort_keys=False)}"
+    return text
 
 
 def _kv_section(kv: KvConfig) -> str:
@@ -382,7 +371,11 @@ data_dir: {data_dir}
 
 {access}
 # Failure detection. Presets (interval, timeout): lan (50ms, 400ms), wan (500ms, 5s), test (50ms, 400ms).
-{heartbeat}
+#heartbeat:
+#  preset: lan
+#  interval: 50ms
+#  timeout: 400ms
+
 # Time to wait for the vote of a normal member, and of a member that has announced an absence.
 #response_timeout:
 #  normal: 1s

@@ -15,23 +15,11 @@ from urllib.parse import urlsplit
 import attrs
 
 from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api, ApiResponse
-from txvbcast.cli.init_files import (
-    CERTS,
-    DEFAULT_HEARTBEAT,
-    PORTS_PER_NODE,
-    ClusterSpec,
-    MemberSpec,
-    NodeSpec,
-    bare,
-    certify,
-    write_nodes,
-)
-from txvbcast.cli.status_text import kv_stores
+from txvbcast.cli.http_client import Api
+from txvbcast.cli.init_files import CERTS, PORTS_PER_NODE, NodeSpec, bare, certify, write_nodes
+from txvbcast.cli.join_settings import fetch_settings, joined_cluster
 from txvbcast.cli.unit import unit_name
-from txvbcast.config import HEARTBEAT_PRESETS, KvConfig
 from txvbcast.config.file import load
-from txvbcast.config.units import format_duration
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
 
@@ -89,14 +77,7 @@ def join(request: JoinRequest) -> Path:
     host = bare(request.host) if request.host else own_address(request.api.url)
     node = _node(request, host, members, response.field("removed", list))
     line = node.member
-    others = [
-        MemberSpec(each["node_id"], each["name"], each["peer"]) for each in members if each["node_id"] != node.number
-    ]
-    lines = sorted([*others, line])
-    name, cluster_id = response.field("cluster", str), response.field("cluster_id", str)
-    generation = response.field("generation", int) if "generation" in response.to_json() else 0
-    kv = _kv_limits(request.api)
-    cluster = ClusterSpec(name, cluster_id, lines, mode, _heartbeat(response), kv=kv, generation=generation)
+    cluster = joined_cluster(response, node, mode, fetch_settings(request.api))
     certs = CertDirectory(request.directory / CERTS)
     has_ca = mode != "plain" and certs.ca_key.exists()
     if has_ca:
@@ -154,23 +135,6 @@ def _node(request: JoinRequest, host: str, members: Sequence[Mapping[str, Any]],
         if not member.get("has_joined") and (member["name"], member["peer"]) == (node.name, node.address(0)):
             return node
     return request.node(1 + max([*(member["node_id"] for member in members), *removed]), host)
-
-
-def _heartbeat(response: ApiResponse) -> str:
-    """Return a ``heartbeat`` configuration section with the same interval and timeout as the running cluster."""
-    interval_s, timeout_s = (response.field(f"heartbeat_{name}_ms", int) / 1000 for name in ("interval", "timeout"))
-    usual = HEARTBEAT_PRESETS["lan"]
-    if (interval_s, timeout_s) == (usual.interval_s, usual.timeout_s):
-        return DEFAULT_HEARTBEAT
-    return f"heartbeat:\n  interval: {format_duration(interval_s)}\n  timeout: {format_duration(timeout_s)}\n"
-
-
-def _kv_limits(api: Api) -> KvConfig:
-    """Return the running cluster's key-value limits, so that they do not change when the new node becomes master."""
-    for store in kv_stores(api.get("/v1/status").to_json()):
-        if store.get("history_changes"):
-            return KvConfig(store["quota_bytes"] or 0, store["history_changes"], store["history_bytes"])
-    return KvConfig()
 
 
 def own_address(url: str) -> str:

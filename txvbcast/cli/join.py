@@ -14,11 +14,11 @@ import click
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.host import PORT, Host, home_option, node_at, refusing, start_option
 from txvbcast.cli.http_client import SHORT_S, ApiResponse
-from txvbcast.cli.init_files import ClusterSpec, MemberSpec, NodeSpec, bare
+from txvbcast.cli.init_files import NodeSpec, bare
 from txvbcast.cli.init_join import CHANGE_S, own_address
+from txvbcast.cli.join_settings import joined_cluster
 from txvbcast.cli.session import Duration, json_command, printable, read_input
 from txvbcast.cli.signer import AnonymousApi, certificates_in, unverified_authorities
-from txvbcast.config import KvConfig
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import new_key
 from txvbcast.security.files import read_key, write_certificates, write_key
@@ -79,7 +79,9 @@ def join(
     files = host.certs.files(node.name)
     write_certificates(files.ca, certificates_in(response, "ca"))
     write_certificates(files.certificate, certificates_in(response, "certificate"))
-    config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), _cluster(response))
+    mode = "both" if response.field("insecure", bool) else "tls"
+    cluster = joined_cluster(response, node, mode, response.field("settings", dict))
+    config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), cluster)
     summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
     host.start(config, no_start, as_json, summary, "'vbcast status' shows when it has caught up.")
 
@@ -132,15 +134,3 @@ def _send(api: AnonymousApi, body: Mapping[str, Any], wait_s: float) -> ApiRespo
                 click.echo(printable(f"Waiting: {failed.message}"), err=True)
                 has_told = True
         time.sleep(RETRY_S)
-
-
-def _cluster(response: ApiResponse) -> ClusterSpec:
-    return ClusterSpec(
-        response.field("cluster", str),
-        response.field("cluster_id", str),
-        sorted(MemberSpec(each["node_id"], each["name"], each["peer"]) for each in response.objects("members")),
-        "both" if response.field("insecure", bool) else "tls",
-        kv=KvConfig(),
-        generation=response.field("generation", int),
-        settings=response.field("settings", dict),
-    )

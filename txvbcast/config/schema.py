@@ -29,6 +29,10 @@ QUOTED_CHARS_MAX: Final = 60
 #: Maximum length of a parser's message, which might otherwise quote the whole file.
 DETAIL_CHARS_MAX: Final = 500
 
+#: The line above each top-level key that a joining node has copied. Provisioning scripts append their own settings to
+#: the generated file, so such a key may be given again. It is a comment so that older versions can read the file.
+COPIED: Final = "# Copied from the cluster. If this file has the key twice, this one is ignored."
+
 
 class InvalidValue(Exception):
     """A value does not match the schema. The message gives the expected and the actual value."""
@@ -207,7 +211,17 @@ def compose(text: str, where: str, kind: Kind) -> Location:
         raise ConfigError(f"{where}:{line}: {character} is not allowed in YAML: {advice}") from error
     if node is None:
         raise ConfigError(f"{where}: is empty; create a configuration with 'vbcast init'")
+    if isinstance(node, yaml.MappingNode):
+        _drop_replaced_copies(node, text, kind)
     return Location(node, "", _line(node), ProblemReport(where, text, kind))
+
+
+def _drop_replaced_copies(root: yaml.MappingNode, text: str, kind: Kind) -> None:
+    """Remove each key below a :data:`COPIED` line that the file also has without that line."""
+    copied = {number + 1 for number, line in enumerate(text.splitlines(), 1) if line == COPIED}
+    canonical = {alias: name for name, key in kind.keys.items() for alias in key.aliases}
+    own = {canonical.get(str(key.value), str(key.value)) for key, _ in root.value if _line(key) not in copied}
+    root.value = [(key, value) for key, value in root.value if _line(key) not in copied or str(key.value) not in own]
 
 
 _BARE_IPV6: Final = re.compile(r"[:-]\s+\[[0-9A-Fa-f:.]*:[0-9A-Za-z:.%]*\]")

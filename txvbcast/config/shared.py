@@ -1,41 +1,73 @@
-"""The settings that a joining node takes over from its cluster."""
+"""The cluster-wide settings, which should be the same on every node and which a joining node copies."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable, Mapping
+from functools import reduce
+from typing import Any, Final
 
-from txvbcast.config import DEFAULT_RESOURCE_MANAGERS, STATE_BYTES, Config, HeartbeatConfig, KvConfig, LimitsConfig
+import attrs
+
+from txvbcast.config import Config, ProtocolConfig
 from txvbcast.config.units import format_duration, format_size
 
 
-def shared_settings(config: Config) -> dict[str, Any]:
-    """Return the settings that should be the same on every node and differ from their defaults, by YAML key."""
-    protocol, kv = config.protocol, config.kv
-    heartbeat, limits, usual = protocol.heartbeat, protocol.limits, LimitsConfig()
+def _managers(managers: Any) -> list[dict[str, Any]]:
+    return [
+        {
+            "name": each["name"],
+            "plugin": each["plugin"],
+            "options": dict(each["options"]),
+            "required_mode": each.get("required_mode", "broadcast"),
+        }
+        for each in managers
+    ]
+
+
+#: By YAML key: the setting's attribute path in :class:`Config`, and the function that formats its value for YAML.
+CLUSTER_WIDE: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
+    "heartbeat.interval": ("protocol.heartbeat.interval_s", format_duration),
+    "heartbeat.timeout": ("protocol.heartbeat.timeout_s", format_duration),
+    "snapshot_every": ("protocol.state_bytes", format_size),
+    "kv.quota": ("kv.quota_bytes", format_size),
+    "kv.history_changes": ("kv.history_changes", int),
+    "kv.history_bytes": ("kv.history_bytes", format_size),
+    "limits.payload": ("protocol.limits.payload", format_size),
+    "limits.flight_bytes": ("protocol.limits.flight_bytes", format_size),
+    "resource_managers": ("resource_managers", _managers),
+}
+
+
+def cluster_wide_values(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the value of each cluster-wide setting, by its dotted YAML key.
+
+    :param fields: a configuration as :func:`attrs.asdict` returns it. That of an older version may lack settings.
+    """
+    values = {}
+    for key, (path, formatted) in CLUSTER_WIDE.items():
+        *sections, name = path.split(".")
+        section = reduce(lambda outer, inner: outer.get(inner, {}), sections, fields)
+        if name in section:
+            values[key] = formatted(section[name])
+    return values
+
+
+_UNUSED: Final[Any] = None
+_DEFAULTS: Final = cluster_wide_values(attrs.asdict(Config("", "", "", (), _UNUSED, _UNUSED, ProtocolConfig(0, ()))))
+
+
+def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
+    """Return the cluster-wide sections that differ from their defaults, by top-level YAML key.
+
+    The result includes the options of plugins, which may be secret.
+
+    :param config: a configuration, or its fields as for :func:`cluster_wide_values`.
+    """
+    values = cluster_wide_values(attrs.asdict(config) if isinstance(config, Config) else config)
+    changed = {key.partition(".")[0] for key, value in values.items() if value != _DEFAULTS[key]}
     settings: dict[str, Any] = {}
-    if heartbeat != HeartbeatConfig():
-        settings["heartbeat"] = {
-            "interval": format_duration(heartbeat.interval_s),
-            "timeout": format_duration(heartbeat.timeout_s),
-        }
-    if protocol.state_bytes != STATE_BYTES:
-        settings["snapshot_every"] = format_size(protocol.state_bytes)
-    if kv != KvConfig():
-        settings["kv"] = {
-            "quota": format_size(kv.quota_bytes),
-            "history_changes": kv.history_changes,
-            "history_bytes": format_size(kv.history_bytes),
-        }
-    if (limits.payload, limits.flight_bytes) != (usual.payload, usual.flight_bytes):
-        settings["limits"] = {"payload": format_size(limits.payload), "flight_bytes": format_size(limits.flight_bytes)}
-    if config.resource_managers != DEFAULT_RESOURCE_MANAGERS:
-        settings["resource_managers"] = [
-            {
-                "name": each.name,
-                "plugin": each.plugin,
-                "options": dict(each.options),
-                "required_mode": each.required_mode,
-            }
-            for each in config.resource_managers
-        ]
+    for key, value in values.items():
+        section, _, name = key.partition(".")
+        if section in changed:
+            settings[section] = {**settings.get(section, {}), name: value} if name else value
     return settings

@@ -465,6 +465,11 @@ class HttpApi:
             raise Problem("not-found", "this node has no configuration, so it cannot enrol hosts")
         return self._optional_enrolment
 
+    @route("GET", "/v1/settings", ADMIN)
+    def get_settings(self, request: Request) -> bytes:
+        """Return the cluster-wide settings, for a joining node."""
+        return self._enrolment.settings(request)
+
     @route("GET", "/v1/invitations", ADMIN)
     async def get_invitations(self, request: Request) -> bytes:
         """List the invitations."""

@@ -98,6 +98,15 @@ class EnrolmentRequests:
         document = {"ca": encode_certificates(credentials.authorities), "signer": credentials.issuer is not None}
         return respond(request, document)
 
+    def settings(self, request: Request) -> bytes:
+        """Return the cluster-wide settings, including the options of plugins."""
+        read_query(request.uri)
+        return respond(request, {"settings": self._shared_settings()})
+
+    def _shared_settings(self) -> Any:
+        # msgspec rejects subclasses of float, and the options of an embedded node can be any objects.
+        return json.loads(json.dumps(shared_settings(self._config()), default=str))
+
     async def list_all(self, request: Request) -> bytes:
         """List the invitations."""
         read_query(request.uri)
@@ -146,7 +155,7 @@ class EnrolmentRequests:
                 invitation, certificate = await self._enrolment.admit(body.secret, public_key, peer)
         finally:
             self._joins -= 1
-        settings = json.loads(json.dumps(shared_settings(self._config())))  # msgspec rejects subclasses of float
+        settings = self._shared_settings()
         node = {"node_id": invitation.node_id, "role": invitation.role.value, "insecure": self._config().insecure}
         return respond(
             request, {**listed(self._node.status()), **node, "settings": settings, **self._issued(certificate)}

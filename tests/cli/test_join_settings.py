@@ -1,0 +1,61 @@
+"""Tests of the settings that both ways of joining copy, against one real node."""
+
+from __future__ import annotations
+
+import attrs
+
+from tests.cli.test_join import JoinCase
+from txvbcast.api.http.enrolment import EnrolmentRequests
+from txvbcast.api.http.problems import Problem
+from txvbcast.config import Config, PluginConfig
+from txvbcast.config.file import load
+
+SETTINGS = """\
+heartbeat: {timeout: 450ms}
+snapshot_every: 3MiB
+limits: {payload: 1MiB}
+resource_managers: [{name: config, plugin: kv, required_mode: 2pc}]
+"""
+
+
+class JoinSettingsTests(JoinCase):
+    async def create(self, name: str) -> None:
+        await self.on(name, "create", "--host", "127.0.0.1", "--port", self.port)
+        with (self.folder / name / "node1.yaml").open("a") as file:
+            file.write(SETTINGS)
+        self.signer = await self.start(name)
+
+    async def init_join(self) -> Config:
+        result = await self.vbcast("init", self.folder / "new", "--join", self.address, "--host", "127.0.0.2")
+        self.warnings = result.stderr
+        return load(self.folder / "new/node2.yaml")
+
+    def act_as_older_version(self) -> None:
+        def unknown(*_: object) -> None:
+            raise Problem("not-found", "no such path")
+
+        self.patch(EnrolmentRequests, "settings", unknown)
+
+    def assert_copied(self, config: Config) -> None:
+        first = self.signer.config
+        self.assertEqual(attrs.evolve(config.protocol, node_id=1, members=first.members), first.protocol)
+        for name in ("resource_managers", "kv", "queue", "leases"):
+            self.assertEqual(getattr(config, name), getattr(first, name))
+
+    async def test_init_join_copies_the_settings_which_a_script_can_still_append(self) -> None:
+        config = await self.init_join()
+        self.assert_copied(config)
+        config.file.write_text(config.file.read_text() + SETTINGS.replace("3MiB", "5MiB"))
+        self.assertEqual(load(config.file).protocol, attrs.evolve(config.protocol, state_bytes=5 << 20))
+
+    async def test_init_join_copies_the_settings_of_an_older_version(self) -> None:
+        self.act_as_older_version()
+        self.assert_copied(await self.init_join())
+        self.assertEqual(self.warnings, "")
+
+    async def test_options_that_an_older_version_hides_are_left_out_with_a_warning(self) -> None:
+        self.act_as_older_version()
+        ledger = PluginConfig("ledger", "sql", {"password": "sesame", "pool": 4})
+        self.signer._components.config = attrs.evolve(self.signer.config, resource_managers=(ledger,))
+        self.assertEqual((await self.init_join()).resource_managers, (attrs.evolve(ledger, options={"pool": 4}),))
+        self.assertIn("copy resource_managers", self.warnings)
