@@ -20,10 +20,10 @@ from tests.client.test_client import ClientCase
 from tests.cluster.running import set_long_heartbeat_timeout
 from tests.test_service import Register
 from tests.tiers import extended
-from txvbcast import Aborted, ConfigError, Mode, Service
+from txvbcast import Aborted, ConfigError, Mode, OutcomeUnknown, Service
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.local_cluster import claim_base_port
-from txvbcast.client import BadRequest, ConditionFailed, blocking, environment, steps
+from txvbcast.client import BadRequest, ClientClosed, ConditionFailed, blocking, environment, steps
 from txvbcast.client.endpoints import as_endpoint
 from txvbcast.config.file import load
 from txvbcast.kv.manager import KeyValueManager
@@ -143,6 +143,55 @@ class DeferredTests(SingleNodeCase):
             return blockingCallFromThread(reactor, ensureDeferred, client.get("k"))
 
         self.assertEqual((await deferToThread(hand_to_reactor)).value, b"v")
+
+    async def test_call_that_is_closed_in_its_reactor_turn_has_no_effect(self) -> None:
+        await self.start()
+        client = await self.client()
+        lease = await client.lease()
+        await client.put("k", "v", lease=lease)
+        unwanted = [client.delete("k"), lease.revoke(), client.txn(then=[steps.delete("k")], request_id="a")]
+        unwanted += [client.put("k", "w", timeout=9), client.get("k"), client.get(5)]
+        wanted = gatherResults([client.put("i", ""), client.txn(then=[steps.put("j", "")], request_id="b")])
+        for call in unwanted:
+            call.close()
+        await wanted
+        self.assertEqual(
+            [(item.key, item.value) for item in await client.items()], [("i", b""), ("j", b""), ("k", b"v")]
+        )
+        self.assertIsNone(await client.outcome("a"))
+        self.assertIsNotNone(await client.outcome("b"))
+
+    async def test_calls_that_nobody_awaits_start_in_order_of_creation(self) -> None:
+        await self.start()
+        client = await self.client()
+        before = client.get("k", "local")
+        client.put("k", "1")
+        client.put("cancelled", "").addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+        await client.put("k", "2")
+        self.assertIsNone(self.successResultOf(before))
+        self.assertEqual([(item.key, item.value) for item in await client.items()], [("cancelled", b""), ("k", b"2")])
+        last, read = client.put("k", "3"), client.get("k")
+        await client.close()
+        self.failureResultOf(last, OutcomeUnknown)  # it was sent
+        self.failureResultOf(read, ClientClosed)
+
+    async def test_read_follows_earlier_writes_unless_it_is_awaited(self) -> None:
+        vote: Deferred[bool] = Deferred()
+        self.patch(self.registers[0], "prepare", lambda tx: vote)
+        await self.start()
+        client = await self.client()
+        lease = await client.lease()
+        write = client.submit("register", b"slow", "2pc", timeout=50, request_id="slow")
+        reads = [client.outcome("slow"), client.get("k"), client.items(), client.txn(then=[steps.get("k")])]
+        awaited_later, renewal = client.get("k"), lease.keep_alive()
+        await self.until(lambda: renewal.called)
+        reads.append(client.get("k"))
+        await awaited_later
+        await gatherResults([client.get("k"), succeed(None).addCallback(lambda _: client.get("k"))])
+        self.assertEqual([call for call in (write, *reads) if call.called], [])
+        vote.callback(True)
+        await self.until(lambda: all(read.called for read in reads))
+        self.assertEqual(await reads[0], await write)
 
 
 class AddressTests(unittest.TestCase):

@@ -245,12 +245,25 @@ class LoopClient(SessionDriver, AsyncKvCalls):
         coalesced = self._coalescing.get(key)
         if coalesced is None:
             coalesced = self._coalescing[key] = CoalescedSubmits(*key[:3], self._answer)
-            if self._cancel_turn is None:
-                self._cancel_turn = self._call_later(0, self._flush)
+            self._flush_later()
         coalesced.payloads.append(one)
         coalesced.waiting.append(promise)
         coalesced.request_ids.extend(ids)
         return promise
+
+    def _withdraw(self, promise: Any) -> None:
+        """Remove the transaction of ``promise`` from this event loop turn's queue, if it is still there."""
+        for key, coalesced in self._coalescing.items():
+            if promise in coalesced.waiting:
+                offset = coalesced.waiting.index(promise)
+                del coalesced.waiting[offset], coalesced.payloads[offset], coalesced.request_ids[offset : offset + 1]
+                if not coalesced.waiting:
+                    del self._coalescing[key]
+                return
+
+    def _flush_later(self) -> None:
+        if self._cancel_turn is None:
+            self._cancel_turn = self._call_later(0, self._flush)
 
     def _flush(self) -> None:
         """Submit the transactions that were queued during this event loop turn.
@@ -260,6 +273,9 @@ class LoopClient(SessionDriver, AsyncKvCalls):
         cancel_turn, self._cancel_turn = self._cancel_turn, None
         if cancel_turn is not None:
             cancel_turn()
+        self._send_queued()
+
+    def _send_queued(self) -> None:
         coalescing, self._coalescing = self._coalescing, {}
         for coalesced in coalescing.values():
             ids = coalesced.request_ids or None

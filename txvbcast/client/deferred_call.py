@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
 from functools import cached_property, wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import Deferred
 
 from txvbcast.runtime.clock import is_reactor_thread
 
@@ -14,17 +14,58 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
-    """A Deferred for a coroutine, which is started immediately.
+def _counts_as_awaiting(method: Callable[..., T]) -> Callable[..., T]:
+    @wraps(method)
+    def add(call: DeferredCall[Any], /, *args: Any, **kwargs: Any) -> T:
+        call._start()
+        return method(call, *args, **kwargs)
 
-    It is also a coroutine that awaits this Deferred. Earlier releases returned coroutines, so applications pass the
-    result of a call to ``Deferred.fromCoroutine``, which rejects ordinary Deferreds.
+    return add
+
+
+class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
+    """A Deferred for a call of the client.
+
+    It is also a coroutine that awaits this Deferred. Earlier releases returned coroutines, so applications close calls,
+    and pass them to ``Deferred.fromCoroutine``, which rejects ordinary Deferreds.
+
+    The method runs at once up to its first request, so it sees its arguments as they were passed. The client queues
+    that request, and sets one of the following attributes.
+
+    :ivar on_awaited: sends a queued query.
+    :ivar on_closed: withdraws a queued transaction.
     """
 
-    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
-        running = Deferred.fromCoroutine(coroutine)
+    on_awaited: Callable[[], None] | None = None
+    on_closed: Callable[[], None] | None = None
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], client: Any) -> None:
+        client._new_call = self
+        try:
+            running = Deferred.fromCoroutine(coroutine)
+        finally:
+            client._new_call = None
         super().__init__(lambda _: running.cancel())
         running.chainDeferred(self)
+
+    def _start(self) -> None:
+        if self.on_awaited is not None:
+            start, self.on_awaited = self.on_awaited, None
+            start()
+
+    if not TYPE_CHECKING:  # type checkers keep Deferred's overloads
+        addCallbacks = _counts_as_awaiting(Deferred.addCallbacks)
+        addCallback = _counts_as_awaiting(Deferred.addCallback)
+        addErrback = _counts_as_awaiting(Deferred.addErrback)
+        addBoth = _counts_as_awaiting(Deferred.addBoth)  # also used by ``await`` and ``yield``
+
+        @cached_property
+        def result(self):
+            """The result. A Deferred whose callback returns this call asks for it, and uses no method above."""
+            self._start()
+            if not self.called:
+                raise AttributeError("the call has no result yet")
+            return self.result
 
     @cached_property
     def _awaiting(self) -> Generator[Any, None, T]:
@@ -39,21 +80,25 @@ class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
         return self._awaiting.throw(*error)
 
     def close(self) -> None:
-        """Stop waiting for the result."""
-        self.addErrback(lambda failure: failure.trap(CancelledError))
+        """Discard the result, and withdraw the request if it has not been sent."""
+        if self.on_closed is not None:
+            self.on_closed()
         self.cancel()
+        self.addErrback(lambda _: None)
 
 
 def deferred_call(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, DeferredCall[T]]:
-    """Wrap a coroutine function so that it returns a :class:`DeferredCall`.
+    """Wrap a coroutine method of a client or of its lease, so that it returns a :class:`DeferredCall`.
 
     Only the reactor thread can start the coroutine. A caller in another thread receives the unstarted coroutine
     instead, which it can pass to the reactor.
     """
 
     @wraps(method)
-    def start(*args: P.args, **kwargs: P.kwargs) -> DeferredCall[T]:
+    def create(*args: P.args, **kwargs: P.kwargs) -> DeferredCall[T]:
         coroutine = method(*args, **kwargs)
-        return DeferredCall(coroutine) if is_reactor_thread() else cast("DeferredCall[T]", coroutine)
+        if not is_reactor_thread():
+            return cast("DeferredCall[T]", coroutine)
+        return DeferredCall(coroutine, getattr(args[0], "_client", args[0]))
 
-    return start
+    return create

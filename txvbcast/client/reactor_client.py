@@ -17,10 +17,12 @@ from zope.interface import implementer
 
 from txvbcast.client import async_kv, effects, environment, forks
 from txvbcast.client.async_base import LoopClient
-from txvbcast.client.deferred_call import deferred_call
+from txvbcast.client.deferred_call import DeferredCall, deferred_call
+from txvbcast.client.query import QueryMessage
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_session
+from txvbcast.client.unawaited_queries import UnawaitedQueries, release
 from txvbcast.errors import Committed
 from txvbcast.runtime.clock import check_thread
 from txvbcast.runtime.sockets import send
@@ -157,8 +159,11 @@ class Lease(async_kv.Lease):
 class Client(LoopClient):
     """A Twisted client of a cluster, created by :func:`connect`.
 
-    Requests start immediately and return Deferreds, which fail with a subclass of
-    :class:`~txvbcast.errors.SubmissionError`. Cancelling one stops waiting for it, but does not undo it.
+    Calls return Deferreds, which fail with a subclass of :class:`~txvbcast.errors.SubmissionError`. Cancelling one
+    stops waiting for it, but does not undo it.
+
+    A call starts when it is awaited, or else at the end of the reactor turn, and writes keep their order of creation.
+    A read that nobody awaits yet follows this client's earlier writes.
 
     :ivar tls: the credentials presented to the nodes, or None for plaintext connections.
     """
@@ -168,6 +173,8 @@ class Client(LoopClient):
         self._reactor = reactor
         self._dials: dict[int, Deferred[Any]] = {}
         super().__init__(session, reactor.seconds)
+        self._new_call: DeferredCall[Any] | None = None  # set while a call runs up to its first request
+        self._unawaited = UnawaitedQueries(self._submissions)
         forks.watch(self)
 
     def on_forked(self) -> None:
@@ -185,6 +192,7 @@ class Client(LoopClient):
             self._cancel_turn = None
         for waiting in (self._dials, self._coalescing, self._submissions, self._unanswered, self._queries):
             waiting.clear()
+        self._unawaited.clear()
         self._leave_session()
         if self._connecting is not None:  # a daemon that forks while it is still connecting
             self._reactor.callLater(0, self._enter)
@@ -231,6 +239,8 @@ class Client(LoopClient):
         :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).
         """
         committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id)
+        if self._new_call is not None:
+            self._new_call.on_closed = partial(self._withdraw, committed)
         return committed
 
     def submit_many(
@@ -268,6 +278,25 @@ class Client(LoopClient):
         In an ``async with`` block, a background task renews the lease, and leaving the block revokes it.
         """
         return await self._grant(Lease, ttl, timeout, rm)
+
+    # --- queries that nobody awaits yet ----------------------------------------------------------------
+
+    def _ask(self, message: QueryMessage, timeout_s: float | None) -> Any:
+        ask = super()._ask
+        if self._new_call is None or self._closed:
+            return ask(message, timeout_s)
+        self._check_thread()
+        gate = self._unawaited.add(message, has_queued_writes=bool(self._coalescing))
+        self._new_call.on_awaited = partial(release, gate)
+        self._flush_later()
+        return gate.addCallback(lambda _: ask(message, timeout_s))
+
+    def _send_queued(self) -> None:
+        self._unawaited.end_turn(super()._send_queued)
+
+    def _count(self, ticket: int, answered: int) -> None:
+        super()._count(ticket, answered)
+        self._unawaited.on_write_ended()
 
     # --- event loop integration ------------------------------------------------------------------------
 
