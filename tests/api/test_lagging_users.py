@@ -79,7 +79,7 @@ class LaggingUsersTests(UsersCase):
         self.assertEqual(list(map(type, lost)), [Forbidden])
 
     async def test_guessing_passwords_is_still_limited(self):
-        authenticator = Authenticator(self.users, self.clock)
+        authenticator = Authenticator(self.users, Clock())
         for error in [NoQuorum] * (FAILURES_MAX + 1) + [Paused]:
             login = ensureDeferred(authenticator.by_password("eve", "guess", "127.0.0.1"))
             await self.assertFailure(login, error)
