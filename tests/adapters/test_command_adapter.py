@@ -411,8 +411,12 @@ class DocsTests(CommandCase):
 class ExampleTests(CommandCase):
     """The example program shown in docs/adapters/command.md."""
 
-    path = ROOT / "examples" / "watch_balloon.py"
+    examples = ROOT / "examples"
     started_s = command.STARTED_S
+
+    @property
+    def path(self) -> Path:
+        return self.examples / "watch_balloon.py"
 
     @inlineCallbacks
     def test_memory_changes_are_reported(self) -> Any:

@@ -31,11 +31,13 @@ print(load(0, PluginConfig(name="markers", plugin="markers", kinds=("custom",)),
 class ExampleTests(unittest.SynchronousTestCase):
     """The example adapter's behaviour."""
 
+    examples = EXAMPLE.parent
+
     def setUp(self) -> None:
         self.folder = Path(self.mktemp())
         self.folder.mkdir()
         self.clock = Clock()
-        factory = runpy.run_path(str(EXAMPLE))["Markers"]
+        factory = runpy.run_path(str(self.examples / EXAMPLE.name))["Markers"]
         verifyObject(IChangeAdapterFactory, factory)
         self.adapter: Any = factory.make({"folder": str(self.folder)}, adapter_context(self.clock))
         verifyObject(IChangeAdapter, self.adapter)

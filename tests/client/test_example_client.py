@@ -14,6 +14,9 @@ from txvbcast.config.file import load
 class ExampleTests(ClusterCase):
     """The examples behave as docs/development/python-client.md describes."""
 
+    examples = ROOT / "examples"
+    library = ROOT
+
     def check_cluster(self) -> None:
         """Skip the cluster checks, because only the examples' output matters here."""
 
@@ -24,8 +27,8 @@ class ExampleTests(ClusterCase):
             address = load(node.config).listen.client
             arguments.append(f"tcp:{address.host}:{address.port}")
         ran = subprocess.run(
-            [sys.executable, ROOT / "examples" / name, *arguments],
-            env={"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"},
+            [sys.executable, self.examples / name, *arguments],
+            env={"PYTHONPATH": str(self.library), "PATH": "/usr/bin:/bin"},
             capture_output=True,
             text=True,
             timeout=60,

@@ -35,9 +35,9 @@ WITH_SEGMENTS = "d898c36"
 WITHOUT_CHAIN = "af7ca40"
 
 
-def unpack_earlier(directory: Path, commit: str = EARLIER) -> None:
-    """Extract the modules of an earlier version from the Git history into ``directory``."""
-    command = ("git", "archive", "--format=zip", commit, "txvbcast", "twisted")
+def unpack_earlier(directory: Path, commit: str = EARLIER, *more: str) -> None:
+    """Extract the modules of an earlier version, and ``more`` paths, from the Git history into ``directory``."""
+    command = ("git", "archive", "--format=zip", commit, "txvbcast", "twisted", *more)
     packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if packed.returncode != 0 and not is_reference():
         raise unittest.SkipTest(f"commit {commit} is not available: {packed.stderr.decode().strip()}")
@@ -184,6 +184,12 @@ class UpgradeFromLevel7Tests(UpgradeFromLevel6Tests):
     """The same upgrade from the release that has no hash chain and no progress file."""
 
     commit = WITHOUT_CHAIN
+
+
+class UpgradeFromLevel10Tests(UpgradeFromLevel6Tests):
+    """The same upgrade from version 0.2.0."""
+
+    commit = "c62ac7f"
 
 
 @extended

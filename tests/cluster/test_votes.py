@@ -17,13 +17,14 @@ from tests.cluster.running import ClusterCase
 from tests.tiers import extended
 from txvbcast.wire.messages import Entry
 
-COUNTER = ROOT / "examples" / "counter.py"
 #: The example counter's limit on each node.
 LIMITS = {1: 100, 2: 100, 3: 10}
 
 
 class CounterExampleTests(ClusterCase):
     """The example program, as a user would run it."""
+
+    examples = ROOT / "examples"
 
     def count(self, node_id: int, amount: str, mode: str) -> Submission:
         """Add to the counter through one node."""
@@ -43,7 +44,7 @@ class CounterExampleTests(ClusterCase):
     def check_refusal(self, mode: str) -> None:
         """Check that a transaction that node 3 refuses has no effect, and that the error names the node and reason."""
         self.make()
-        self.run_with(lambda node: (str(COUNTER), node.config.name, str(LIMITS[node.node_id])))
+        self.run_with(lambda node: (str(self.examples / "counter.py"), node.config.name, str(LIMITS[node.node_id])))
         self.run_cluster()
         self.assertEqual(self.count(2, "+4", mode).facts["result"], "4")
         before = self.longest_log()

@@ -91,6 +91,8 @@ class OpeningExampleTests(unittest.TestCase):
 class WebNodeTests(ClusterCase):
     """``examples/web_node.tac``."""
 
+    examples = EXAMPLES
+
     def check_cluster(self) -> None:
         """Skip the usual checks, because the web application submits the transactions."""
 
@@ -103,7 +105,7 @@ class WebNodeTests(ClusterCase):
             "import os, sys; from twisted.scripts.twistd import run; "
             f"os.environ.update(NODE_CONFIG=sys.argv.pop(), WEB_PORT='{port}'); run()"
         )
-        options = ("--nodaemon", "--pidfile=", "--python", str(EXAMPLES / "web_node.tac"))
+        options = ("--nodaemon", "--pidfile=", "--python", str(self.examples / "web_node.tac"))
         self.run_with(lambda node: ("-c", twistd, *options, node.config.name))
         self.run_cluster()
         for expected in (b"1\n", b"2\n"):
