@@ -116,6 +116,7 @@ class ImportTests(BackupCase):
             (lines([{**RESPONSE, "kvs": KVS[:1]}, {"header": {}}, {**RESPONSE, "kvs": KVS[1:]}]),),
             (lines([{"kvs": [{"key": each["key"], "value": each.get("value")} for each in KVS]}]),),
             (lines(KVS),),
+            (lines(KVS).replace(b"mod_revision", b"other"),),
             (lines(KVS, indent=2),),
             (lines(KVS).replace(b"_revision", b"Revision"),),
             (lines([CONSUL], indent="\t"),),
@@ -132,6 +133,21 @@ class ImportTests(BackupCase):
         await self.text("kv", "import", "-", stdin=lines([{"key": "YQ==", "value": "YQ==", "version": 1, "flags": 0}]))
         await self.text("kv", "import", "-", "--format=vbcast", stdin=lines([{"key": "b", "value": "b", "flags": 0}]))
         self.assertEqual(self.held(), {"YQ==": b"YQ==", "b": b"b"})
+
+    async def test_lines_that_fail_as_a_foreign_export_are_all_imported_as_text(self) -> None:
+        for key, value, extra in (
+            ("a/b", "plain text", {"version": 3, "create_revision": 2}),
+            ("name", "test", {"create_revision": 2}),  # the base64 of a binary key
+            ("a/b", "test", {"create_revision": 2, "mod_revision": 2}),
+            ("a", "plain text", {"flags": 4}),
+            ("a", "b", {"kvs": [1]}),
+        ):
+            self.node.kv.restore_rows({}, 0)
+            content = lines([{**extra, "key": "YQ==", "value": "Yg=="}, {**extra, "key": key, "value": value}])
+            code, out, err = await self.run_here("kv", "import", "-", stdin=content)
+            self.assertEqual((code, out, self.held()), (0, b"keys set: 2\n", {"YQ==": b"Yg==", key: value.encode()}))
+            self.assertIn("read as plain text", err)
+            await self.fails(2, "kv", "import", "-", "--format=etcd", stdin=content, says="nothing was changed")
 
     async def test_dropped_leases_and_flags_and_a_partial_range_are_reported(self) -> None:
         content = lines([{**RESPONSE, "kvs": [{**KVS[0], "lease": 7}], "more": True}, [{**CONSUL[1], "flags": 4}]])

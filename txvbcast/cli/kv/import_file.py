@@ -19,7 +19,7 @@ from txvbcast.api.etcd.dbfile.reader import is_snapshot, open_snapshot
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.kv import jsonl
-from txvbcast.cli.kv.import_formats import Entry, entry_of, etcd_entry
+from txvbcast.cli.kv.import_formats import Entry, UnsupportedKey, entry_of, etcd_entry
 from txvbcast.cli.kv.json_stream import JsonStream
 from txvbcast.errors import StoreError
 from txvbcast.wire.kv import put_payload
@@ -28,6 +28,7 @@ from txvbcast.wire.kv import put_payload
 LISTED_MAX: Final = 10
 
 _HEAD_BYTES: Final = 4096
+_SPOOLED_BYTES: Final = 16 << 20
 _UTF16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 #: The start of JSON that does not have one entry per line: an array, an indented object, or a response of etcd.
 _DOCUMENT: Final = re.compile(r'[\s\ufeff]*(\[|\{[ \t\r]*\n|\{\s*"(header|kvs|count|more)")')
@@ -79,6 +80,7 @@ class ImportFile:
         self._counts: Counter[str] = Counter()
         self._problems: list[str] = []
         self._has_more = False
+        self._why_text = ""
         database.execute(_SCHEMA).fetchall()
         database.execute("BEGIN")
         try:
@@ -103,6 +105,7 @@ class ImportFile:
             (leases, f"keys that had a lease in etcd and now never expire: {leases}; 'vbcast restore' keeps leases"),
             (flags, f"keys whose Consul flags were dropped: {flags}"),
             (self._has_more, "etcd had more keys than the file holds; export them without --limit"),
+            (self._why_text, f"read as plain text, because it is not etcd's or Consul's format ({self._why_text})"),
         )
         return [text for applies, text in candidates if applies]
 
@@ -113,16 +116,38 @@ class ImportFile:
         if is_snapshot(head):
             self._read_snapshot(file)
             return
+        with seekable(file, _SPOOLED_BYTES) as copy:
+            self._read_json(head, copy)
+
+    def _read_json(self, head: bytes, file: IO[bytes]) -> None:
+        file.seek(0)
         encoding, errors = ("utf-16", "strict") if head.startswith(_UTF16) else ("utf-8", "surrogateescape")
         text = io.TextIOWrapper(file, encoding, errors, newline="\n")
         try:
             (self._read_documents if _DOCUMENT.match(head.decode(encoding, "ignore")) else self._read_lines)(text)
+            if self._form is None and self._counts["problems"] > self._counts["unsupported"]:
+                self._reread_as_text(text)
         except UnicodeDecodeError as error:
             raise click.UsageError(
                 f"the file starts with a UTF-16 byte order mark but is not UTF-16: {error.reason}; save it as UTF-8"
             ) from error
         finally:
             text.detach()
+
+    def _reread_as_text(self, text: IO[str]) -> None:
+        """Read a rejected file again as vbcast's own lines, whose extra fields may have the names of another format's.
+
+        All lines are read again, because some text is valid base64. If this fails too, the first errors stand.
+        """
+        counts, problems = self._counts, self._problems
+        self._form, self._counts, self._problems, self._has_more = "vbcast", Counter(), [], False
+        self._database.execute("DELETE FROM keys")
+        text.seek(0)
+        self._read_lines(text)
+        if self._problems:
+            self._counts, self._problems = counts, problems
+        else:
+            self._why_text = problems[0]
 
     def _read_snapshot(self, file: IO[bytes]) -> None:
         with seekable(file) as copy, open_snapshot(copy) as snapshot:
@@ -157,6 +182,7 @@ class ImportFile:
             entry = parse()
             size = len(put_payload(entry.key, entry.value, 0))  # validates the key by the store's own rules
         except ValueError as error:
+            self._counts["unsupported"] += isinstance(error, UnsupportedKey)
             self._reject(f"{place}: {error}")
             return
         self._counts.update(entries=1, leases=entry.has_lease, flags=entry.has_flags)

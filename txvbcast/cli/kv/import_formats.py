@@ -9,6 +9,8 @@ from typing import Any, Final, NamedTuple
 from txvbcast.cli.kv.jsonl import shown
 from txvbcast.wire.kv import KEY_CHARS_MAX
 
+_ETCD_REVISIONS: Final = frozenset({"mod_revision", "create_revision", "modRevision", "createRevision"})
+
 
 class Entry(NamedTuple):
     """A key and its value, and whether the source has metadata for the key that an import drops."""
@@ -17,6 +19,10 @@ class Entry(NamedTuple):
     value: bytes
     has_lease: bool = False
     has_flags: bool = False
+
+
+class UnsupportedKey(ValueError):
+    """An entry is certainly etcd's, but the HTTP API cannot address its key."""
 
 
 def entry_of(document: Any, form: str | None) -> Entry:
@@ -29,14 +35,15 @@ def entry_of(document: Any, form: str | None) -> Entry:
     return _DECODERS[form or _form_of(document)](document)
 
 
-def etcd_entry(key: bytes, value: bytes, lease: object) -> Entry:
+def etcd_entry(key: bytes, value: bytes, lease: object, is_certain: bool = True) -> Entry:
     """Convert a key of etcd.
 
+    :param is_certain: False if the entry may be plain text that only looks like base64.
     :raises ValueError: if the HTTP API cannot address the key.
     """
     text = key.decode(errors="replace")
     if text.encode() != key or len(text) > KEY_CHARS_MAX:
-        raise ValueError(
+        raise (UnsupportedKey if is_certain else ValueError)(
             f"etcd key {shown(text)} is binary or longer than {KEY_CHARS_MAX} characters; "
             "move such keys with 'etcdctl snapshot save' and 'vbcast restore'"
         )
@@ -46,7 +53,7 @@ def etcd_entry(key: bytes, value: bytes, lease: object) -> Entry:
 def _form_of(document: Mapping[str, Any]) -> str:
     if "value_b64" in document or "revision" in document:  # txvbcast's own JSON can also have "create_revision"
         return "vbcast"
-    if document.keys() & {"mod_revision", "create_revision", "modRevision", "createRevision"}:
+    if document.keys() & _ETCD_REVISIONS:
         return "etcd"
     return "consul" if "Flags" in document or "flags" in document and "version" not in document else "vbcast"
 
@@ -70,7 +77,8 @@ def _from_etcd(document: Mapping[str, Any]) -> Entry:
     """Decode an item of ``etcdctl get -w json``, which omits an empty value."""
     hint = "; etcd encodes keys and values, so if this is plain text, use --format vbcast"
     value = b"" if document.get("value") is None else _base64(document, "value", hint)
-    return etcd_entry(_base64(document, "key", hint), value, document.get("lease"))
+    has_both_revisions = len(document.keys() & _ETCD_REVISIONS) > 1
+    return etcd_entry(_base64(document, "key", hint), value, document.get("lease"), has_both_revisions)
 
 
 def _from_consul(document: Mapping[str, Any]) -> Entry:
