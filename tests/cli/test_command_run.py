@@ -22,8 +22,8 @@ import signal, sys
 from txvbcast.cli import command_run
 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
     signal.signal(number, signal.SIG_DFL)
-command_run.GRACE_S = float(sys.argv[1])
-sys.exit(command_run.CommandRun(("/bin/sh", "-c", sys.argv[3]), ends_leftovers=sys.argv[2] == "True").run())
+options = {"grace_s": float(sys.argv[1]), "ends_leftovers": sys.argv[2] == "True"}
+sys.exit(command_run.CommandRun(("/bin/sh", "-c", sys.argv[3]), **options).run())
 """
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PATH": os.defpath}
 TIMEOUT_S = 30

@@ -244,6 +244,30 @@ class LockTests(KeyCase):
         self.assertEqual((key[:7], token), (b"backup/", b"2"))
         self.assertEqual((self.keys(), self.node.kv.lease_times()), ([], {}))
 
+    async def test_background_process_outlives_the_lock_only_on_request(self) -> None:
+        script = "(while kill -0 $PPID; do sleep 0.05; done 2>/dev/null; echo alive) &"
+        for options, output in (((), b""), (("--keep-background",), b"alive\n")):
+            child = self.start("kv", "lock", *options, "backup", "/bin/sh", "-c", script)
+            self.assertEqual((await child.done, child.out, self.keys()), (0, output, []))
+
+    async def test_signalled_command_is_killed_after_the_given_time(self) -> None:
+        script = "trap '' TERM; echo held; sleep 9"  # it would end before the default time
+        child = self.start("kv", "lock", "--kill-after", "0s", "backup", "/bin/sh", "-c", script)
+        await until(lambda: child.out == b"held\n")
+        child.transport.signalProcess("TERM")
+        self.assertEqual(await child.done, 137)
+        await self.fails(2, "kv", "lock", "--kill-after", "soon", "backup", "true", says="--kill-after")
+
+    async def test_lost_lock_kills_the_command_even_if_signals_never_do(self) -> None:
+        script = "trap 'echo busy' TERM; echo held; while kill -0 $PPID; do sleep 0.05; done"
+        child = self.start("kv", "lock", "--ttl", "3s", "--kill-after", "never", "backup", "/bin/sh", "-c", script)
+        await until(lambda: child.out == b"held\n")
+        child.transport.signalProcess("TERM")
+        await until(lambda: b"busy" in child.out)
+        self.node.leases.holding = True
+        self.assertEqual(await child.done, 137)
+        self.assertIn(b"was lost", child.err)
+
     async def test_options_must_precede_the_name_and_a_command_is_required(self) -> None:
         child = self.start("kv", "lock", "--wait", "1s", "backup", "--", *self.SHOW)
         self.assertEqual((await child.done, child.err), (7, b""))

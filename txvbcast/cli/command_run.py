@@ -21,13 +21,12 @@ from typing import Any, Final
 
 import click
 
+from txvbcast.cli.kill_after import GRACE_S
 from txvbcast.cli.terminal import Terminal
 
 #: The shell's exit codes for a command that is not found or not executable.
 NOT_FOUND: Final = 127
 NOT_RUNNABLE: Final = 126
-#: The time from a terminating signal to SIGKILL.
-GRACE_S: Final = 10.0
 #: The time from SIGTERM to SIGKILL for a command that should have stopped already.
 OVERDUE_GRACE_S: Final = 2.0
 #: The interval at which the group is checked, since only the command's own exit is signalled.
@@ -56,12 +55,13 @@ def _is_ignored(number: int) -> bool:
 class CommandRun:
     """A child command that inherits this process's standard streams.
 
-    A terminating signal is forwarded to the command's process group, and SIGKILL follows after :data:`GRACE_S`. Ctrl-C
+    A terminating signal is forwarded to the command's process group, and SIGKILL follows after ``grace_s``. Ctrl-C
     and Ctrl-\\ are only forwarded, because an interactive command may handle them and continue.
 
     :param output_on_stderr: redirect the command's stdout to stderr.
     :param environment: variables to add to this process's environment.
     :param ends_leftovers: end the rest of the group even if the command exits of its own accord.
+    :param grace_s: may be infinite. It does not apply to :meth:`end`.
     """
 
     def __init__(
@@ -70,11 +70,13 @@ class CommandRun:
         output_on_stderr: bool = False,
         environment: Mapping[str, str] | None = None,
         ends_leftovers: bool = False,
+        grace_s: float = GRACE_S,
     ) -> None:
         self._command = command
         self._output = sys.stderr if output_on_stderr else None
         self._environment = {**os.environ, **(environment or {})}
         self._ends_leftovers = ends_leftovers
+        self._grace_s = grace_s
         #: Signals to act on, each with the longest time until SIGKILL.
         self._signals: queue.SimpleQueue[tuple[int, float]] = queue.SimpleQueue()
         self._sent: set[int] = set()
@@ -92,7 +94,7 @@ class CommandRun:
         """Run the command and return its exit code, or 128 + N if signal N killed it."""
         handled = {*terminating_signals(), *(each for each in _JOB_CONTROL if not _is_ignored(each)), signal.SIGCHLD}
         with (
-            _handling(handled, lambda number, _: self._signals.put((number, GRACE_S))),
+            _handling(handled, lambda number, _: self._signals.put((number, self._grace_s))),
             closing(Terminal()) as self._terminal,
             _watchdog() as guard,
         ):
@@ -116,7 +118,7 @@ class CommandRun:
                 os.killpg(0, -code)  # Ctrl-C was also meant for the script that runs vbcast
         if self._ends_leftovers or code < 0 or self._sent & terminating_signals():
             if signal.SIGTERM not in self._sent:
-                self._terminate(signal.SIGTERM, GRACE_S)
+                self._terminate(signal.SIGTERM, self._grace_s)
             while signal.SIGKILL not in self._sent and _is_running(self._group):
                 self._handle_next_signal()
         return code
@@ -164,7 +166,7 @@ class CommandRun:
         if stopped.si_status in _NEEDS_TERMINAL and self._terminal.exists:
             self._terminal.hand_over(os.getpgrp(), self._group)
             if not self._terminal.is_foreground(self._group) and not _suspend(stopped.si_status, whole_group=True):
-                self._terminate(signal.SIGHUP, GRACE_S)  # no shell is left to bring the job to the foreground
+                self._terminate(signal.SIGHUP, self._grace_s)  # no shell is left to bring the job to the foreground
         elif self._kill_s == math.inf:  # a command that is being ended must not escape SIGKILL
             _suspend(signal.SIGTSTP, whole_group=self._terminal.hand_over(self._group, os.getpgrp()))
         self._resume()

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.kill_after import kill_after_option
 from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, single_node_command, to_ms
 from txvbcast.cli.subprocesses import end_change, run_command
 from txvbcast.cli.tables import console, percent, short_duration, table
@@ -141,6 +142,7 @@ def history(session: CommandSession, last: int) -> None:
 @fact_option
 @wait_option
 @click.option("--force", is_flag=True, help="Run the command even if the absence is unsafe or not confirmed.")
+@kill_after_option
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @single_node_command
 def run(
@@ -150,6 +152,7 @@ def run(
     facts: tuple[str, ...],
     wait: float,
     force: bool,
+    kill_after: float,
     command: tuple[str, ...],
 ) -> int:
     """Run CMD during an announced absence.
@@ -160,7 +163,7 @@ def run(
     cluster does not respond (3). With --json, CMD's output goes to stderr.
     """
     change = announce(session, kind, expect, facts, wait, force)
-    code = run_command(session, change["change_id"], command)
+    code = run_command(session, change["change_id"], command, kill_after)
     if session.json:
         session.emit({**change, "command": list(command), "exit_code": code}, "")
     return code

@@ -26,12 +26,12 @@ def end_change(session: CommandSession, change_id: int, outcome: str) -> dict[st
     return session.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": outcome}).to_json()
 
 
-def run_command(session: CommandSession, change_id: int, command: Sequence[str]) -> int:
+def run_command(session: CommandSession, change_id: int, command: Sequence[str], grace_s: float) -> int:
     """Run ``command``, end the announced VM change, and return the command's exit code (128 + N if signal N killed it).
 
     The change is ended even after a terminating signal: it goes to the command, and this process waits for that.
     """
-    code = CommandRun(command, session.json).run()
+    code = CommandRun(command, session.json, grace_s=grace_s).run()
     _report_end(session, change_id, "done" if code == 0 else "failed")
     return code
 

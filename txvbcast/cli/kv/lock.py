@@ -9,6 +9,7 @@ from typing import NoReturn
 
 import click
 
+from txvbcast.cli.kill_after import kill_after_option
 from txvbcast.cli.kv.lease import TTL
 from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, text_argument
 
@@ -18,17 +19,28 @@ from txvbcast.cli.session import DURATION, CommandSession, node_command, printab
     "--ttl", type=TTL, default="20s", show_default=True, help="Time after which a dead holder's lock is released."
 )
 @click.option("--wait", type=DURATION, metavar="DURATION", help="Time to wait for the lock. Default: no limit.")
+@kill_after_option
+@click.option("--keep-background", is_flag=True, help="Leave CMD's background processes running when it exits.")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @node_command
-def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: float, wait: float | None) -> int:
+def lock(
+    session: CommandSession,
+    name: str,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: float | None,
+    kill_after: float,
+    keep_background: bool,
+) -> int:
     """Run CMD while holding the lock NAME.
 
     Exits with CMD's exit code if CMD ran, and with 1 if the lock was not free in time. With --json, CMD's output goes
     to stderr.
 
-    If the lock cannot be renewed, CMD's process group gets SIGTERM, and then SIGKILL before the lock can expire.
-    Processes that are still in the group when CMD exits are ended before the lock is released.
+    If the lock cannot be renewed, CMD's process group gets SIGTERM, and then SIGKILL before the lock can expire,
+    regardless of --kill-after. By default, processes that are still in the group when CMD exits are ended before the
+    lock is released.
 
     A lock alone does not guarantee mutual exclusion: a paused machine can lose the lock and later resume as if it still
     held it. CMD therefore gets a fencing token in $VBCAST_LOCK_TOKEN, which increases with each holder. Send the token
@@ -46,7 +58,7 @@ def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: floa
             signal.signal(number, _end)
         token = held.acquire(wait)
         environment = {"VBCAST_LOCK_KEY": held.key, "VBCAST_LOCK_TOKEN": str(token)}
-        run = CommandRun(command, session.json, environment, ends_leftovers=True)
+        run = CommandRun(command, session.json, environment, ends_leftovers=not keep_background, grace_s=kill_after)
         held.when_lost(run.end)
         code = run.run()
     if held.lost:

@@ -1,0 +1,22 @@
+"""The ``--kill-after`` option of the commands that run another command."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import click
+
+from txvbcast.cli.session import DURATION
+
+#: The default time from a terminating signal to SIGKILL.
+GRACE_S: Final = 10.0
+
+kill_after_option = click.option(
+    "--kill-after",
+    metavar="DURATION|never",
+    default=f"{GRACE_S:.0f}s",
+    show_default=True,
+    callback=lambda context, option, value: math.inf if value == "never" else DURATION.convert(value, option, context),
+    help="Time from a terminating signal to SIGKILL for CMD's process group.",
+)
