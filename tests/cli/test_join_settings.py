@@ -1,18 +1,29 @@
-"""Tests of the settings that both ways of joining copy, against one real node."""
+"""Tests of the settings that both ways of joining copy, and that the doctor compares, with embedded nodes."""
 
 from __future__ import annotations
+
+import json
 
 import attrs
 
 from tests.cli.test_join import JoinCase
+from tests.cluster.embedded import until
+from txvbcast.api.http import enrolment
 from txvbcast.api.http.enrolment import EnrolmentRequests
 from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.site import respond
 from txvbcast.config import Config, PluginConfig
 from txvbcast.config.file import load
 
 SETTINGS = """\
 heartbeat: {timeout: 450ms}
 snapshot_every: 3MiB
+quorum: {planned_floor: 2, last_man_standing: true}
+inactivity: {margin: 2.5, max: 2h, at_once: 2}
+master: {handback: false, handback_delay: 3s}
+queue: {max_bytes: 2GiB, max_age: 1h}
+leases: {hold_max: 5m}
+corruption_check_interval: off
 limits: {payload: 1MiB}
 resource_managers: [{name: config, plugin: kv, required_mode: 2pc}]
 """
@@ -35,6 +46,7 @@ class JoinSettingsTests(JoinCase):
             raise Problem("not-found", "no such path")
 
         self.patch(EnrolmentRequests, "settings", unknown)
+        self.patch(enrolment, "respond", lambda request, body: respond(request, {**body, "cluster_settings": None}))
 
     def assert_copied(self, config: Config) -> None:
         first = self.signer.config
@@ -59,3 +71,27 @@ class JoinSettingsTests(JoinCase):
         self.signer._components.config = attrs.evolve(self.signer.config, resource_managers=(ledger,))
         self.assertEqual((await self.init_join()).resource_managers, (attrs.evolve(ledger, options={"pool": 4}),))
         self.assertIn("copy resource_managers", self.warnings)
+
+    async def test_join_copies_the_settings_of_an_older_signer(self) -> None:
+        self.act_as_older_version()
+        await self.join("h2", await self.invite())
+        self.assert_copied(self.host("h2").config())
+
+    async def test_join_copies_the_settings_and_the_doctor_on_that_host_reports_later_differences(self) -> None:
+        await self.join("h2", await self.invite())
+        self.assert_copied(self.host("h2").config())
+        second = await self.start("h2")
+        self.assertEqual(second.status()["settings"], {"compared": [1, 2], "differences": []})
+        path = self.signer.config.file
+        path.write_text(path.read_text().replace("floor: 2", "floor: 3") + "actions: {deploy: {apply: [echo]}}\n")
+        self.signer.reload()
+        await until(lambda: second.status()["settings"]["differences"])
+        self.address = str(second.config.listen.http)
+        findings = json.loads((await self.vbcast("doctor", "--json")).stdout)["findings"]
+        self.assertEqual(
+            [(each["state"], each["detail"]) for each in findings if each["about"] in ("settings", "action deploy")],
+            [
+                ("problem", "actions.deploy differs: without arguments on node 1; missing on node 2"),
+                ("warning", "quorum.planned_floor differs: 3 on node 1; 2 on node 2"),
+            ],
+        )

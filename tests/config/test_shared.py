@@ -13,6 +13,12 @@ SHARED = """\
 heartbeat: {interval: 100ms, timeout: 2s}
 snapshot_every: 8MiB
 kv: {quota: 1GiB, history_changes: 500, history_bytes: 4MiB}
+quorum: {planned_floor: 2, last_man_standing: true}
+inactivity: {margin: 2.5, max: 2h, at_once: 2}
+master: {handback: false, handback_delay: 3s}
+queue: {max_bytes: 2GiB, max_age: 1h}
+leases: {hold_max: 5m}
+corruption_check_interval: off
 limits: {payload: 1MiB}
 resource_managers:
   - {name: kv, plugin: kv, required_mode: 2pc}

@@ -29,7 +29,7 @@ from txvbcast.net.link import Link
 from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import HEADER_BYTES, PEERS, Family, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
-from txvbcast.wire.messages import Hello, HelloRefused, Message, PeerAddresses, StartTls, StillThere
+from txvbcast.wire.messages import Hello, HelloRefused, Message, PeerAddresses, PeerSettings, StartTls, StillThere
 
 _HEADER: Final = struct.Struct("!IBBHI")
 _CHECKED_BYTES: Final = 8
@@ -311,7 +311,9 @@ class _LinkHarness:
         assert isinstance(hello, Hello)
         assert link.peer == hello.node_id
         ending = next((at for at, m in enumerate(rest) if isinstance(m, Hello | HelloRefused | StartTls)), None)
-        assert receiver.got == [m for m in rest[:ending] if not isinstance(m, StillThere | PeerAddresses)]
+        assert receiver.got == [
+            m for m in rest[:ending] if not isinstance(m, StillThere | PeerAddresses | PeerSettings)
+        ]
         assert receiver.up == ([link.peer] if ending is None and failure is None else [])
 
     def _check_sent(self, transport: Transport, dialled: bool, link: Link) -> None:

@@ -265,7 +265,7 @@ class DiagramTests(unittest.SynchronousTestCase):
         states = {chart.name: set(chart.states) for chart in STATE_TABLES}
         self.assertEqual(set(diagram.OWN), states["OwnMachine"])
         self.assertEqual(set(diagram.TERMS) | {"follower"}, states["MastershipMachine"])
-        of_links = {m.Hello, m.HelloRefused, m.StillThere, m.StartTls, m.PeerAddresses}
+        of_links = {m.Hello, m.HelloRefused, m.StillThere, m.StartTls, m.PeerAddresses, m.PeerSettings}
         self.assertEqual(set(diagram._FAMILY_OF), set(m.OPCODES.values()) - of_links)
 
     def test_labels_and_rows_do_not_overlap(self) -> None:

@@ -103,6 +103,7 @@ TYPICAL: dict[str, m.Message] = {
     "HelloRefused.tls": m.HelloRefused(reason="node 1 has links with TLS alone", node_id=1, tls=True),
     "StillThere": m.StillThere(answer=False),
     "StartTls": m.StartTls(node_id=3),
+    "PeerSettings": m.PeerSettings(settings=(m.Setting("quorum.planned_floor", "2"),)),
     "PeerAddresses": m.PeerAddresses(members=MEMBERS[1:]),
     "Propose": m.Propose(flight=FLIGHT),
     "Vote": m.Vote(flight=FLIGHT_ID, refused=(m.Refusal(index=1, reason="no stock"),)),

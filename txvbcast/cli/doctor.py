@@ -33,6 +33,7 @@ from txvbcast.cli.status_text import (
     voters,
 )
 from txvbcast.cli.tables import percent, short_duration, standing_text
+from txvbcast.config.reloading import RELOADABLE
 from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
 from txvbcast.core.absence_stats import Prediction
@@ -145,7 +146,10 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
     findings += _corruption_check(status.get("corruption_check"))
     findings += _adapters(status.get("adapters"))
     findings += _hooks(status.get("hooks"))
-    findings += _actions(status.get("actions"))
+    settings = list(of_settings(status))
+    differing = {each.about for each in settings}
+    findings += settings
+    findings += [each for each in _actions(status.get("actions")) if each.state != OK or each.about not in differing]
     return findings
 
 
@@ -235,6 +239,47 @@ def _member(member: dict[str, Any]) -> Finding:
         advice = "it becomes a voter once it has the whole log; if that takes long, see that node's log file"
         return Finding(WARNING, about, f"{detail}, and is not a voter", advice)
     return Finding(OK, about, detail)
+
+
+# --- cluster-wide settings ---------------------------------------------------------------------
+
+
+def of_settings(status: dict[str, Any]) -> Iterator[Finding]:
+    """Check that the members have the same settings, resource managers and actions. Older versions do not compare."""
+    if "settings" not in status:
+        return
+    compared, found = status["settings"]["compared"], status["settings"]["differences"]
+    yield from (_differing_setting(each["key"], each["values"]) for each in found)
+    unknown = [each for each in status["members"] if each["node_id"] not in compared and each.get("role") != "witness"]
+    if older := [each["node_id"] for each in unknown if each.get("linked")]:
+        detail = f"not compared with {_nodes(older)}: older versions do not report their settings"
+        yield Finding(WARNING, "settings", detail, "finish the upgrade, or compare the configuration files")
+    elif compared and not found:
+        yield Finding(OK, "settings", f"no difference in the cluster-wide settings of {_nodes(compared)}")
+    for name in status["missing_managers"]:
+        may_be_used = unknown or any(each["key"] == f"resource_managers.{name}" for each in found)
+        detail = "the log has transactions for it, which this node ignores because it is not in resource_managers"
+        advice = "unless it was removed on purpose, add it; see docs/development/resource-managers.md"
+        yield Finding(PROBLEM if may_be_used else WARNING, f"resource manager {name}", detail, advice)
+
+
+def _differing_setting(key: str, values: list[dict[str, Any]]) -> Finding:
+    by_value: dict[str, list[int]] = {}
+    for each in values:
+        by_value.setdefault(each["value"] or "missing", []).append(each["node_id"])
+    detail = f"{key} differs: " + "; ".join(f"{value} on {_nodes(ids)}" for value, ids in by_value.items())
+    section, _, name = key.partition(".")
+    then = "run vbcast reload there" if section in RELOADABLE else "restart those nodes"
+    advice = f"correct the configurations that are wrong, and {then}"
+    if section == "actions":
+        return Finding(PROBLEM, f"action {name}", detail, f"a host vetoes the runs that it does not know: {advice}")
+    if section == "resource_managers":
+        return Finding(PROBLEM, f"resource manager {name}", detail, f"the nodes' data can diverge: {advice}")
+    return Finding(WARNING, "settings", detail, advice)
+
+
+def _nodes(ids: list[int]) -> str:
+    return f"node{'s' * (len(ids) > 1)} {', '.join(map(str, ids))}"
 
 
 # --- security ----------------------------------------------------------------------------------

@@ -13,14 +13,16 @@ import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.host import PORT, Host, home_option, node_at, refusing, start_option
-from txvbcast.cli.http_client import SHORT_S, ApiResponse
+from txvbcast.cli.http_client import SHORT_S, Api, ApiResponse
 from txvbcast.cli.init_files import NodeSpec, bare
 from txvbcast.cli.init_join import CHANGE_S, own_address
-from txvbcast.cli.join_settings import joined_cluster
+from txvbcast.cli.join_settings import fetch_settings, joined_cluster, warn_not_copied
 from txvbcast.cli.session import Duration, json_command, printable, read_input
 from txvbcast.cli.signer import AnonymousApi, certificates_in, unverified_authorities
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import new_key
+from txvbcast.security.client_credentials import ClientCredentials
+from txvbcast.security.credentials import CredentialFiles
 from txvbcast.security.files import read_key, write_certificates, write_key
 from txvbcast.security.join_token import JoinToken, fingerprint, parse_token
 from txvbcast.security.signing_requests import signing_request
@@ -80,7 +82,7 @@ def join(
     write_certificates(files.ca, certificates_in(response, "ca"))
     write_certificates(files.certificate, certificates_in(response, "certificate"))
     mode = "both" if response.field("insecure", bool) else "tls"
-    cluster = joined_cluster(response, node, mode, response.field("settings", dict))
+    cluster = joined_cluster(response, node, mode, _settings(response, files))
     config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), cluster)
     summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
     host.start(config, no_start, as_json, summary, "'vbcast status' shows when it has caught up.")
@@ -134,3 +136,16 @@ def _send(api: AnonymousApi, body: Mapping[str, Any], wait_s: float) -> ApiRespo
                 click.echo(printable(f"Waiting: {failed.message}"), err=True)
                 has_told = True
         time.sleep(RETRY_S)
+
+
+def _settings(response: ApiResponse, files: CredentialFiles) -> dict[str, Any]:
+    """Return the cluster-wide settings. If the signer is older or a witness, fetch them with the new certificate."""
+    if response.to_json().get("cluster_settings") is not None:
+        return response.field("cluster_settings", dict)
+    basic = response.field("settings", dict)
+    try:
+        api = Api(response.url, ClientCredentials(files.ca, files.certificate, files.key))
+        return fetch_settings(api, basic.get("resource_managers"))
+    except (CommandError, ConfigError) as error:
+        warn_not_copied(f"cannot read all settings of the signer: {error}")
+        return basic

@@ -43,10 +43,11 @@ def joined_cluster(listed: ApiResponse, node: NodeSpec, mode: str, settings: Map
     )
 
 
-def fetch_settings(api: Api) -> dict[str, Any]:
+def fetch_settings(api: Api, known_managers: object = None) -> dict[str, Any]:
     """Return the cluster-wide settings by top-level YAML key, and warn about any that cannot be copied.
 
     :param api: an administrator's client for any member.
+    :param known_managers: that member's complete ``resource_managers``, if the caller already has them.
     :raises CommandError: if that member is unreachable or rejects the request.
     """
     status = api.get("/v1/status").to_json()
@@ -56,24 +57,26 @@ def fetch_settings(api: Api) -> dict[str, Any]:
             return _settings_of(api.for_address(members[status["master"]]["http"] or ""), status)
         except (CommandError, KeyError, ValueError):
             warn_not_copied(f"{api.url} is a witness, and the master's settings are not available")
-    return _settings_of(api, status)
+    return _settings_of(api, status, known_managers)
 
 
-def _settings_of(api: Api, status: dict[str, Any]) -> dict[str, Any]:
+def _settings_of(api: Api, status: dict[str, Any], known_managers: object = None) -> dict[str, Any]:
     try:
         settings = api.get("/v1/settings", wait_s=SETTINGS_S).field("settings", dict)
     except CommandError as failed:
         if failed.kind != "not-found":
             raise
-        settings = _of_older_version(api)
+        settings = _of_older_version(api, known_managers)
     return {**settings, **limits_in_effect(status)}
 
 
-def _of_older_version(api: Api) -> dict[str, Any]:
+def _of_older_version(api: Api, known_managers: object) -> dict[str, Any]:
     """Read the settings from a node's diagnostic data, which hides the string options of third-party plugins."""
     settings = shared_settings(api.get("/v1/support", wait_s=SETTINGS_S).field("settings", dict))
     managers = settings.get("resource_managers", [])
-    if REDACTED in str(managers):
+    if known_managers is not None:
+        settings["resource_managers"] = known_managers
+    elif REDACTED in str(managers):
         warn_not_copied(f"{api.url} runs an older version, which hides the options of plugins", "resource_managers")
         for each in managers:
             each["options"] = {name: value for name, value in each["options"].items() if REDACTED not in str(value)}

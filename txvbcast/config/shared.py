@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from typing import Any, Final
 
@@ -28,6 +28,17 @@ def _managers(managers: Any) -> list[dict[str, Any]]:
 CLUSTER_WIDE: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
     "heartbeat.interval": ("protocol.heartbeat.interval_s", format_duration),
     "heartbeat.timeout": ("protocol.heartbeat.timeout_s", format_duration),
+    "inactivity.margin": ("protocol.inactivity.margin", float),
+    "inactivity.max": ("protocol.inactivity.max_s", format_duration),
+    "inactivity.at_once": ("protocol.inactivity.at_once", int),
+    "quorum.planned_floor": ("protocol.quorum.planned_floor", int),
+    "quorum.last_man_standing": ("protocol.quorum.last_man_standing", bool),
+    "master.handback": ("protocol.master.handback", bool),
+    "master.handback_delay": ("protocol.master.handback_delay_s", format_duration),
+    "queue.max_bytes": ("queue.max_bytes", format_size),
+    "queue.max_age": ("queue.max_age_s", format_duration),
+    "leases.hold_max": ("leases.hold_max_s", format_duration),
+    "corruption_check_interval": ("protocol.check_interval_s", format_duration),
     "snapshot_every": ("protocol.state_bytes", format_size),
     "kv.quota": ("kv.quota_bytes", format_size),
     "kv.history_changes": ("kv.history_changes", int),
@@ -36,6 +47,9 @@ CLUSTER_WIDE: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
     "limits.flight_bytes": ("protocol.limits.flight_bytes", format_size),
     "resource_managers": ("resource_managers", _managers),
 }
+
+#: The sections whose items :func:`compared_settings` lists one by one, as ``SECTION.NAME``.
+NAMED_SECTIONS: Final = ("resource_managers", "actions")
 
 
 def cluster_wide_values(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -70,4 +84,30 @@ def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
         section, _, name = key.partition(".")
         if section in changed:
             settings[section] = {**settings.get(section, {}), name: value} if name else value
+    return settings
+
+
+def compared_settings(config: Config, managers: Iterable[str]) -> dict[str, str]:
+    """Return the settings that members compare, as text by dotted YAML key. A witness ignores most, and returns none.
+
+    Every user may see the result. It omits commands and the options of plugins, which may also differ between hosts,
+    and the heartbeat, which Hello carries.
+
+    :param managers: the names of the node's resource managers, including those of an embedding application.
+    """
+    if config.protocol.witness:
+        return {}
+    settings = {
+        key: str(value).lower() if isinstance(value, bool) else str(value)
+        for key, value in cluster_wide_values(attrs.asdict(config)).items()
+        if not key.startswith(("heartbeat", *NAMED_SECTIONS))
+    }
+    modes = {each.name: each.required_mode for each in config.resource_managers}
+    stores = {each.name for each in config.resource_managers if each.plugin == "kv"}
+    for name in managers:  # one application may be a plugin on one node, and embedded or external on another
+        kind = "key-value store" if name in stores else "application"
+        settings[f"resource_managers.{name}"] = f"{kind} with required_mode {modes.get(name, 'broadcast')}"
+    for name, action in config.actions.items():
+        args = ", ".join(f"{arg}={pattern}" for arg, pattern in sorted(action.args.items()))
+        settings[f"actions.{name}"] = f"with the arguments {args}" if args else "without arguments"
     return settings

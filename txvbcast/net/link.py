@@ -46,6 +46,7 @@ from txvbcast.wire.messages import (
     MemberLine,
     Message,
     PeerAddresses,
+    PeerSettings,
     StartTls,
     StillThere,
 )
@@ -152,6 +153,9 @@ class LinkOwner(Protocol):
 
     def addresses_reported(self, members: Iterable[MemberLine]) -> None:
         """Handle a member's report of addresses at which other members may be reached."""
+
+    def settings_reported(self, peer: int, message: PeerSettings) -> None:
+        """Handle a member's report of its cluster-wide settings."""
 
     def opened(self, link: Link) -> None:
         """Handle a new connection, before the peer's Hello has arrived."""
@@ -349,6 +353,8 @@ class Link(Securable):
             self._on_still_there(message)
         elif isinstance(message, PeerAddresses):
             self._owner.addresses_reported(message.members)
+        elif isinstance(message, PeerSettings):
+            self._owner.settings_reported(self.peer, message)
         elif isinstance(message, Hello | StartTls):
             self.refuse(HelloRefused(f"received a second {type(message).__name__} on one link"))
         else:

@@ -8,7 +8,7 @@ lets a joining node, which usually has the highest ID, reach all the others by i
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 import attrs
@@ -27,13 +27,24 @@ from txvbcast.net.connect_probe import ConnectProber
 from txvbcast.net.dialler import Dialler
 from txvbcast.net.duplicate_nodes import ALWAYS_MS, DuplicateNodeDetector
 from txvbcast.net.link import COPIED_FIELDS, HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
+from txvbcast.net.peer_settings import SettingsComparison
 from txvbcast.net.rejections import PeerRejections, heartbeat_ms
 from txvbcast.net.tls import Encryption
 from txvbcast.runtime import version
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import check_hello, members_digest
-from txvbcast.wire.messages import OPERATIONS_LEVEL, Hello, HelloRefused, MemberLine, Message, PeerAddresses
+from txvbcast.wire.messages import (
+    OPERATIONS_LEVEL,
+    SAFEGUARDS_LEVEL,
+    Hello,
+    HelloRefused,
+    MemberLine,
+    Message,
+    PeerAddresses,
+    PeerSettings,
+    Setting,
+)
 
 #: The range of wire versions that this software supports.
 VERSION_MIN: Final = 1
@@ -107,6 +118,7 @@ class LinkManager:
         default :meth:`know`.
     :ivar page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
     :ivar book: the addresses of the other members.
+    :ivar settings: the cluster-wide settings of this node and of the linked members.
     :ivar on_peer_up: called when a link has come up, after the receiver was notified.
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
     :param linked: called with a peer's ID and IP address when its link comes up, before the receiver is notified.
@@ -146,6 +158,8 @@ class LinkManager:
         self._members: tuple[MemberLine, ...] = ()
         self.page_key = ""
         self.book = AddressBook(config.members)
+        self.settings = SettingsComparison()
+        self._own_settings = PeerSettings(())
         self._diallers: dict[int, Dialler] = {}
         self._prober = ConnectProber(reactor, self._on_connection_refused)
         self._duplicates = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
@@ -244,6 +258,23 @@ class LinkManager:
         """Return the rejection that makes a removed member's process exit, or None if ``peer`` was not removed."""
         removal_notice = self.receiver.removal_notice(peer)
         return None if removal_notice is None else HelloRefused(removal_notice, rival_ms=ALWAYS_MS, removed=True)
+
+    # --- cluster-wide settings ---------------------------------------------------------
+
+    def share_settings(self, settings: Mapping[str, str]) -> None:
+        """Report this node's cluster-wide settings to the linked members, and on each new link."""
+        self._own_settings = PeerSettings(tuple(Setting(key, value) for key, value in settings.items()))
+        self.settings.reported(self.node_id, self._own_settings)
+        for peer in tuple(self._up):
+            self._send_settings(peer)
+
+    def _send_settings(self, peer: int) -> None:
+        if self._own_settings.settings and self._greeted[peer].level >= SAFEGUARDS_LEVEL:
+            self.send(peer, self._own_settings)
+
+    def settings_reported(self, peer: int, message: PeerSettings) -> None:
+        """Keep a member's settings for as long as its link is up."""
+        self.settings.reported(peer, message)
 
     # --- lifecycle ---------------------------------------------------------------------
 
@@ -496,6 +527,7 @@ class LinkManager:
         self.addresses_reported(set(self._newer_members(hello)).difference(self._members))
         self.encryption.linked(link.peer, link)
         self._linked(link.peer, link.host)
+        self._send_settings(link.peer)
         self.receiver.peer_up(link.peer, identity, hello.vms)
         self._report_addresses(link.peer)
         self.on_peer_up()
@@ -593,6 +625,7 @@ class LinkManager:
             self._stopped.add(link.peer)
         self._forget_if_gone(link.peer)
         self._rejections.unlinked(link.peer)
+        self.settings.forget(link.peer)
         if link.peer in self._settling:
             self._settling.pop(link.peer).cancel()
         if link.peer not in self._refused:

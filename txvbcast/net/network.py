@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
@@ -203,6 +203,14 @@ class Network:
     def link_problems(self) -> dict[int, str]:
         """Return a description of each member's rejected link or mismatched settings, by member ID."""
         return self._links.link_problems()
+
+    def share_settings(self, settings: Mapping[str, str]) -> None:
+        """Report this node's cluster-wide settings to the other members, now and on each new link."""
+        self._links.share_settings(settings)
+
+    def compared_settings(self) -> dict[str, Any]:
+        """Describe how the cluster-wide settings of this node and of the linked members differ."""
+        return self._links.settings.to_json()
 
     def page_keys(self) -> dict[int, str]:
         """Return each peer's viewer token key, from its last Hello."""

@@ -11,6 +11,7 @@ from txvbcast import errors
 from txvbcast.actions.manager import ActionsManager
 from txvbcast.adapters.supervisor import AdapterSupervisor
 from txvbcast.config import Config, ProtocolConfig
+from txvbcast.config.shared import compared_settings
 from txvbcast.interfaces import AdapterContext, IResourceManager, ResourceManager
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import loader
@@ -78,11 +79,16 @@ class Components:
         # Accounts come first, so that a snapshot revokes permissions before the key-value store notifies watches.
         self.managers = [self.accounts, self.actions, *loaded, *(manager.state for manager in self.external_managers)]
         _check_names(self.managers)
+        self._loaded_names = [manager.name for manager in loaded]
 
         self.member_ids = {member.name: member.id for member in config.members}
         context = AdapterContext(reactor, config.node_id, config.node_name, self.member_ids, config.data_dir)
         self.adapters = AdapterSupervisor(config.adapters, context)
         self.hooks = Hooks(config, self.member_ids, reactor)
+
+    def compared_settings(self) -> dict[str, str]:
+        """Return the settings in effect that should be the same on every member."""
+        return compared_settings(self.config, self._loaded_names)
 
     def make_resource_managers(self) -> ResourceManagers:
         """Wrap the resource managers for the driver.

@@ -40,6 +40,8 @@ def reload_config(components: Components, started: Started | None) -> Reloaded:
     if config.actions != before.actions:
         warn_about_actions(config)
     components.config = config
+    if started is not None:
+        started.node.network.share_settings(components.compared_settings())
     return Reloaded(changed, differences(config, on_disk))
 
 

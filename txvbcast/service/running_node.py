@@ -188,6 +188,7 @@ def make_driver(
         page_key=page_key,
         on_members_changed=callbacks.members_changed,
     )
+    network.share_settings(components.compared_settings())
     driver = network.receiver = Driver(
         protocol_config(components.config),
         stored,

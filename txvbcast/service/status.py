@@ -30,6 +30,8 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "actions": node.actions.to_json() if isinstance(node, RunningNode) else [],
         "disk": None if disk is None else disk.to_json(),
         "configuration_differs": network.difference,
+        "settings": network.compared_settings(),
+        "missing_managers": list(node.driver.resource_managers.lacking),
         "stopped": network.stopped(),
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
         "http": [{"node_id": peer, "address": address} for peer, (address, _) in pages.items() if address],

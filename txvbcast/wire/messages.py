@@ -494,6 +494,26 @@ class PeerAddresses(msgspec.Struct, frozen=True):
     members: tuple[MemberLine, ...]
 
 
+class Setting(msgspec.Struct, frozen=True):
+    """One of a node's cluster-wide settings.
+
+    :ivar key: the dotted configuration key, such as ``quorum.planned_floor`` or ``actions.NAME``.
+    :ivar value: the value as text, for comparison and display.
+    """
+
+    key: str
+    value: str
+
+
+class PeerSettings(msgspec.Struct, frozen=True):
+    """Reports the sender's cluster-wide settings, from feature level 11 on.
+
+    :ivar settings: all of them, without secrets. They replace those that the sender has reported before.
+    """
+
+    settings: tuple[Setting, ...]
+
+
 # --- flights ---------------------------------------------------------------------------
 
 
@@ -1309,7 +1329,7 @@ class Clients(msgspec.Struct, frozen=True):
 DrainMessage = Union[Draining, Clients]
 
 Message = Union[
-    Hello, HelloRefused, StillThere, StartTls, PeerAddresses,
+    Hello, HelloRefused, StillThere, StartTls, PeerAddresses, PeerSettings,
     Propose, Vote, Decide, Order, Stored, Committed, Withdraw, AskFlight, Suspect,
     Forward, ForwardRefused, ForwardCommitted, ForwardFailed,
     Probe, ProbeReply, Claim, Grant, Refuse, Start, WantStart, Fetch, Entries, FetchRefused, Handoff,
@@ -1320,7 +1340,7 @@ Message = Union[
 
 #: Type numbers on the wire: never reused, never renumbered.
 OPCODES: dict[int, type[Message]] = {
-    1: Hello, 2: HelloRefused, 3: StillThere, 4: StartTls, 5: PeerAddresses,
+    1: Hello, 2: HelloRefused, 3: StillThere, 4: StartTls, 5: PeerAddresses, 6: PeerSettings,
     10: Propose, 11: Vote, 12: Decide, 13: Order, 14: Stored, 15: Committed,
     16: Withdraw, 17: AskFlight, 18: Suspect,
     20: Forward, 21: ForwardRefused, 22: ForwardCommitted, 23: ForwardFailed,

@@ -48,6 +48,10 @@ JOINS_MAX: Final = 16
 #: Maximum number of host names and addresses in a renewed certificate.
 HOSTS_MAX: Final = 64
 
+#: The settings that ``vbcast join`` of version 0.2.0 gets. Scripts append the others to the file that it writes, where
+#: they would be duplicate keys.
+_BASIC_SETTINGS: Final = ("heartbeat", "snapshot_every", "kv", "limits", "resource_managers")
+
 
 class _Body(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pass
@@ -155,11 +159,13 @@ class EnrolmentRequests:
                 invitation, certificate = await self._enrolment.admit(body.secret, public_key, peer)
         finally:
             self._joins -= 1
-        settings = self._shared_settings()
+        shared = self._shared_settings()
+        settings = {
+            "settings": {key: value for key, value in shared.items() if key in _BASIC_SETTINGS},
+            "cluster_settings": None if self._config().protocol.witness else shared,
+        }
         node = {"node_id": invitation.node_id, "role": invitation.role.value, "insecure": self._config().insecure}
-        return respond(
-            request, {**listed(self._node.status()), **node, "settings": settings, **self._issued(certificate)}
-        )
+        return respond(request, {**listed(self._node.status()), **node, **settings, **self._issued(certificate)})
 
     def _read_join(self, request: Request) -> JoinBody:
         """Parse a join request. Unless its secret is valid, it counts towards its address's rate limit."""

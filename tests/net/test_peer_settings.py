@@ -1,0 +1,67 @@
+"""Tests of exchanging settings between members, and of what the doctor concludes from them."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+from twisted.trial import unittest
+
+from tests.config.test_reloading import LEAST
+from tests.net.samples import PAIR, MemoryCase, hello
+from txvbcast.cli.doctor import of_settings
+from txvbcast.config.file import parse
+from txvbcast.config.shared import compared_settings
+from txvbcast.net.peer_settings import SettingsComparison
+from txvbcast.wire.codec import encode_frame
+from txvbcast.wire.messages import SAFEGUARDS_LEVEL, PeerSettings, Setting
+
+
+def message(settings: dict[str, str]) -> PeerSettings:
+    return PeerSettings(tuple(Setting(*each) for each in settings.items()))
+
+
+class LinkTests(MemoryCase):
+    def test_settings_are_sent_only_to_peers_that_know_the_message(self) -> None:
+        self.links.share_settings({"snapshot_every": "1MiB"})
+        for level in (SAFEGUARDS_LEVEL - 1, SAFEGUARDS_LEVEL):
+            link, transport = self.connect()
+            link.dataReceived(encode_frame(replace(hello(2, PAIR), level=level)))
+            self.clock.advance(0)
+            is_sent = encode_frame(message({"snapshot_every": "1MiB"})) in b"".join(transport.writes)
+            self.assertEqual(is_sent, level == SAFEGUARDS_LEVEL)
+            self.lose(link)
+
+    def test_settings_of_a_peer_are_forgotten_with_its_link(self) -> None:
+        link, _ = self.connect()
+        link.dataReceived(encode_frame(hello(2, PAIR)) + encode_frame(message({"snapshot_every": "1MiB"})))
+        self.assertEqual(self.links.settings.to_json()["compared"], [2])
+        self.lose(link)
+        self.assertEqual(self.links.settings.to_json()["compared"], [])
+
+
+class DoctorTests(unittest.SynchronousTestCase):
+    USUAL = compared_settings(parse(LEAST, "node1.yaml"), ["kv"])
+
+    def findings(self, second: dict[str, str], role: str = "member", missing: tuple[str, ...] = ()) -> list[str]:
+        comparison = SettingsComparison()
+        comparison.reported(1, message(self.USUAL))
+        comparison.reported(2, message(second))
+        members = [{"node_id": 1}, {"node_id": 2, "role": role, "linked": True}]
+        status = {"members": members, "settings": comparison.to_json(), "missing_managers": missing}
+        return [f"{each.state} {each.about}" for each in of_settings(status)]
+
+    def test_witness_and_setting_of_a_later_version_are_no_difference(self) -> None:
+        self.assertEqual(self.findings({}, "witness"), ["ok settings"])
+        self.assertEqual(self.findings({**self.USUAL, "later": "1"}), ["ok settings"])
+
+    def test_older_member_is_reported_as_not_compared(self) -> None:
+        self.assertEqual(self.findings({}), ["warning settings"])
+
+    def test_resource_managers_are_compared_without_revealing_their_options(self) -> None:
+        text = "resource_managers: [{name: kv, plugin: kv, required_mode: 2pc, options: {password: sesame}}]"
+        second = compared_settings(parse(LEAST + text, "node1.yaml"), ["kv", "embedded"])
+        self.assertNotIn("sesame", str(second))
+        self.assertEqual(self.findings(second), ["problem resource manager embedded", "problem resource manager kv"])
+
+    def test_ignored_transactions_are_a_problem_unless_no_member_has_their_manager(self) -> None:
+        self.assertIn("problem resource manager old", self.findings({}, missing=("old",)))
+        self.assertIn("warning resource manager old", self.findings(self.USUAL, missing=("old",)))
