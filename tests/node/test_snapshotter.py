@@ -518,3 +518,25 @@ class TransferTests(SnapshotCase):
             self.other.snapshotter.receiver.take(replace(first, data=bytes(len(first.data))))
             self.other.settle()
         self.assertEqual((self.other.inputs, len(events)), ([SnapshotChunkStored(first.name, 0, is_corrupt=True)], 1))
+        self.assertEqual(self.other.files, {})
+        self.assertIsNotNone(self.take().snapshot)
+
+    def test_abandoned_transfer_is_deleted_once_the_node_has_caught_up_from_the_log(self) -> None:
+        self.take(chunks_max=2)
+        self.other.apply(300, put_payload("key", b""))
+        self.other.snapshotter.take_snapshot(prefix(300))
+        self.other.settle()
+        self.assertEqual(list(self.other.files), self.other.names.split())
+        self.assertIsNone(self.other.snapshotter.to_json()["received_bytes"])
+
+    def test_snapshot_that_an_install_interrupts_leaves_no_file(self) -> None:
+        self.take()
+        received = list(self.other.files)
+        for seq in range(1, 20):
+            self.other.apply(seq, put_payload(f"key{seq}", bytes(FRAME_BYTES)))
+        self.other.snapshotter.take_snapshot(prefix(19))
+        while list(self.other.files) == received:
+            self.clock.advance(0.001)
+        self.other.snapshotter.install()
+        self.other.settle()
+        self.assertEqual(list(self.other.files), received)

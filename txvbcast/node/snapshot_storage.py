@@ -56,6 +56,9 @@ class SnapshotFileStore(Protocol):
     def keep(self, names: Collection[str]) -> None:
         """Delete all snapshot files except those in ``names``."""
 
+    def discard(self, name: str) -> None:
+        """Delete a file that will never be finished."""
+
 
 @attrs.frozen
 class StoredSnapshot:
@@ -200,9 +203,15 @@ class SnapshotStorage:
         self.begin_file(name)
         try:
             return await self._write_frames(name, header, rows)
-        except CorruptStore:
-            self._unfinished.discard(name)
+        except Exception:
+            self.discard(name)
             raise
+
+    def discard(self, name: str) -> None:
+        """Delete a file whose writing has failed or was cancelled."""
+        self._unfinished.discard(name)
+        self._checksums.pop(name, None)
+        self.files.discard(name)
 
     async def _write_frames(
         self, name: str, header: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]

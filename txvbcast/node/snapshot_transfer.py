@@ -117,6 +117,7 @@ class Incoming:
 
     :ivar name: the sender's name for it.
     :ivar file: the name of the local file.
+    :ivar seq: the last log entry that it covers.
     :ivar read: the content decoded so far.
     :ivar received: the number of bytes received.
     :ivar loaded: the same as ``read`` once the transfer is complete, and None until then.
@@ -125,6 +126,7 @@ class Incoming:
 
     name: str
     file: str
+    seq: int
     size: int
     read: Loaded
     unpacker: Unpacker[Frame]
@@ -178,6 +180,16 @@ class SnapshotReceiver:
         """Return the name of the file that is being received, if any."""
         return set() if self.incoming is None else {self.incoming.file}
 
+    def discard_overtaken(self, applied: int) -> None:
+        """Give up an interrupted transfer if this node has meanwhile applied all entries that it covers."""
+        incoming = self.incoming
+        if incoming is not None and incoming.seq <= applied and incoming.loaded is None and not incoming.is_busy:
+            self._discard(incoming)
+
+    def _discard(self, incoming: Incoming) -> None:
+        self._storage.discard(incoming.file)
+        self.incoming = self._loading = None
+
     def take(self, chunk: SnapshotChunk) -> None:
         """Store and decode a received chunk.  The node's data does not change until the snapshot is installed."""
         incoming = self.incoming
@@ -196,7 +208,7 @@ class SnapshotReceiver:
             self._loading.cancel()
         file = self._partial_file = self._partial_file or f"0-{chunk.seq}-{self._storage.unique_suffix()}-sent"
         self._storage.begin_file(file)
-        self.incoming = Incoming(chunk.name, file, chunk.size, self._empty(), Unpacker(FRAMES))
+        self.incoming = Incoming(chunk.name, file, chunk.seq, chunk.size, self._empty(), Unpacker(FRAMES))
         return self.incoming
 
     async def _store_chunk(self, incoming: Incoming, data: bytes) -> None:
@@ -215,7 +227,7 @@ class SnapshotReceiver:
                 incoming.unpacker.finish()
         except StoreError as error:
             log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
-            self.incoming = self._loading = None
+            self._discard(incoming)
             self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
             return
         self._on_stored(incoming, len(data))

@@ -215,6 +215,7 @@ class Snapshotter:
         A corrupt snapshot on disk is replaced with a full one, provided that the resource managers can list all their
         rows.
         """
+        self.receiver.discard_overtaken(prefix.seq)
         began_s = self._clock.seconds()
         self._pacer.begin_step()
         is_full = self._storage.latest.corruption is not None and not self._resource_managers.unscannable

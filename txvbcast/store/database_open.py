@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import apsw
@@ -16,9 +16,13 @@ from txvbcast.store import absence_history, database, disk_identity, segments
 from txvbcast.store.database import DATABASE_NAME, HEADER_BYTES, PAGE_BYTES, UNFINISHED_NAME, Meta
 from txvbcast.store.directory import REPAIR_HINT, file_fingerprint, sync_directory
 from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
+from txvbcast.store.space import Space
 from txvbcast.wire.messages import (
     U64_MAX,
 )
+
+#: With less free space than this, SQLite may be unable to create its shared-memory file.
+_SHARED_MEMORY_BYTES = 1 << 20
 
 
 def open_for_writing(
@@ -102,6 +106,17 @@ def open_for_reading(directory: Path) -> tuple[apsw.Connection, Path]:
         database.read_meta(connection, path)
         undo.pop_all()
     return connection, path
+
+
+@contextlib.contextmanager
+def inspecting(path: Path) -> Iterator[apsw.Connection]:
+    """Connect to the database of a locked directory in order to read it, even if the disk is full."""
+    # Not read-only, because a crash during creation can leave a journal that SQLite must roll back.
+    with contextlib.closing(database.connect(path, "rw")) as connection:
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a checkpoint would delete the WAL
+        if Space.at(path).free < _SHARED_MEMORY_BYTES:
+            connection.pragma("locking_mode", "exclusive")  # keeps the WAL index in memory, but locks out other readers
+        yield connection
 
 
 def read_summary(data_dir: Path) -> tuple[Meta, int]:

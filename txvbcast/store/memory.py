@@ -176,6 +176,17 @@ class MemoryFiles:
 
         self._enqueue(operation)
 
+    def discard(self, name: str) -> None:
+        """Delete a file as soon as the earlier operations are complete."""
+
+        def operation() -> None:
+            self._files.pop(name, None)
+
+        if self._queued:
+            self._enqueue(operation)
+        else:
+            operation()
+
     def _enqueue(self, operation: Callable[[], None]) -> None:
         self._queued.append(operation)
         if self._timer is None:

@@ -18,11 +18,12 @@ from pathlib import Path
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.threads import start_thread
-from txvbcast.store import direct_io
+from txvbcast.store import database, direct_io
 from txvbcast.store.base import Completion
 from txvbcast.store.database import explain, store_errors
+from txvbcast.store.database_open import has_tables, inspecting
 from txvbcast.store.deleter import files_except
-from txvbcast.store.directory import sync_directory
+from txvbcast.store.directory import sync_directory, sync_file
 
 #: The subdirectory of the data directory that holds the snapshot files.
 DIRECTORY_NAME = "states"
@@ -58,6 +59,7 @@ class SnapshotFiles:
         self._fail = fail
         self._spare: Path | None = None
         self._growing: set[str] = set()
+        self._unlisted: set[str] = set()  # written by this object, and in no transaction of the database
         self._writer = direct_io.Writer()
         self._requests: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-states", daemon=True)
@@ -80,6 +82,21 @@ class SnapshotFiles:
         """Delete or recycle all files that are not in ``names``."""
         self._requests.put(partial(self._keep, frozenset(names)))
 
+    def discard(self, name: str) -> None:
+        """Delete a file that will never be finished."""
+        self._requests.put(partial(self._discard, name))
+
+    def mark_listed(self, names: Collection[str]) -> None:
+        """Protect files from :meth:`discard_unlisted`.
+
+        Call this before the transaction that lists them, because even a failed transaction may have reached the disk.
+        """
+        self._requests.put(partial(self._unlisted.difference_update, names))
+
+    def discard_unlisted(self) -> None:
+        """Delete the spare file, and every file that was written but not marked as listed."""
+        self._requests.put(self._discard_unlisted)
+
     def stop(self) -> None:
         """Finish all queued operations, and stop the thread."""
         self._requests.put(None)
@@ -92,7 +109,21 @@ class SnapshotFiles:
             except OSError as error:
                 self._fail(explain(self._directory, error))
 
+    def _discard(self, name: str) -> None:
+        self._growing.discard(name)
+        self._unlisted.discard(name)
+        self._delete(self._directory / name)
+
+    def _discard_unlisted(self) -> None:
+        if self._spare is not None:
+            self._unlisted.add(self._spare.name)
+            self._spare = None
+        for name in tuple(self._unlisted):
+            with suppress(OSError):  # the disk may have failed; the next start tries again
+                self._discard(name)
+
     def _keep(self, names: Collection[str]) -> None:
+        self._unlisted.intersection_update(names)
         self._growing.intersection_update(names)
         for path in files_except(self._directory, names):
             if self._spare is None and not self._growing and _may_be_spare(path):
@@ -103,6 +134,7 @@ class SnapshotFiles:
     def _write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool) -> None:
         path = self._directory / name
         if not offset:
+            self._unlisted.add(name)
             self._begin(path, is_large=not ends)
         if ends:
             self._growing.discard(name)
@@ -132,6 +164,25 @@ class SnapshotFiles:
 
     def _read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         self._deliver([partial(done, _read_part(self._directory / name, offset, count))])
+
+
+def delete_unlisted(data_dir: Path) -> None:
+    """Delete the snapshot files that a verified, locked store does not list. This does not write to the database.
+
+    :raises StoreError: the database cannot be read, or a file cannot be deleted.
+    """
+    path, names = data_dir / database.DATABASE_NAME, list[str]()
+    with store_errors(path):
+        if path.exists():
+            with inspecting(path) as connection:
+                if has_tables(connection, path):
+                    names = database.read_meta(connection, path).state.split()
+        unlisted = files_except(data_dir / DIRECTORY_NAME, names)
+        if unlisted:
+            with suppress(FileNotFoundError):
+                sync_file(path.with_name(f"{path.name}-wal"))  # after a crash, the list may not be durable yet
+        for file in unlisted:
+            file.unlink()
 
 
 def _read_part(path: Path, offset: int, count: int) -> bytes:

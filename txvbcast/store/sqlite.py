@@ -33,7 +33,7 @@ from txvbcast.store.mutator import StoreMutator, WriteBatch
 from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
-from txvbcast.store.snapshot_files import DIRECTORY_NAME, SnapshotFiles, read_all
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, SnapshotFiles, delete_unlisted, read_all
 from txvbcast.store.verify import check_store
 from txvbcast.wire.messages import Entry
 
@@ -111,6 +111,7 @@ class SqliteStore(BaseStore):
             undo.callback(lock.release)
             quarantine.reject_quarantined(data_dir)
             check_store(data_dir, owner=(node_id, cluster_id))
+            delete_unlisted(data_dir)  # first, because they may have filled the disk
             writing, state = database_open.open_for_writing(data_dir, node_id, cluster_id, signs())
             undo.callback(writing.close)
             reading, path = database_open.open_for_reading(data_dir)
@@ -156,7 +157,6 @@ class SqliteStore(BaseStore):
         )
         self.states = self._writer.states
         self._snapshot_names = state.state.split()
-        self.states.keep(self._snapshot_names)  # other files are unfinished or obsolete
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
         start_thread(self._thread)
 
@@ -319,6 +319,8 @@ class _Writer:
                     # Merging the writes would close the open segment before it is full.
                     self._commit(write_batch, callbacks)
                     write_batch, callbacks = WriteBatch(), []
+                if item.persist.state:
+                    self.states.mark_listed(item.persist.state.split())
                 self.mutator.add(write_batch, item.persist)
                 callbacks.append(partial(item.done, item.persist.token))
             elif isinstance(item, QueuedRead):
@@ -359,6 +361,7 @@ class _Writer:
     def _close(self) -> None:
         self.mutator.close()
         self._reader.stop()
+        self.states.discard_unlisted()
         self.states.stop()
         self._deleter.stop()
         self._checkpoints.stop()

@@ -63,9 +63,7 @@ def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rol
         database_open.reject_incomplete(path)
         if not path.exists():
             return
-        # Not read-only, because a crash during creation can leave a journal that SQLite must roll back.
-        with contextlib.closing(database.connect(path, "rw")) as connection:
-            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a checkpoint would delete the WAL
+        with database_open.inspecting(path) as connection:
             has_tables = database_open.has_tables(connection, path)
             if has_tables and owner is not None:  # first: another node's directory must never be repaired
                 database_open.reject_foreign(path, database.read_meta(connection, path), *owner)

@@ -1,0 +1,67 @@
+"""A store gives back the space of unfinished snapshot files when it fails, closes or opens."""
+
+from __future__ import annotations
+
+import os
+
+from tests.store.test_store import SqliteCase
+from txvbcast.core.effects import Persist
+from txvbcast.errors import DiskFull, StoreError
+from txvbcast.store import database_open
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, delete_unlisted
+from txvbcast.store.sqlite import SqliteStore
+from txvbcast.store.verify import check_store
+
+
+class UnfinishedSnapshotTests(SqliteCase):
+    async def open_with_snapshot(self) -> SqliteStore:
+        """Open a store whose database lists the file ``listed``."""
+        self.directory = self.data_dir / DIRECTORY_NAME
+        store, _ = self.open()
+        done: list[int] = []
+        store.states.write("listed", 0, b"all", lambda: store.persist(Persist(1, state="listed"), done.append))
+        await self.until(lambda: done)
+        return store
+
+    async def test_full_disk_leaves_only_the_listed_files(self) -> None:
+        store = await self.open_with_snapshot()
+        (self.directory / "written").symlink_to("/dev/full")
+        for name, ends in (("merged", False), ("received", True), ("written", False)):
+            store.states.write(name, 0, b"some", lambda: None, ends)
+        await self.until(lambda: self.failures)
+        await store.close()
+        self.assertIsInstance(self.failures[0], DiskFull)
+        self.assertEqual(os.listdir(self.directory), ["listed"])
+
+    async def test_files_stay_if_a_failed_transaction_may_have_listed_them(self) -> None:
+        store = await self.open_with_snapshot()
+        self.execute("DROP TABLE meta")
+        store.states.write("next", 0, b"all", lambda: store.persist(Persist(2, state="next"), lambda token: None))
+        await self.until(lambda: self.failures)
+        await store.close()
+        self.assertEqual(sorted(os.listdir(self.directory)), ["listed", "next"])
+
+    async def test_discarded_file_is_deleted_while_the_store_runs(self) -> None:
+        store = await self.open_with_snapshot()
+        self.addCleanup(store.close)
+        read: list[bytes] = []
+        store.states.write("failed", 0, b"some", lambda: None, ends=False)
+        store.states.discard("failed")
+        store.states.read("listed", 0, 3, read.append)
+        await self.until(lambda: read)
+        self.assertEqual(os.listdir(self.directory), ["listed"])
+
+    async def test_files_of_a_crash_are_deleted_even_if_the_database_cannot_be_written(self) -> None:
+        await (await self.open_with_snapshot()).close()
+        (self.directory / "unfinished").write_bytes(b"some")
+        self.execute("CREATE TRIGGER full BEFORE INSERT ON meta BEGIN SELECT RAISE(FAIL, 'no space'); END")
+        self.assertIn("no space", str(self.assertRaises(StoreError, self.open)))
+        self.assertEqual(os.listdir(self.directory), ["listed"])
+
+    async def test_nearly_full_disk_is_checked_and_cleaned_without_a_shared_memory_file(self) -> None:
+        await (await self.open_with_snapshot()).close()
+        (self.directory / "unfinished").write_bytes(b"some")
+        self.patch(database_open, "_SHARED_MEMORY_BYTES", 1 << 62)
+        check_store(self.data_dir)
+        delete_unlisted(self.data_dir)
+        self.assertEqual((os.listdir(self.directory), list(self.data_dir.glob("*-shm"))), (["listed"], []))
