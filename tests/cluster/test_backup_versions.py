@@ -7,9 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+from twisted.internet.threads import deferToThread
+
 from tests.cluster import frequent_snapshots_node
+from tests.cluster.embedded import stop
 from tests.cluster.running import ProgramNode
 from tests.cluster.test_backups import BackupsCase
+from tests.cluster.test_round_trip import RoundTripCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
 from tests.tiers import extended
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
@@ -18,6 +22,45 @@ from txvbcast.wire.messages import LEVEL
 
 #: The last commit with feature level 7.  Its nodes do not check backups against a quorum.
 LEVEL_7 = "af7ca40"
+#: The last commit with feature level 10.
+LEVEL_10 = "c62ac7f"
+
+
+def run_earlier(code: Path, *words: object) -> subprocess.CompletedProcess[str]:
+    """Run the ``vbcast`` command of the version in the directory ``code``."""
+    command = (sys.executable, "-m", "txvbcast.cli.main", *map(str, words))
+    environment = {**os.environ, "PYTHONPATH": str(code)}
+    return subprocess.run(
+        command, cwd=code, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+    )
+
+
+@extended
+class ReleasedCommandTests(RoundTripCase):
+    """The released commands take and verify complete backups of this version, but cannot restore them."""
+
+    async def check(self, with_snapshot: bool) -> None:
+        nodes = await self.run_workload(2, with_snapshot)
+        for commit in (LEVEL_7, LEVEL_10):
+            code, backup, new = (self.folder / f"{name}-{commit}" for name in ("code", "backup", "new"))
+            unpack_earlier(code, commit)
+            for words in (("backup", backup), ("verify", backup), ("init", new, "--nodes", 1, "--insecure")):
+                result = await deferToThread(run_earlier, code, "--node", nodes[1].address, *words)
+                self.assertEqual(result.returncode, 0, (commit, result.stderr))
+            result = await deferToThread(run_earlier, code, "restore", backup, new)
+            self.assertEqual((result.returncode, list(new.rglob("log.sqlite"))), (1, []))
+            self.assertIn("OverflowError", result.stderr)
+            paths = self.configure(commit, 2)
+            await self.vbcast("restore", backup, paths[0].parent)
+            (restored,) = await self.start(paths[0])
+            self.assertEqual((self.data_of(restored), self.history_of(restored)), (self.data, self.history))
+            await stop([restored])
+
+    async def test_backup_without_a_snapshot(self) -> None:
+        await self.check(with_snapshot=False)
+
+    async def test_backup_with_a_snapshot(self) -> None:
+        await self.check(with_snapshot=True)
 
 
 @extended
@@ -40,13 +83,6 @@ class EarlierVersionTests(BackupsCase):
         cluster.start()
         cluster.wait("the feature level has risen", lambda: (cluster[1].status() or {}).get("level") == LEVEL)
 
-    def verify_with_earlier_version(self) -> subprocess.CompletedProcess[str]:
-        command = (sys.executable, "-m", "txvbcast.cli.main", "verify", str(self.backup))
-        environment = {**os.environ, "PYTHONPATH": str(self.code)}
-        return subprocess.run(
-            command, cwd=self.code, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
-        )
-
     def test_quorum_is_checked_for_level_7_nodes(self) -> None:
         unpack_earlier(self.code, LEVEL_7)
         cut_off, healthy = self.earlier_cluster(2), self.earlier_cluster(1)
@@ -58,17 +94,16 @@ class EarlierVersionTests(BackupsCase):
         self.assertNotIn("without_quorum", made)
         self.assertIs(self.vbcast("--node", cut_off[1].api.url, "backup", self.backup)["without_quorum"], True)
         self.assertIs(self.vbcast("verify", self.backup)["without_quorum"], True)
-        self.assertEqual(self.verify_with_earlier_version().returncode, 0)
+        self.assertEqual(run_earlier(self.code, "verify", self.backup).returncode, 0)
 
-    def test_level_7_version_rejects_the_backup_of_an_upgraded_cluster(self) -> None:
+    def test_level_7_version_backs_up_an_upgraded_cluster(self) -> None:
         unpack_earlier(self.code, LEVEL_7)
         cluster = self.earlier_cluster(1)
         cluster.start()
         self.upgrade(cluster)
-        self.vbcast("--node", cluster[1].api.url, "backup", self.backup)
-        result = self.verify_with_earlier_version()
-        self.assertEqual(result.returncode, 1)
-        self.assertIn("use the newer program", result.stderr)
+        result = run_earlier(self.code, "--node", cluster[1].api.url, "backup", self.backup)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertEqual(self.vbcast("verify", self.backup)["cluster_id"], verify(cluster[1].data_dir).cluster_id)
 
     def test_users_added_after_a_level_4_snapshot_are_restored(self) -> None:
         unpack_earlier(self.code, WITH_MEMBERS)

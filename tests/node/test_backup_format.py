@@ -91,12 +91,24 @@ class IntactBackupTests(BackupCase):
             self.assertEqual(tuple(each for each in found if isinstance(each, Entry)), entries(6, 10))
 
     def test_version_follows_the_feature_level(self) -> None:
-        for level, line in ((7, b"txvbcast backup 2\n"), (8, b"txvbcast backup 3\n"), (10, b"txvbcast backup 4\n")):
+        for level, line in (
+            (7, b"txvbcast backup 2\n"),
+            (8, b"txvbcast backup 3\n"),
+            (10, b"txvbcast backup 4\n"),
+            (11, b"txvbcast backup 2\n"),
+        ):
             at_level = msgspec.structs.replace(title(2), level=level)
             data = b"".join(pack(at_level, (), pieces(1, 2)))
             self.assertTrue(data.startswith(line))
             self.assertTrue(b"".join(mark_without_quorum([data])).startswith(line))
             self.assertEqual(next(unpack([data])), at_level)
+
+    def test_restore_guard_is_invisible_to_readers_and_is_verified(self) -> None:
+        header = msgspec.structs.replace(self.title, level=11)
+        data = b"".join(pack(header, [self.state], pieces(6, 10)))
+        for each in (data, b"".join(mark_without_quorum([data]))):
+            self.assertEqual(list(unpack([each]))[1:-1], list(unpack([self.data]))[1:-1])
+        self.assert_rejected(data.replace(b"payload_bytes\xff", b"payload_bytes\x00"), "corrupt at byte")
 
     def test_backup_without_a_snapshot_holds_the_whole_log(self) -> None:
         found: list[Content] = list(unpack(pack(title(3), (), pieces(1, 3))))
@@ -126,7 +138,7 @@ class CorruptBackupTests(BackupCase):
         self.assert_rejected(self.data + b"\n", f"at byte {len(self.data)}: unexpected data after the final frame")
 
     def test_foreign_file_and_newer_version_have_their_own_errors(self) -> None:
-        self.assert_rejected(b"\x1f\x8b" + self.data, "not a txvbcast backup")
+        self.assert_rejected(b"other" + self.data, "not a txvbcast backup")
         newer = self.data.replace(b"backup 2\n", b"backup 5\n")
         self.assert_rejected(newer, "has format version 5", "reads up to version 4", "use a newer release")
 

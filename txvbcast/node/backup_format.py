@@ -16,18 +16,50 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import StoreError
-from txvbcast.node.snapshot_format import FRAMES, HEADER, DeltaHeader, Frame, Unpacker, check_order, pack_frame
+from txvbcast.node.snapshot_format import FRAMES, HEADER, DeltaHeader, Frame, Packer, Unpacker, check_order, pack_frame
 from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
-from txvbcast.wire.messages import INTEGRITY_LEVEL, OPERATIONS_LEVEL, Entry
+from txvbcast.wire.messages import INTEGRITY_LEVEL, OPERATIONS_LEVEL, SAFEGUARDS_LEVEL, Entry
 
-#: The backup format version. All versions have the same layout, but the number keeps older releases from misreading the
-#: content: version 2 may hold data of feature level 7, version 3 of levels 8 and 9, and version 4 of level 10.
+#: The highest backup format version. All versions have the same layout: version 3 holds data of feature levels 8 and 9,
+#: and version 4 of level 10. Higher levels use version 2 with a restore guard, so that every release can fetch them.
 VERSION: Final = 4
 _FIRST_LINES: Final = tuple(b"txvbcast backup %d\n" % version for version in range(1, VERSION + 1))
-#: The first line of a backup below feature level 8, which the previous release can restore.
+#: The first line of a backup below feature level 8, or above level 10.
 FIRST_LINE: Final = _FIRST_LINES[1]
 _FIRST_LINE_OF_ANY = re.compile(rb"txvbcast backup ([0-9]{1,9})\n")
+#: The first bytes of the compressed formats in which backups and etcd snapshots are commonly stored.
+_COMPRESSED: Final = {
+    b"PK\x03\x04": "a zip",
+    b"\x1f\x8b": "a gzip",
+    b"BZh": "a bzip2",
+    b"\xfd7zXZ\x00": "an xz",
+    b"\x28\xb5\x2f\xfd": "a zstd",
+}
+
+
+def _restore_guard() -> bytes:
+    """Return an empty snapshot delta that txvbcast 0.1 and 0.2 can verify, but on which their restore fails.
+
+    Those releases ignore the header's feature level, and would misapply newer data. A higher format version would stop
+    their ``vbcast backup`` too. Only a restore loads ``payload_bytes``, into an unsigned integer. The fields are
+    spelled out because these bytes must never change.
+    """
+    prefix = {"seq": 0, "payload_bytes": -1, "runs": (), "members": (), "seen": ()}
+    head: Any = {
+        "type": "head",
+        "version": 1,
+        "prefix": prefix,
+        "since": 0,
+        "whole": (),
+        "lacking": (),
+        "made_unix_s": 0.0,
+    }
+    packer = Packer()
+    return packer.pack(head) + packer.end()
+
+
+_RESTORE_GUARD: Final = _restore_guard()
 
 
 class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -37,7 +69,8 @@ class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar node_id: the node that made the backup.
     :ivar members: the IDs of all members of the cluster.
     :ivar made_unix_s: the time of the backup.
-    :ivar state_bytes: the size of the snapshot, or 0 if there is none and the log is complete.
+    :ivar state_bytes: the size of the snapshot, or 0 if there is none and the log is complete. In the file, it
+        includes the restore guard.
     :ivar without_quorum: no quorum confirmed that the node was up to date, so acknowledged writes may be missing.
     :ivar level: the cluster's feature level; 0 if an earlier release wrote the backup.
     :ivar generation: the cluster's generation.
@@ -81,9 +114,12 @@ def pack(header: BackupHeader, snapshot: Iterable[bytes], log: Iterable[tuple[by
 
 
 def _parts(header: BackupHeader, snapshot: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
-    version = 4 if header.level >= OPERATIONS_LEVEL else 3 if header.level >= INTEGRITY_LEVEL else 2
-    first_line = _FIRST_LINES[version - 1]
-    yield first_line + pack_frame(header)[0]
+    if header.level >= SAFEGUARDS_LEVEL:
+        guarded = msgspec.structs.replace(header, state_bytes=header.state_bytes + len(_RESTORE_GUARD))
+        yield FIRST_LINE + pack_frame(guarded)[0] + _RESTORE_GUARD
+    else:
+        version = 4 if header.level >= OPERATIONS_LEVEL else 3 if header.level >= INTEGRITY_LEVEL else 2
+        yield _FIRST_LINES[version - 1] + pack_frame(header)[0]
     yield from snapshot
     for entries in log:
         yield pack_frame(LogChunk(entries))[0]
@@ -96,6 +132,11 @@ def unpack(chunks: Iterable[bytes]) -> Iterator[Content]:
     :raises StoreError: the data is not a backup, is corrupt or truncated, or has an unsupported version.
     """
     return _BackupReader(chunks).read()
+
+
+def compression_of(head: bytes) -> str:
+    """Name the compressed format of a file that starts with ``head``, as in "a zip"; empty if it has none."""
+    return next((name for magic, name in _COMPRESSED.items() if head.startswith(magic)), "")
 
 
 def mark_without_quorum(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -134,7 +175,7 @@ class _BackupReader:
     def read(self) -> Iterator[Content]:
         """Yield the backup's verified contents."""
         self._read_first_line()
-        header = self._frame(msgspec.msgpack.Decoder(BackupHeader))
+        header = self._read_header()
         yield header
         yield from self._snapshot(header.state_bytes)
         decoder: Any = msgspec.msgpack.Decoder(Union[LogChunk, Complete])
@@ -180,7 +221,22 @@ class _BackupReader:
         if other is not None:
             reads = f"this txvbcast reads up to version {VERSION}; use a newer release"
             raise StoreError(f"the backup has format version {int(other[1])}, but {reads}")
+        if compressed := compression_of(line):
+            raise StoreError(f"not a txvbcast backup, but {compressed} file; unpack it first")
         raise StoreError("not a txvbcast backup, or its first line is corrupt")
+
+    def _read_header(self) -> BackupHeader:
+        """Read the header, and skip the restore guard."""
+        header = self._frame(msgspec.msgpack.Decoder(BackupHeader))
+        if header.level < SAFEGUARDS_LEVEL:
+            return header
+        guard = self._read_exactly(len(_RESTORE_GUARD))
+        if len(guard) < len(_RESTORE_GUARD):
+            raise self._corrupt("the file is truncated")
+        if guard != _RESTORE_GUARD or header.state_bytes < len(guard):
+            raise self._corrupt("the restore guard does not match")
+        self._consume(guard)
+        return msgspec.structs.replace(header, state_bytes=header.state_bytes - len(guard))
 
     def _frame(self, decoder: msgspec.msgpack.Decoder[_Read]) -> _Read:
         """Read, verify and decode the next frame."""

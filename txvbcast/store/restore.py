@@ -28,7 +28,7 @@ from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, sync_directory, sync_file
 from txvbcast.store.private_files import open_private
 from txvbcast.store.snapshot_files import DIRECTORY_NAME
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.messages import LEVEL, Entry
 
 #: The maximum number of entries, and of payload bytes, per transaction.
 BATCH_ENTRIES: Final = 1000
@@ -100,6 +100,10 @@ def _move_into_place(staging: Path, data_dir: Path) -> None:
 def _write(contents: Iterator[Content], staging: Path, config: Config) -> BackupHeader:
     header = next(contents)
     assert isinstance(header, BackupHeader)
+    if header.level > LEVEL:
+        raise StoreError(
+            f"the backup has feature level {header.level}, but this txvbcast reads up to {LEVEL}; use a newer release"
+        )
     if header.cluster_id == config.cluster_id and config.generation <= header.generation:
         raise StoreError(
             f"the backup was taken from this same cluster, {config.cluster_name}; create a new cluster with "
