@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
+import lzma
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from twisted.internet import reactor
 from twisted.trial.unittest import SkipTest
 
@@ -21,7 +26,7 @@ from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import pack
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.messages import LEVEL, Entry
 
 MADE = "backed up from node 2 at 1970-01-01 00:00:07 UTC"
 AS_OF = f"cluster name as of seq 300, {MADE}"
@@ -94,6 +99,14 @@ class BackupTests(BackupCase):
         self.assertEqual(list(self.folder.iterdir()), [])
         await self.fails(74, "backup", "/dev/full", node=self.canned(chunked(self.data)), says="No space left")
 
+    async def test_sigterm_ends_the_process_and_leaves_no_file(self) -> None:
+        node = self.canned(chunked(self.data[:9000], end=b""), closes=False)
+        words = ("-m", "txvbcast.cli.main", "--node", node, "backup", str(self.folder / "new"))
+        with subprocess.Popen((sys.executable, *words)) as child:
+            await until(lambda: list(self.folder.iterdir()))
+            child.terminate()
+        self.assertEqual((child.returncode, list(self.folder.iterdir())), (-signal.SIGTERM, []))
+
 
 class RestoreTests(BackupCase):
     def setUp(self) -> None:
@@ -160,7 +173,11 @@ class RestoreTests(BackupCase):
             (self.data[: len(self.data) // 2], "the file is truncated"),
             (bytes(damaged), "is corrupt at byte "),
             (b"", "the file is truncated"),
-            (b"PK\x03\x04" * 10, "not a txvbcast backup"),
+            (b"PK\x03\x04" * 10, "not a txvbcast backup, but a zip file; unpack it"),
+            (gzip.compress(self.data), "a gzip file; unpack it"),
+            (bz2.compress(self.data), "a bzip2 file; unpack it"),
+            (lzma.compress(self.data), "an xz file; unpack it"),
+            (b"".join(pack(msgspec.structs.replace(title(0), level=LEVEL + 1), (), ())), "use a newer release"),
             (self.data.replace(b"backup 2\n", b"backup 12\n", 1), "use a newer release"),
         ]
         for data, says in cases:

@@ -71,7 +71,8 @@ def body(**fields: Any) -> bytes:
 def check(data: bytes) -> None:
     """Check that only the invitation's secret changes anything, and that it yields only the invited node's identity."""
     try:
-        assert parse_token(data.decode(errors="replace")).encode() == "".join(data.decode().split())
+        text = data.decode(errors="replace")
+        assert parse_token(text).encode() in "".join(text.replace("\0", "").split())
     except ValueError as error:
         check_loggable(str(error))
     _node.users.invitations.by_node[TOKEN.node_id] = _INVITATION

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 
+import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from twisted.trial import unittest
 
@@ -20,6 +21,20 @@ class TokenTests(unittest.SynchronousTestCase):
         text = TOKEN.encode()
         self.assertRegex(text, r"\A[\w.-]+\Z")
         self.assertEqual(parse_token(f" {text[:50]}\r\n{text[50:]}\n"), TOKEN)
+
+    def test_token_is_found_among_other_text(self) -> None:
+        text = TOKEN.encode()
+        for form in ("\ufeff{}", "Invited node 2.\nUse this token:\n{}\n", "{}\nBest wishes", '"{}"', "{0}\n{0}"):
+            for token in (text, f"{text[:4]}\n{text[4:50]}\n{text[50:]}"):
+                self.assertEqual(parse_token(form.format(token)), TOKEN)
+
+    def test_file_is_read_in_any_unicode_encoding(self) -> None:
+        for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"):
+            self.assertEqual(parse_token(f"{TOKEN.encode()}\r\n".encode(encoding).decode(errors="replace")), TOKEN)
+
+    def test_two_different_tokens_are_rejected(self) -> None:
+        text = f"{TOKEN.encode()}\n{msgspec.structs.replace(TOKEN, node_id=3).encode()}"
+        self.assertIn("several join tokens", str(self.assertRaises(ValueError, parse_token, text)))
 
     def test_any_changed_missing_or_added_character_is_detected(self) -> None:
         text = TOKEN.encode()

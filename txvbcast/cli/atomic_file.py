@@ -5,6 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import signal
+import stat
+import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -30,7 +33,7 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
         return
     path = Path(name).resolve()  # replace the target of a symbolic link, not the link
     draft = path.with_name(f"vbcast-{uuid.uuid4().hex}.part")
-    try:
+    with _removed_afterwards(draft):
         with open(draft, "xb", opener=open_private) as file:
             if keep_mode:
                 before = path.stat()
@@ -42,9 +45,43 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
             os.fsync(file.fileno())
         draft.replace(path)
         _sync_rename(path.parent)
-    except BaseException:
-        draft.unlink(missing_ok=True)
-        raise
+
+
+@contextmanager
+def data_file(name: str) -> Iterator[IO[bytes]]:
+    """Like :func:`atomic_write`, for a backup or an export. A new file gets mode 0600.
+
+    An existing file keeps its mode and group, unless another user owns it or anybody can write to it.
+    """
+    with atomic_write(name) as file:
+        yield file
+        with suppress(OSError):  # the file then stays private
+            before = os.stat(name)
+            if stat.S_ISREG(before.st_mode) and before.st_uid == os.geteuid() and not before.st_mode & stat.S_IWOTH:
+                os.fchown(file.fileno(), -1, before.st_gid)
+                os.fchmod(file.fileno(), before.st_mode & 0o777)
+
+
+@contextmanager
+def _removed_afterwards(path: Path) -> Iterator[None]:
+    """Remove ``path`` when the block exits, or when SIGTERM or SIGHUP terminates the process."""
+
+    def terminate(number: int, frame: object) -> None:
+        path.unlink(missing_ok=True)
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+        raise SystemExit(128 + number)  # the first process of a container survives the signal
+
+    numbers = (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
+    fatal = [number for number in numbers if signal.getsignal(number) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, terminate)
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
+        path.unlink(missing_ok=True)
 
 
 def _sync_rename(directory: Path) -> None:

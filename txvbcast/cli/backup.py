@@ -15,7 +15,7 @@ from typing import IO, Any
 import click
 
 from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
-from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.atomic_file import data_file
 from txvbcast.cli.backup_from_etcd import EtcdImport
 from txvbcast.cli.backup_source import choose_source
 from txvbcast.cli.create import INVITE_OTHERS, create_from_backup, first_node, keep_the_ca, port_option
@@ -67,7 +67,7 @@ def backup(session: CommandSession, file: str) -> None:
         click.echo(_summary("stdout", header, size), err=True)
         return
     try:
-        with atomic_write(file) as opened:
+        with data_file(file) as opened:
             header, size = _receive(chunks, opened)
     except OSError as error:
         detail = f"cannot write {file!r}: {error.strerror}"

@@ -8,7 +8,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 import click
 
@@ -17,8 +17,11 @@ from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import DEFAULT_NODE, Failover, apis, first_ready, first_responsive
 from txvbcast.cli.http_client import Api
 from txvbcast.config.units import format_duration, parse_duration
+from txvbcast.wire.limits import FRAME_BYTES_MAX
 
 NODE_VARIABLE = "VBCAST_NODE"
+#: The largest request body that a node accepts with the highest possible ``limits.payload``.
+INPUT_BYTES_MAX = FRAME_BYTES_MAX + (64 << 10)
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -190,20 +193,29 @@ def read_input(argument: str | None, file: str | None, what: str) -> bytes:
 
     :param what: the name of the input, for error messages.
     :raises click.UsageError: unless exactly one source is given and can be read.
+    :raises CommandError: if the input exceeds ``INPUT_BYTES_MAX``.
     """
     if (argument is None) == (file is None):
         raise click.UsageError(f"specify the {what} either as an argument (- for stdin) or with --file")
     if argument == "-" or file == "-":
         if sys.stdin is None:
             raise click.UsageError(f"cannot read the {what}: stdin is closed")
-        return sys.stdin.buffer.read()
+        return _read_limited(sys.stdin.buffer, f"the {what} on stdin")
     if file is None:
         return os.fsencode(argument or "")
     try:
         with open(file, "rb") as opened:
-            return opened.read()
+            return _read_limited(opened, f"the {what} in {file!r}")
     except OSError as error:
         raise click.UsageError(f"cannot read {file!r}: {error.strerror}") from error
+
+
+def _read_limited(file: IO[bytes], what: str) -> bytes:
+    content = file.read(INPUT_BYTES_MAX + 1)
+    if len(content) > INPUT_BYTES_MAX:
+        size = f"more than {INPUT_BYTES_MAX} bytes"
+        raise CommandError("too-large", f"{what} is larger than any node accepts ({size}); is it the right file?")
+    return content
 
 
 def text_argument(argument: str, what: str) -> str:

@@ -11,7 +11,7 @@ import click
 
 from txvbcast.cli.accounts import Accounts, name_argument
 from txvbcast.cli.failover import Failover
-from txvbcast.cli.session import CommandSession, node_command, printable, text_argument, to_ms
+from txvbcast.cli.session import INPUT_BYTES_MAX, CommandSession, node_command, printable, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 
 
@@ -142,8 +142,11 @@ def _read(prompt: str, confirmed: bool) -> str:
     if sys.stdin.isatty():
         given: str = click.prompt(prompt, hide_input=True, confirmation_prompt=confirmed, err=True)
         return given
+    line = sys.stdin.buffer.readline(INPUT_BYTES_MAX + 1)
+    if len(line) > INPUT_BYTES_MAX:
+        raise click.UsageError(f"the password on stdin is longer than {INPUT_BYTES_MAX} bytes")
     try:
-        text = sys.stdin.buffer.readline().decode().rstrip("\r\n")
+        text = line.decode().rstrip("\r\n")
     except UnicodeDecodeError:
         raise click.UsageError("the password on stdin is not UTF-8") from None
     if not text:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import base64
+import re
 import zlib
 from collections.abc import Iterable
 from hashlib import sha256
+from itertools import accumulate, islice
 from typing import Annotated, Final
 
 import msgspec
@@ -21,6 +23,10 @@ SECRET_BYTES: Final = 16
 
 _CHECKSUM_BYTES: Final = 4
 _CHARS_MAX: Final = 1024
+#: The number of places in a text at which a token is looked for.
+_CANDIDATES_MAX: Final = 16
+_START: Final = re.compile(r"(?<!\w)" + r"\s*".join(map(re.escape, PREFIX)))
+_WORDS: Final = re.compile(r"[\w\s-]*")
 
 Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
@@ -51,22 +57,39 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 def parse_token(text: str) -> JoinToken:
-    """Parse a token. White space is ignored, because terminals and mail programs wrap long lines.
+    """Find the token in a text, such as the whole output of ``vbcast members invite``.
 
-    :raises ValueError: if the text is not exactly a token. The message does not quote the text.
+    White space within the token is ignored, because terminals and mail programs wrap long lines.
+
+    :raises ValueError: unless the text has exactly one valid token. The message does not quote the text.
     """
-    word = "".join(text.split())
-    if not word.startswith(PREFIX) or len(word) > _CHARS_MAX:
+    text = text.replace("\0", "")  # a token is ASCII, so this recovers it from a UTF-16 file
+    found = {_token_at(text, start.end()) for start in islice(_START.finditer(text), _CANDIDATES_MAX)}
+    if not found:
         raise ValueError(f"this is not a join token: expected the line that begins with '{PREFIX}'")
-    try:
-        content = base64.urlsafe_b64decode(word.removeprefix(PREFIX) + "==")[:-_CHECKSUM_BYTES]
-        token = msgspec.msgpack.decode(content, type=JoinToken)
-        parse_address(token.signer)
-    except (ValueError, msgspec.MsgspecError):
-        token = None
-    if token is None or token.encode() != word:
+    tokens = [token for token in found if token is not None]
+    if not tokens:
         raise ValueError("the token is mistyped or incomplete: its checksum does not match")
-    return token
+    if len(tokens) > 1:
+        raise ValueError("there are several join tokens: expected only the one for this host")
+    return tokens[0]
+
+
+def _token_at(text: str, position: int) -> JoinToken | None:
+    """Decode the token whose prefix ends at ``position``. Its checksum shows which word is its last."""
+    words = _WORDS.match(text, position)
+    assert words is not None
+    for body in accumulate(words[0].split(maxsplit=_CHARS_MAX)):
+        if len(body) > _CHARS_MAX:
+            break
+        try:
+            token = msgspec.msgpack.decode(base64.urlsafe_b64decode(body + "==")[:-_CHECKSUM_BYTES], type=JoinToken)
+            parse_address(token.signer)
+        except (ValueError, msgspec.MsgspecError):
+            continue
+        if token.encode() == PREFIX + body:
+            return token
+    return None
 
 
 def fingerprint(authorities: Iterable[x509.Certificate]) -> bytes:

@@ -197,7 +197,7 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
     in "value_b64". The export is a consistent view of one point in time, and is streamed, so its size is not limited.
     FILE is replaced only when the export is complete. FILE gets mode 0600.
     """
-    from txvbcast.cli.atomic_file import atomic_write  # imported late: these are slow to load
+    from txvbcast.cli.atomic_file import data_file  # imported late: these are slow to load
     from txvbcast.cli.kv.jsonl import listed
 
     lines = listed(session.nodes, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
@@ -206,7 +206,7 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
         return
     keys = 0
     try:
-        with atomic_write(file) as opened:
+        with data_file(file) as opened:
             for line in lines:
                 opened.write(line)
                 keys += 1
