@@ -282,8 +282,9 @@ class ITable(Interface):
     """An additional set of rows of a resource manager, with its own row type.
 
     An :class:`IIncrementalResourceManager` may have an attribute ``tables`` that maps names to tables. Tables are
-    restored before the manager's own rows. Corruption checks compare them, so they must also depend only on the
-    transactions.
+    restored before the manager's own rows. Corruption checks report a table that differs between nodes, but stop a
+    node only if the table provides :class:`IScannableRows`. They skip a table whose optional attribute ``is_compared``
+    is false.
     """
 
     row_type = Attribute("The msgspec type of a row. See ``IIncrementalResourceManager.row_type``.")
@@ -300,7 +301,7 @@ class IScannableRows(Interface):
 
     Corruption checks hash the listed rows. Without this interface, a check hashes each row as ``changed_rows`` last
     reported it, which misses a later change in memory. The listed rows are also used to rewrite a corrupt snapshot, so
-    ``restore_rows`` must accept them.
+    ``restore_rows`` must accept them. A node stops if a table with this interface differs from the majority's.
     """
 
     def all_rows() -> Iterator[tuple[str, Row] | None]:

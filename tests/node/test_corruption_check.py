@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -9,7 +10,9 @@ import attrs
 from twisted.trial import unittest
 
 from tests.node.test_row_checksums import Managers, random_transaction
+from txvbcast.core import checksums
 from txvbcast.core.checksums import GROUPS_MAX
+from txvbcast.core.heartbeats import LAGS_MAX
 from txvbcast.errors import Aborted, StateDiffers, SubmissionError
 from txvbcast.kv import history, sorted_keys
 from txvbcast.node import row_checksums
@@ -23,12 +26,13 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.labels import CHECK_MARKER
-from txvbcast.wire.limits import NODE_ID_MAX
+from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, NODE_ID_MAX
 from txvbcast.wire.messages import (
     U64_MAX,
     ChangeMember,
     ChecksumGroup,
     Heartbeat,
+    Lag,
     MemberChange,
     Role,
     SnapshotChecksum,
@@ -192,6 +196,63 @@ class OnDemandTests(CheckCase):
             most, most, most, most, most, Standing.CATCHING_UP, most, most, "x" * 16, True, state_sum, groups
         )
         encode_datagram(1, "cluster", beat)
+
+
+class UnenforcedTableTests(CheckCase):
+    """A table that does not provide IScannableRows differs between nodes."""
+
+    def vary(self, *node_ids: int) -> None:
+        for node_id in node_ids:
+            self.world.nodes[node_id].managers[2].tables["audit"].set("site", (node_id,))
+
+    def hash_as_version_0_2(self, *node_ids: int) -> None:
+        """Make nodes send one checksum of all tables."""
+        for node_id in node_ids:
+            managers = self.world.nodes[node_id].driver.resource_managers
+            managers.checksum = lambda seq, steps=managers.checksum: (each and each.complete for each in steps(seq))
+
+    def test_difference_is_reported_by_all_and_stops_nobody(self) -> None:
+        for odd in (1, 3):
+            self.start(3)
+            self.vary(odd)
+            report = self.check(asked=2)
+            self.assertEqual(self.results(report), ("undecided", {1: "ok", 2: "ok", 3: "ok", odd: "undecided"}))
+            self.assertEqual((self.stopped, self.reporters()), ([], [1, 2, 3]))
+            self.assertIn("IScannableRows", report["reason"])
+
+    def test_corrupt_node_stops_although_the_table_differs_everywhere(self) -> None:
+        for groups in (GROUPS_MAX, 4):
+            self.patch(checksums, "GROUPS_MAX", groups)
+            self.start(5)
+            self.vary(1, 2, 3, 4, 5)
+            self.assertEqual((self.check(2, 1.0)["result"], self.reporters()), ("undecided", [1, 2, 3, 4, 5]))
+            self.corrupt(5)
+            self.assertEqual((self.check(2, 1.0)["result"], self.stopped), ("outvoted", [5]))
+
+    def test_mixed_versions_are_compared_and_no_healthy_node_stops(self) -> None:
+        for older, change in product(((3,), (1, 2)), (self.vary, self.corrupt)):
+            self.start(3)
+            self.hash_as_version_0_2(*older)
+            self.assertEqual(self.check(1, 1.0)["result"], "ok")
+            change(3)
+            self.assertEqual(self.results(self.check(1, 1.0)), ("undecided", {1: "ok", 2: "ok", 3: "undecided"}))
+            self.assertEqual(self.stopped, [])
+
+    def test_follower_of_an_older_master_reports_its_own_difference(self) -> None:
+        self.start(3)
+        checks = self.world.nodes[3].driver.replica.sums.checks
+        checks.on_own(own := SnapshotChecksum(0, 5, 1, 10, (2, 21)))
+        checks.on_published((ChecksumGroup(SnapshotChecksum(0, 5, 2, 20), (1, 2)), ChecksumGroup(own.enforced, (3,))))
+        self.assertEqual(checks.report(5).differing, (3,))
+
+    def test_heartbeat_with_both_checksums_fits_in_a_datagram(self) -> None:
+        most, crc = U64_MAX, 2**32 - 1
+        state_sum = SnapshotChecksum(0, most, crc, most, (crc, most))
+        groups = (ChecksumGroup(state_sum, (NODE_ID_MAX,) * 4),) * GROUPS_MAX
+        fields = most, most, most, most, most, Standing.CATCHING_UP, most, most, "x" * 16, True
+        lags = (Lag(NODE_ID_MAX, most),) * LAGS_MAX
+        beat = Heartbeat(*fields, SnapshotChecksum(most, most, crc, most), groups, most, lags)
+        self.assertLessEqual(len(encode_datagram(1, "cluster", beat)), DATAGRAM_BYTES_MAX)
 
 
 class PeriodicTests(CheckCase):

@@ -183,7 +183,28 @@ class ResourceManagerChecksumTests(unittest.TestCase):
             corrupt(node.managers)
             after = node.checksum()
             self.assertEqual(after.place, before.place, name)
-            self.assertNotEqual(after.checksum, before.checksum, name)
+            self.assertNotEqual(after.complete.checksum, before.complete.checksum, name)
+            self.assertEqual(after.checksum == before.checksum, name == "third-party table", name)
+
+    def test_checksum_of_all_tables_is_that_of_version_0_2(self) -> None:
+        managers = Managers()
+        resource_managers = ResourceManagers(managers.all)
+        resource_managers.on_level(10, 1)
+        managers.ledger.commit(Tx("ledger", b"key", Mode.BROADCAST, "", 0, 2))
+        checksum = finish(resource_managers.checksum(2))
+        self.assertEqual(checksum.complete, SnapshotChecksum(since=0, seq=2, rows=232643870, checksum=222607054519159))
+        self.assertNotEqual(checksum.place, checksum.complete.place)
+        self.assertEqual(
+            finish(ResourceManagers([managers.kv]).checksum(2)),
+            SnapshotChecksum(since=0, seq=2, rows=173893965, checksum=273182412076435),
+        )
+
+    def test_table_can_opt_out_of_the_comparison(self) -> None:
+        node = Node(1)
+        node.managers.ledger.tables["audit"].is_compared = False
+        before = node.checksum()
+        CORRUPTIONS["third-party table"](node.managers)
+        self.assertEqual(node.checksum(), before)
 
     def test_entries_applied_while_hashing_do_not_count(self) -> None:
         self.patch(row_checksums, "STEP_BYTES", 1)

@@ -15,7 +15,7 @@ MARGIN_S = 5.0
 _EXITS = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
 _RESULTS = {
     "outvoted": "differs from the majority; the node stops",
-    "undecided": "differs from another node; no majority",
+    "undecided": "differs from another node; keeps running",
     "not_comparable": "has other resource managers or row types",
     "missing": "no result: the node is absent or has not finished",
 }
@@ -40,6 +40,8 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
     response = session.nodes.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
     result = response.field("result", str)
     lines = [_line(node) for node in response.objects("nodes")]
+    if result == "undecided":
+        lines.append(printable(response.field("reason", str)))
     session.emit(
         response.to_json(), "\n".join([*lines, f"check at seq {response.field('seq', int)}: {printable(result)}"])
     )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import attrs
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
 from txvbcast.wire.messages import SnapshotChecksum
 
@@ -19,7 +19,7 @@ class Verdict(enum.Enum):
     OK = "ok"
     #: The checksum differs from the majority's.
     OUTVOTED = "outvoted"
-    #: Checksums differ, and no majority says which is right.
+    #: Checksums differ, and no majority says which is right, or the difference may be in a table that stops no node.
     UNDECIDED = "undecided"
     #: The member's resource managers or row types differ from most members', so its checksum cannot be compared.
     NOT_COMPARABLE = "not_comparable"
@@ -27,6 +27,9 @@ class Verdict(enum.Enum):
     MISSING = "missing"
     #: Only for the whole check: no difference was found, but not every member was compared.
     INCOMPLETE = "incomplete"
+
+
+_DIFFERENT = Verdict.OUTVOTED, Verdict.UNDECIDED
 
 
 @attrs.frozen
@@ -43,35 +46,38 @@ class CheckReport:
     """The results of the corruption check at entry ``seq``.
 
     :ivar pending: whether a normal member has yet to send its checksum.
+    :ivar enforced: the members' verdicts if the tables that stop no node are left out.
     """
 
     seq: int
     members: tuple[MemberResult, ...]
     pending: bool
+    enforced: frozenset[Verdict]
 
     @classmethod
-    def of(
-        cls,
-        seq: int,
-        members: Iterable[int],
-        sums: Mapping[int, SnapshotChecksum],
-        agreed: SnapshotChecksum | UnsetType,
-        pending: bool,
-    ) -> CheckReport:
-        """Build a report by comparing each member's checksum in ``sums`` with the majority's checksum ``agreed``."""
-        results = (
-            MemberResult(node, sums[node].checksum, _verdict(sums[node], sums.values(), agreed))
-            if node in sums
-            else MemberResult(node, None, Verdict.MISSING)
-            for node in members
-        )
-        return cls(seq, tuple(results), pending)
+    def of(cls, seq: int, members: Collection[int], sums: Mapping[int, SnapshotChecksum], pending: bool) -> CheckReport:
+        """Build a report by comparing each member's checksums in ``sums`` with the majority's."""
+        enforced = _verdicts({node: each.enforced for node, each in sums.items()}, len(members))
+        complete = _verdicts({node: each.complete for node, each in sums.items()}, len(members))
+        good = {sums[node].complete for node in sums if enforced[node] is Verdict.OK}
+
+        def result(node: int) -> MemberResult:
+            if node not in sums:
+                return MemberResult(node, None, Verdict.MISSING)
+            verdict, own = enforced[node], sums[node].complete
+            if verdict not in _DIFFERENT and complete[node] in _DIFFERENT:
+                verdict = Verdict.UNDECIDED
+            elif verdict is Verdict.NOT_COMPARABLE and own in good:
+                verdict = Verdict.OK
+            return MemberResult(node, own.checksum, verdict)
+
+        return cls(seq, tuple(map(result, members)), pending, frozenset(enforced.values()))
 
     @property
     def verdict(self) -> Verdict:
         """The result of the whole check."""
         found = {member.verdict for member in self.members}
-        for verdict in (Verdict.OUTVOTED, Verdict.UNDECIDED):
+        for verdict in _DIFFERENT:
             if verdict in found:
                 return verdict
         return Verdict.OK if found == {Verdict.OK} else Verdict.INCOMPLETE
@@ -80,7 +86,7 @@ class CheckReport:
     def differing(self) -> tuple[int, ...]:
         """The IDs of the members whose checksums differ from the majority's, or disagree when there is no majority."""
         verdict = self.verdict
-        is_bad = verdict in (Verdict.OUTVOTED, Verdict.UNDECIDED)
+        is_bad = verdict in _DIFFERENT
         return tuple(member.node_id for member in self.members if is_bad and member.verdict is verdict)
 
     @property
@@ -90,7 +96,13 @@ class CheckReport:
         found = f"the corruption check at seq {self.seq} found"
         if self.verdict is Verdict.OUTVOTED:
             return f"{found} data that differs from the majority's on {nodes}"
-        return nodes and f"{found} different data on {nodes}; there is no majority, so all keep running"
+        if Verdict.UNDECIDED in self.enforced:
+            why = "there is no majority"
+        elif Verdict.NOT_COMPARABLE in self.enforced:
+            why = "it may be confined to tables that do not provide IScannableRows"
+        else:
+            why = "it is confined to tables that do not provide IScannableRows"
+        return nodes and f"{found} different data on {nodes}; {why}, so all keep running"
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as the HTTP API shows it."""
@@ -103,6 +115,20 @@ class CheckReport:
             for member in self.members
         ]
         return {"seq": self.seq, "result": self.verdict.value, "reason": self.reason, "nodes": nodes}
+
+
+def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecksum | UnsetType:
+    """Return the checksum that a majority of the members report, or UNSET if there is none.
+
+    A checksum must be reported by at least two members.
+    """
+    most, count = Counter(sums).most_common(1)[0] if sums else (UNSET, 0)
+    return most if count > 1 and 2 * count > members else UNSET
+
+
+def _verdicts(sums: Mapping[int, SnapshotChecksum], members: int) -> dict[int, Verdict]:
+    agreed = majority(sums.values(), members)
+    return {node: _verdict(own, sums.values(), agreed) for node, own in sums.items()}
 
 
 def _verdict(

@@ -1,18 +1,19 @@
 """Detect diverged replicas by comparing checksums, which travel with heartbeats and their replies.
 
 :class:`SnapshotChecksums` compares the rows that each snapshot adds, and :class:`CheckResults` compares all data at a
-corruption check. A node whose checksum differs from the majority's stops.
+corruption check. A node whose checksum differs from the majority's stops, unless the difference is confined to tables
+that have not opted in to that.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import attrs
 from msgspec import UNSET, UnsetType
 
-from txvbcast.core.check_report import CheckReport, Verdict
+from txvbcast.core.check_report import CheckReport, Verdict, majority
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
@@ -24,17 +25,8 @@ REMEMBERED = 8
 GROUPS_MAX = 8
 
 
-def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecksum | UnsetType:
-    """Return the checksum that a majority of the members report, or UNSET if there is none.
-
-    A checksum must be reported by at least two members.
-    """
-    most, count = Counter(sums).most_common(1)[0] if sums else (UNSET, 0)
-    return most if count > 1 and 2 * count > members else UNSET
-
-
 def _stop_if_outvoted(own: SnapshotChecksum | None, agreed: SnapshotChecksum | UnsetType) -> None:
-    if own and agreed and own.place == agreed.place and own != agreed:
+    if own and agreed and own.place == agreed.place and own.enforced != agreed:
         raise StateDiffers(
             f"snapshot checksum at seq {agreed.seq} differs from the majority's: a resource manager is not "
             "deterministic, or this machine's memory or disk is corrupt"
@@ -81,9 +73,14 @@ class CheckResults:
         self.on_reply(self.context.me, self.own or UNSET)
         collected, self.collected = self.collected, {}
         self._merge(collected)
+        sums = self.published
+        if len(counts := Counter(sums.values())) > GROUPS_MAX:
+            # Tables that differ on every node must not crowd out any member. Two examples show the difference.
+            examples = dict(counts.most_common(2))
+            sums = {node: each if each in examples else each.enforced for node, each in sums.items()}
         groups = [
-            ChecksumGroup(state_sum, tuple(sorted(node for node, each in self.published.items() if each == state_sum)))
-            for state_sum, _ in Counter(self.published.values()).most_common(GROUPS_MAX)
+            ChecksumGroup(state_sum, tuple(sorted(node for node, each in sums.items() if each == state_sum)))
+            for state_sum, _ in Counter(sums.values()).most_common(GROUPS_MAX)
         ]
         return tuple(groups) or UNSET
 
@@ -102,7 +99,7 @@ class CheckResults:
         sums = {node: each for node, each in self.published.items() if each.seq >= seq and node in members}
         pending = any(node in normal and node not in sums for node in members)
         seq = max((each.seq for each in sums.values()), default=seq)
-        return CheckReport.of(seq, members, sums, majority(sums.values(), len(members)), pending)
+        return CheckReport.of(seq, members, sums, pending)
 
     def _members(self) -> list[int]:
         """Return the IDs of the members that hold data.
@@ -114,7 +111,7 @@ class CheckResults:
 
     def _agreed(self) -> SnapshotChecksum | UnsetType:
         members = self._members()
-        return majority([each for node, each in self.published.items() if node in members], len(members))
+        return majority([each.enforced for node, each in self.published.items() if node in members], len(members))
 
     def _merge(self, sums: Mapping[int, SnapshotChecksum]) -> None:
         # Ignore checksums for entries that this node has not applied yet: after a recovery that loses writes, the same
@@ -125,6 +122,8 @@ class CheckResults:
             return
         seq = max(each.seq for _, each in known)
         self.published = {node: each for node, each in known if each.seq == seq}
+        if self.own and self.published.get(self.context.me) == self.own.enforced:
+            self.published[self.context.me] = self.own  # a master of version 0.2.0 passes on only that part
         report = self.report(seq)
         if report.differing or not report.pending:
             self.last = report

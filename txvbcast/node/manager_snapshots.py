@@ -51,6 +51,11 @@ def _changed_rows(name: str, table: Any, is_compared: bool) -> SnapshotPart:
     return SnapshotPart(name, whole, drained(table.changed_rows()), fields=row_fields(table), is_compared=is_compared)
 
 
+def _tables_of(manager: IResourceManager) -> dict[str, Any]:
+    """Return a manager's tables by the names of their snapshot parts."""
+    return {f"{manager.name}{OF_TABLE}{name}": table for name, table in getattr(manager, "tables", {}).items()}
+
+
 @contextmanager
 def _restore_errors(name: str, seq: int) -> Iterator[None]:
     """Convert an exception from restoring a resource manager to a StoreError."""
@@ -79,10 +84,9 @@ class ManagerSnapshots:
         self._dedup = dedup
         incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
         self.incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
+        self._tables_of = {name: _tables_of(self._managers[name]) for name in incremental}
         self._tables: dict[str, Any] = {
-            f"{name}{OF_TABLE}{table_name}": with_checksum(table)
-            for name in incremental
-            for table_name, table in getattr(self._managers[name], "tables", {}).items()
+            part: with_checksum(table) for tables in self._tables_of.values() for part, table in tables.items()
         }
         self._disabled_reason = ""  # why a manager cannot provide a snapshot, once that has been logged
 
@@ -178,8 +182,18 @@ class ManagerSnapshots:
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Return an iterator that checksums all incremental managers' data as of entry ``seq``, in short steps.
 
-        A manager that started with data of its own is left out, because this node has not seen all of its rows.
+        A manager that started with data of its own is left out, because this node has not seen all of its rows. A table
+        can stop a node only if it provides IScannableRows, because version 0.1.0 allowed tables to differ.
         """
-        tables = (self.incremental | self._tables).items()
-        known = {name: table for name, table in tables if not self._held_at_start[name.partition(OF_TABLE)[0]]}
-        return checksum_steps({name: known[name] for name in known.keys() - self._unused}, seq)
+        compared, unenforced = {}, []
+        for name, rows in self.incremental.items():
+            if self._held_at_start[name]:
+                continue
+            if name not in self._unused:
+                compared[name] = rows
+            for part, table in self._tables_of[name].items():
+                if getattr(table, "is_compared", True):
+                    compared[part] = self._tables[part]
+                    if not IScannableRows.providedBy(table):
+                        unenforced.append(part)
+        return checksum_steps(compared, seq, unenforced)

@@ -6,7 +6,7 @@ A table's checksum is the sum of its rows' checksums, so it does not depend on t
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from hashlib import sha256
 from itertools import repeat
 from operator import methodcaller
@@ -204,21 +204,37 @@ def with_checksum(table: Any) -> Any:
     return table if IScannableRows.providedBy(table) else TrackedTable(table)
 
 
-def checksum_steps(tables: Mapping[str, Any], seq: int) -> Iterator[SnapshotChecksum | None]:
+def checksum_steps(
+    tables: Mapping[str, Any], seq: int, unenforced: Collection[str] = ()
+) -> Iterator[SnapshotChecksum | None]:
     """Start computing a checksum of the resource managers' rows as they are now, after log entry ``seq``.
 
+    :param unenforced: the names of the tables whose difference must not stop a node.
     :return: an iterator that does one short step per item. Its last item is the checksum; all others are None.
     """
     layout = "; ".join(f"{name}: {row_fields(table)}" for name, table in sorted(tables.items()))
-    captured = [
-        table.checksum() if isinstance(table, TrackedTable) else _summed(table.row_type, table.all_rows())
-        for _, table in sorted(tables.items())
-    ]
-    return _combined(seq, crc32(layout.encode()), captured)
+    captured = {
+        name: table.checksum() if isinstance(table, TrackedTable) else _summed(table.row_type, table.all_rows())
+        for name, table in sorted(tables.items())
+    }
+    return _combined(seq, crc32(layout.encode()), captured, unenforced)
 
 
-def _combined(seq: int, layout: int, captured: Iterable[_Steps]) -> Iterator[SnapshotChecksum | None]:
-    digest = sha256()
-    for steps in captured:
-        digest.update(b"%d " % (yield from steps))
-    yield SnapshotChecksum(0, seq, layout, int.from_bytes(digest.digest()[:6], "big"))  # exact as a JSON number
+def _combined(
+    seq: int, layout: int, captured: Mapping[str, _Steps], unenforced: Collection[str]
+) -> Iterator[SnapshotChecksum | None]:
+    totals = {}
+    for name, steps in captured.items():
+        totals[name] = yield from steps
+    complete = layout, _digest(totals.values())
+    if not unenforced:
+        yield SnapshotChecksum(0, seq, *complete)
+        return
+    # With another layout, no node compares this checksum with one that covers more tables or fewer.
+    layout = crc32("; ".join(sorted(unenforced)).encode(), layout)
+    yield SnapshotChecksum(0, seq, layout, _digest(totals[name] for name in totals if name not in unenforced), complete)
+
+
+def _digest(totals: Iterable[int]) -> int:
+    digest = sha256(b"".join(b"%d " % total for total in totals))
+    return int.from_bytes(digest.digest()[:6], "big")  # exact as a JSON number

@@ -1090,12 +1090,25 @@ class SnapshotChecksum(msgspec.Struct, frozen=True):
     :ivar seq: the last seq of the range.
     :ivar rows: a checksum of the row format. Versions that store different fields of a key cannot compare their data.
     :ivar checksum: the checksum of the data.
+    :ivar all: in a corruption check, ``rows`` and ``checksum`` including the tables whose difference stops no node;
+        absent if there are no such tables.
     """
 
     since: Count
     seq: Positive
     rows: Count
     checksum: Count
+    all: tuple[Count, Count] | UnsetType = UNSET
+
+    @property
+    def enforced(self) -> SnapshotChecksum:
+        """The checksum of the data in which a node must match the majority to keep running."""
+        return SnapshotChecksum(self.since, self.seq, self.rows, self.checksum) if self.all else self
+
+    @property
+    def complete(self) -> SnapshotChecksum:
+        """The checksum of all compared data. It is the only one that version 0.2.0 computes."""
+        return SnapshotChecksum(self.since, self.seq, *self.all) if self.all else self
 
     @property
     def place(self) -> tuple[int, int, int]:
