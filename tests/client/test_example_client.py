@@ -45,6 +45,7 @@ class ExampleTests(ClusterCase):
         self.assertIn("failed: unknown resource manager 'no such manager'", output[3])
         self.assertEqual(self.run_example("client.py")[1], "apples: 10")
         cluster[1].stop()
+        self.wait_until("no vote waits for node 1", lambda: cluster[2].status()["members"][0]["standing"] == "failed")
         output = self.run_example("client_twisted.py")
         results = [line for line in output if not line.startswith("event:")]
         self.assertRegex(results[0], "^committed at [0-9]+$")

@@ -1,0 +1,1 @@
+"""Tests that programs written for earlier releases keep working."""

@@ -1,0 +1,93 @@
+"""The client libraries and the ``vbcast`` commands of earlier releases work with today's nodes, over TLS."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from tests import ROOT
+from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
+from tests.released.trees import VERSION_0_1, VERSION_0_2, tree_of
+from tests.tiers import extended
+from txvbcast.cli.local_cluster import TIMEOUT_S
+from txvbcast.config.file import load
+from txvbcast.wire.messages import LEVEL
+
+PROGRAM = Path(__file__).with_name("client_program.py")
+
+
+@extended
+class ReleasedClientTests(ClusterCase):
+    timeout = 300
+    tolerates_stalls = has_other_clients = True
+
+    def setUp(self):
+        super().setUp()
+        self.start()
+
+    def python(self, tree, *words, stdin="", status=0):
+        """Run Python with the package in ``tree``, and return its output."""
+        environment = {**environment_of_clients(self.cluster), "PYTHONPATH": str(tree)}
+        command = [sys.executable, *map(str, words)]
+        done = subprocess.run(command, env=environment, input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S)
+        self.assertEqual(done.returncode, status, (words, done.stdout, done.stderr))
+        return done.stdout
+
+    def vbcast(self, *words, **options):
+        node = load(self.cluster[1].config).listen.http
+        return self.python(self.tree, "-m", "txvbcast.cli.main", "--node", f"https://{node}", *words, **options)
+
+    def result(self, *words, **options):
+        return json.loads(self.vbcast("--json", *words, **options))
+
+    def test_program_for_version_0_1_runs_with_the_library_of_each_version(self):
+        endpoints = [endpoint(node) for node in self.cluster.nodes.values()]
+        for number, tree in enumerate((tree_of(VERSION_0_1), tree_of(VERSION_0_2), ROOT)):
+            library = self.python(tree, PROGRAM, f"{number}/", self.cluster.admin, *endpoints)
+            self.assertEqual(Path(library.strip()).parents[1], tree)
+
+    def test_command_of_version_0_1_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_1)
+
+    def test_command_of_version_0_2_uses_and_operates_the_cluster(self):
+        self.check_command(VERSION_0_2)
+        self.assertEqual(self.result("check-corruption")["result"], "ok")
+        backup = self.mktemp()
+        self.assertEqual(self.result("backup", backup)["seq"], self.result("verify", backup)["seq"])
+
+    def check_command(self, commit):
+        self.tree = tree_of(commit)
+        self.check_keys()
+        self.check_users()
+        self.check_operations()
+
+    def check_keys(self):
+        self.vbcast("kv", "put", "a/1", "one", "--mode", "2pc")
+        self.vbcast("kv", "put", "a/1", "two", "--if-version", 0, status=1)
+        self.vbcast("kv", "txn", "-", stdin=json.dumps({"then": [{"put": "a/2", "value": "two"}]}))
+        exported = self.vbcast("kv", "export", "-")
+        self.vbcast("kv", "delete", "a/1")
+        self.vbcast("kv", "get", "a/1", status=1)
+        self.vbcast("kv", "import", "-", stdin=exported)
+        self.assertEqual(self.vbcast("kv", "get", "a/1").strip(), "one")
+        lease = self.result("kv", "lease", "grant", "60s")["lease"]
+        self.vbcast("kv", "put", "a/2", "leased", "--lease", lease)
+        self.vbcast("kv", "lease", "revoke", lease)
+        self.assertEqual([item["key"] for item in self.result("kv", "list")["items"]], ["a/1"])
+        self.assertIn("job/", self.vbcast("kv", "lock", "job", "--", "printenv", "VBCAST_LOCK_KEY"))
+
+    def check_users(self):
+        self.vbcast("role", "add", "shop")
+        self.vbcast("user", "add", "eve", "--role", "shop")
+        self.assertRegex(self.vbcast("user", "list"), "eve .*shop")
+
+    def check_operations(self):
+        self.assertEqual(self.result("status")["level"], LEVEL)
+        for words in (("status",), ("members", "list")):
+            self.assertIn("node3", self.vbcast(*words))
+        self.vbcast("inactive", "run", "--kind", "freeze", "--expect", "20s", "--", "true")
+        self.wait_home()
+        self.assertIn("freeze", self.vbcast("inactive", "history"))
+        self.assertIn("node_inactive", self.vbcast("--json", "events"))

@@ -1,0 +1,74 @@
+"""The examples of earlier releases pass the tests of today's examples, on today's library."""
+
+from __future__ import annotations
+
+from tests.adapters import test_command_adapter, test_example_adapter
+from tests.client import test_example_client
+from tests.cluster import test_votes
+from tests.docs import test_development
+from tests.released.trees import VERSION_0_1, VERSION_0_2, tree_of
+from tests.tiers import extended
+
+
+@extended
+class Version01:
+    """Makes a test of today's examples use those of a release."""
+
+    commit = VERSION_0_1
+    tolerates_stalls = True
+
+    @property
+    def examples(self):
+        return tree_of(self.commit) / "examples"
+
+
+class Version02(Version01):
+    commit = VERSION_0_2
+
+
+class Client01Tests(Version01, test_example_client.ExampleTests):
+    """``client.py`` and ``client_twisted.py``."""
+
+
+class Client02Tests(Version02, test_example_client.ExampleTests):
+    """``client.py`` and ``client_twisted.py``."""
+
+
+class OwnLibrary01Tests(Client01Tests):
+    """The same programs, with the client library of their own release."""
+
+    @property
+    def library(self):
+        return tree_of(self.commit)
+
+
+class OwnLibrary02Tests(OwnLibrary01Tests):
+    commit = VERSION_0_2
+
+
+class Counter01Tests(Version01, test_votes.CounterExampleTests):
+    """``counter.py``."""
+
+
+class Counter02Tests(Version02, test_votes.CounterExampleTests):
+    """``counter.py``."""
+
+
+class Adapter01Tests(Version01, test_example_adapter.ExampleTests):
+    """``adapter.py``."""
+
+
+class Adapter02Tests(Version02, test_example_adapter.ExampleTests):
+    """``adapter.py``."""
+
+
+class Balloon01Tests(Version01, test_command_adapter.ExampleTests):
+    """``watch_balloon.py``."""
+
+
+class Balloon02Tests(Version02, test_command_adapter.ExampleTests):
+    """``watch_balloon.py``."""
+
+
+class WebNode02Tests(Version02, test_development.WebNodeTests):
+    """``web_node.tac``."""

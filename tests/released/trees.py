@@ -1,0 +1,19 @@
+"""The source trees of earlier releases, taken from the Git history."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+
+from tests.cluster.test_upgrade import unpack_earlier
+
+VERSION_0_1 = "af7ca40"
+VERSION_0_2 = "c62ac7f"
+
+
+@functools.cache
+def tree_of(commit):
+    """Return a directory with the package and the examples of ``commit``, which all tests of this process share."""
+    directory = Path(f"release-{commit}").absolute()  # in trial's temporary directory
+    unpack_earlier(directory, commit, "examples")
+    return directory
