@@ -68,7 +68,10 @@ class Workload:
         request_id = random.choice((None, f"id-{number}", f"session#{number}", f"reused-{random.randrange(9)}"))
         if request_id is not None:
             self.request_ids.append(request_id)
-        submitted = node.service.driver.submit(rm, payload, random.choice(list(Mode)), 30.0, request_id)
+        driver = node.service.driver
+        submitted = driver.submit(
+            rm, payload, random.choice(list(Mode)), 30.0, request_id, origin=driver.replica.master
+        )
         return submitted.addErrback(lambda failure: failure.trap(SubmissionError))
 
     def _key(self) -> bytes:

@@ -82,7 +82,9 @@ class Node:
         self.callLater(self.cluster.barrier_s, confirm)
         return done
 
-    def submit(self, rm: str, payload: bytes, mode: Mode = Mode.BROADCAST, timeout_s: float = 5.0) -> Deferred[Any]:
+    def submit(
+        self, rm: str, payload: bytes, mode: Mode = Mode.BROADCAST, timeout_s: float = 5.0, origin: int = 0
+    ) -> Deferred[Any]:
         if len(payload) > self.cluster.config.limits.payload:
             raise ValueError("the payload exceeds limits.payload")
         done: Deferred[Any] = Deferred()

@@ -29,6 +29,7 @@ _REPORTS: Final[Mapping[CommandFailure, Report]] = {
     CommandFailure.COMPACTED: Report("aborted", Code.OUT_OF_RANGE, "mvcc: required revision has been compacted"),
     CommandFailure.IN_FUTURE: Report("aborted", Code.OUT_OF_RANGE, "mvcc: required revision is a future revision"),
     CommandFailure.NO_SPACE: Report("no-space", Code.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"),
+    CommandFailure.TOO_COSTLY: Report("aborted", Code.INVALID_ARGUMENT, "too many operations in txn request"),
 }
 
 

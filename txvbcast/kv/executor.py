@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import islice
+from math import inf
 from operator import eq, gt, lt, ne
 from types import GeneratorType
 from typing import Any, Final
@@ -16,6 +17,7 @@ from txvbcast.kv.store import KvStore
 from txvbcast.runtime.steps import Steps, begin
 from txvbcast.wire.key_names import key_of, name_of
 from txvbcast.wire.kv_operations import (
+    OPERATIONS_MAX,
     Command,
     CommandFailure,
     CommandResult,
@@ -43,6 +45,12 @@ STEP_KEYS: Final = 2000
 RANGE_KEYS: Final = 20
 #: After a command has deleted this many keys, they are removed from the sorted keys.
 RESORT_KEYS: Final = 50_000
+
+# The following limits apply from ``SAFEGUARDS_LEVEL`` on. They decide results, so changing them needs a new level.
+#: The limit on :func:`copied_bytes` for all commands of one log entry.
+COPIED_BYTES_MAX: Final = 16 << 20
+#: A transaction that compares more than ``OPERATIONS_MAX`` key ranges may compare this many keys more than exist.
+COMPARED_KEYS_MAX: Final = 1_000_000
 
 _RELATIONS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
     Relation.EQUAL: eq,
@@ -112,13 +120,41 @@ def _result_of(store: KvStore, steps: Steps[OpResponse | None]) -> Steps[Command
     return CommandResult(store.revision, done=done)
 
 
+def compares_many_ranges(command: Command) -> bool:
+    """Return whether :data:`COMPARED_KEYS_MAX` applies to a command."""
+    steps = command.steps if isinstance(command, TxnCommand) else ()
+    ranges = [each.end != each.key + b"\0" for step in steps if isinstance(step, Txn) for each in step.compares]
+    return sum(ranges) > OPERATIONS_MAX
+
+
+def copied_bytes(store: KvStore, steps: Iterable[Step], seq: int | None) -> int:
+    """Return the size of the values that puts keep, for keys that entry ``seq`` or an earlier step has written.
+
+    Each of them adds a copy to the key history, which retains an entry whole, whatever its size. All other values of
+    an entry are limited by the sizes of the entry and the store.
+    """
+    total = 0
+    written: dict[bytes, int] = {}
+    for step in steps:
+        if not isinstance(step, PutOp):
+            continue
+        if step.value is not None:
+            written[step.key] = len(step.value)
+        elif step.key in written:
+            total += written[step.key]
+        elif (row := store.values.get(name_of(step.key))) is not None:
+            written[step.key] = len(row.value)
+            total += len(row.value) if row.version == seq else 0
+    return total
+
+
 class CommandExecutor:
     """Executes one multi-key or lease command against a key-value store.
 
     :ivar revision: the revision that is assigned to the command's changes.
     """
 
-    __slots__ = ("budget", "epoch", "revision", "seq", "store")
+    __slots__ = ("_comparable", "budget", "epoch", "revision", "seq", "store")
 
     def __init__(self, store: KvStore, seq: int, epoch: int, budget: Budget) -> None:
         self.store = store
@@ -126,6 +162,7 @@ class CommandExecutor:
         self.seq = seq
         self.epoch = epoch
         self.revision = store.revision + 1
+        self._comparable = inf  # the number of keys that range comparisons may still examine
 
     # --- keys -----------------------------------------------------------------------------------
 
@@ -136,18 +173,23 @@ class CommandExecutor:
         except ValueError as error:
             raise CommandRejected(CommandFailure.MALFORMED) from error
         steps = transaction.steps
+        if self.store.has_safeguards and compares_many_ranges(transaction):
+            self._comparable = len(self.store.values) + COMPARED_KEYS_MAX
         held = []
         for step in steps:
             held.append(isinstance(step, Txn) and (yield from self.all_hold(step.compares)))
-        chosen = _Selection(steps, held)
-        planned = [steps[offset] for offset in chosen.offsets(0, len(steps))]
+        chosen = Selection(steps, held)
+        planned = chosen.planned()
         for step in planned:
             self.check_key_exists(step)
             self.check_lease(step)
+            if self.budget.spend(1):
+                yield
         for step in planned:
             self.check_read(step)
         if self.store.is_full:
             yield from self.check_space(planned)
+        self.charge_copies(planned)
         position = self.store.history.end
         done = yield from self._do(chosen, 0, len(steps))
         return OpResponse(position, self.store.revision, steps=done)
@@ -161,6 +203,8 @@ class CommandExecutor:
         self.check_key_exists(step)
         if self.store.is_full and (self.store.limits.rejects_puts or self._growth((step,), {}) > 0):
             raise CommandRejected(CommandFailure.NO_SPACE)
+        if step.value is None:
+            self.charge_copies((step,))
         position = self.store.history.end
         self._set(step)
         return OpResponse(position, self.store.revision, 1)
@@ -187,17 +231,27 @@ class CommandExecutor:
         return True
 
     def holds(self, compare: Compare) -> Steps[bool]:
-        """Return whether a comparison holds for every key in its range."""
+        """Return whether a comparison holds for every key in its range.
+
+        :raises CommandRejected: the transaction has compared too many keys.
+        """
         holds, field = _RELATIONS[compare.relation], _COMPARED_FIELDS[compare.target]
-        is_empty = True
+        is_empty, is_range = True, compare.end != compare.key + b"\0"
         for name in (yield from self._names(compare.key, compare.end)):
             value = self.store.values.get(name)
-            if value is not None:
-                if not holds(field(value), compare.operand):
-                    return False
-                is_empty = False
+            # The deleted keys that a range still lists differ between nodes, so they count only outside the log.
+            if is_range and (value is not None or not self.seq):
+                self._comparable -= 1
+                if self._comparable < 0:
+                    raise CommandRejected(CommandFailure.TOO_COSTLY)
             if self.budget.spend(1):
                 yield
+            if value is None:
+                self.store.order.skipped += is_range
+            elif holds(field(value), compare.operand):
+                is_empty = False
+            else:
+                return False
         return not is_empty or compare.target is not Target.VALUE and holds(0, compare.operand)
 
     def check_key_exists(self, step: Step) -> None:
@@ -226,6 +280,18 @@ class CommandExecutor:
         if isinstance(step, RangeOp) and step.revision and step.revision < self.store.compacted:
             raise CommandRejected(CommandFailure.COMPACTED)
 
+    def charge_copies(self, steps: Iterable[Step]) -> None:
+        """Count the values that ``steps`` copy towards the limit of their log entry.
+
+        :raises CommandRejected: they would exceed the limit.
+        """
+        store = self.store
+        if store.has_safeguards and (size_bytes := copied_bytes(store, steps, self.seq)):
+            size_bytes += store.copied.get(self.seq, 0)
+            if size_bytes > COPIED_BYTES_MAX:
+                raise CommandRejected(CommandFailure.TOO_COSTLY)
+            store.copied = {self.seq: size_bytes}
+
     def check_space(self, steps: Sequence[Step]) -> Steps[None]:
         """Check that a full store can execute ``steps``. A key that is both put and deleted counts as put.
 
@@ -238,8 +304,8 @@ class CommandExecutor:
         growth = self._growth(puts, sizes)
         if growth <= 0:
             return
-        for step in steps:
-            for name in (yield from self._names(step.key, step.end)) if isinstance(step, DeleteRangeOp) else ():
+        for key, end in _disjoint(step for step in steps if isinstance(step, DeleteRangeOp)):
+            for name in (yield from self._names(key, end)):
                 if name not in sizes:
                     sizes[name] = 0
                     growth -= self.store.bytes_of(name)
@@ -257,7 +323,7 @@ class CommandExecutor:
             sizes[name] = kept if step.value is None else len(step.key) + len(step.value)
         return sum(size - self.store.bytes_of(name) for name, size in sizes.items())
 
-    def _do(self, chosen: _Selection, begin: int, end: int) -> Steps[tuple[OpResponse, ...]]:
+    def _do(self, chosen: Selection, begin: int, end: int) -> Steps[tuple[OpResponse, ...]]:
         done, offset = [], begin
         while offset < end:
             step, before = chosen.steps[offset], self.store.history.end
@@ -274,6 +340,8 @@ class CommandExecutor:
                 done.append(OpResponse(before, self.store.revision, 1))
             else:
                 done.append(OpResponse(before, self.store.revision, 0))
+            if self.budget.spend(1):
+                yield
         return tuple(done)
 
     def _set(self, step: PutOp) -> None:
@@ -292,6 +360,7 @@ class CommandExecutor:
                 store.delete(existing, self.seq, self.revision)
                 store.revision = self.revision
                 count += len(existing)
+            store.order.skipped += len(some) - len(existing)
             if self.budget.spend(len(some)):
                 yield
         if count >= RESORT_KEYS:
@@ -359,8 +428,19 @@ class CommandExecutor:
         self.store.end_lease(lease)
 
 
+def _disjoint(deletes: Iterable[DeleteRangeOp]) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield key ranges that cover each key of ``deletes`` once."""
+    covered = b""
+    for step in sorted(deletes, key=lambda step: step.key):
+        if step.end is None or step.end > covered:
+            yield max(step.key, covered), step.end
+            if step.end is None:
+                return
+            covered = step.end
+
+
 @attrs.frozen
-class _Selection:
+class Selection:
     """A transaction's operations, together with the branch that each ``Txn`` operation has selected."""
 
     steps: Sequence[Step]
@@ -373,16 +453,19 @@ class _Selection:
         middle = offset + 1 + step.then
         return (offset + 1, middle) if self.held[offset] else (middle, middle + step.otherwise)
 
-    def offsets(self, begin: int, end: int) -> Iterable[int]:
-        """Yield the offsets of all operations to execute."""
-        offset = begin
-        while offset < end:
-            step = self.steps[offset]
-            yield offset
-            offset += 1
-            if isinstance(step, Txn):
-                yield from self.offsets(*self.branch(offset - 1))
-                offset += step.then + step.otherwise
+    def planned(self) -> list[Step]:
+        """Return all operations to execute, in order."""
+        found, remaining = [], [(0, len(self.steps))]
+        while remaining:
+            offset, end = remaining.pop()
+            while offset < end:
+                step = self.steps[offset]
+                found.append(step)
+                offset += 1
+                if isinstance(step, Txn):
+                    remaining.append((offset + step.then + step.otherwise, end))
+                    offset, end = self.branch(offset - 1)
+        return found
 
 
 _HANDLERS: Final[Mapping[type, Callable[[CommandExecutor, Any], Any]]] = {

@@ -73,8 +73,10 @@ class LeaseHost(Protocol):
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires once a quorum has confirmed that this node is up to date."""
 
-    def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0) -> Deferred[Committed]:
-        """Submit a transaction."""
+    def submit(
+        self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0, *, origin: int = ...
+    ) -> Deferred[Committed]:
+        """Submit a transaction that the node ``origin`` has created."""
 
     def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
         """Emit an event about this node."""
@@ -382,7 +384,9 @@ class Lessor:
             if not failure.check(SubmissionError):
                 log.failure("cannot expire or checkpoint leases; retrying", failure)
 
-        submitted = maybeDeferred(self._node.submit, self._kv.name, encode_command(command), Mode.BROADCAST, CONFIRM_S)
+        submitted = maybeDeferred(
+            self._node.submit, self._kv.name, encode_command(command), Mode.BROADCAST, CONFIRM_S, origin=self._node_id
+        )
         submitted.addCallbacks(committed, failed)
 
     # --- absences -------------------------------------------------------------------------------

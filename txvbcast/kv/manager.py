@@ -37,6 +37,7 @@ from txvbcast.kv.executor import Budget, execute
 from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.past import PartialEntry, view_at
 from txvbcast.kv.store import KvStore
+from txvbcast.kv.validation import rejections
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
@@ -52,7 +53,7 @@ from txvbcast.wire.kv_operations import (
 )
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.labels import INTERNAL_PREFIX
-from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL, SAFEGUARDS_LEVEL
 
 _MALFORMED = "the payload is not an operation of the key-value store"
 #: The commands that are malformed below ``KV_LIMITS_LEVEL``, as they are for the versions that do not know them.
@@ -164,6 +165,10 @@ class KeyValueManager:
         return lambda: self._listeners.remove(listener)
 
     # --- IResourceManager ---
+
+    def harmful_payloads(self, payloads: Sequence[bytes], origin: int) -> Mapping[int, str]:
+        """Return the reason for keeping each harmful payload out of the log, by offset."""
+        return rejections(self.store, payloads, origin)
 
     def prepare(self, tx: Tx) -> PrepareAnswer:
         """Vote on ``tx``, and reserve its key.
@@ -396,6 +401,8 @@ class KeyValueManager:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:
             self.store.begin_brief_history()
+        if level >= SAFEGUARDS_LEVEL:
+            self.store.begin_safeguards()
         if level >= KV_LIMITS_LEVEL:
             self.store.begin_kv_limits()
             self._notify()

@@ -8,8 +8,9 @@ from typing import Any, Final, Protocol, TypeVar
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults, succeed
 from twisted.internet.task import deferLater
 
-from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
+from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.kv.batcher import BatchSubmitter, CommandBatcher
+from txvbcast.kv.executor import compares_many_ranges
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
 from txvbcast.kv.watches import Watches
@@ -17,7 +18,7 @@ from txvbcast.runtime.steps import Steps, run
 from txvbcast.wire.kv import KvResult, decode_result
 from txvbcast.wire.kv_limits import APPLIED, Alarm, SetAlarm, encode_internal
 from txvbcast.wire.kv_operations import (
-    NO_SPACE_RESULT,
+    LIMIT_FAILURES,
     Command,
     CommandFailure,
     CommandResult,
@@ -189,10 +190,21 @@ class KeyValueService:
 
         :raises ValueError: the command exceeds ``limits.payload``.
         """
-        result = checked(decode_outcome(await self._batcher.submit(encode_command(command))))
-        if result.revision > self.revision:
+        result = decode_outcome(await self._batcher.submit(encode_command(command)))
+        if result.failure is CommandFailure.TOO_COSTLY and not compares_many_ranges(command):
+            result = await self._resubmit(command)
+        if checked(result).revision > self.revision:
             await self._catch_up(result, REQUEST_S)
         return result
+
+    async def _resubmit(self, command: Command) -> CommandResult:
+        """Repeat a command until it is in a log entry whose limit the other commands have not used up."""
+        deadline_s = self._clock.seconds() + REQUEST_S
+        while self._clock.seconds() < deadline_s:
+            result = decode_outcome(await self._batcher.submit(encode_command(command)))
+            if result.failure is not CommandFailure.TOO_COSTLY:
+                return result
+        raise Overloaded("too many concurrent puts keep the same value; try again later")
 
     async def submit(
         self, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ""
@@ -209,7 +221,7 @@ class KeyValueService:
     ) -> tuple[Committed, KvResult]:
         """Submit an encoded put or delete of one key, as :meth:`submit` does. The result reports a version mismatch."""
         committed = await self._node.submit(self.name, payload, mode, timeout_s, request_id, user)
-        return committed, _decoded(decode_result, check_space(committed))
+        return committed, _decoded(decode_result, check_limits(committed))
 
     async def _catch_up(self, result: CommandResult, timeout_s: float) -> None:
         """Wait until this node has applied a command. It may not have if it forwarded the command to another node."""
@@ -305,13 +317,13 @@ def checked(result: CommandResult, seq: int = 0) -> CommandResult:
     return result
 
 
-def check_space(committed: Committed) -> Committed:
-    """Return a committed transaction, unless a key-value store rejected it for lack of space.
+def check_limits(committed: Committed) -> Committed:
+    """Return a committed transaction, unless a key-value store rejected it for lack of space or as too costly.
 
     :raises CommandFailed: it was rejected.
     """
-    if committed.result == NO_SPACE_RESULT:
-        raise CommandFailed(CommandFailure.NO_SPACE, committed.seq)
+    if failure := LIMIT_FAILURES.get(committed.result):
+        raise CommandFailed(failure, committed.seq)
     return committed
 
 

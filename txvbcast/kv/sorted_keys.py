@@ -28,6 +28,7 @@ class SortedKeys:
         self._runs: list[list[str]] = []
         self._unsorted: list[str] = []
         self.added = len(keys)  #: the number of keys added since the last sort
+        self.skipped = 0  #: how often commands have come across a deleted key since the runs were discarded
         self._is_frozen = False
 
     def frozen(self) -> SortedKeys:
@@ -43,7 +44,7 @@ class SortedKeys:
 
     def forget_deleted(self) -> None:
         """Discard the sorted runs, so that listings no longer have to skip the keys that were deleted."""
-        self._runs, self._unsorted, self.added = [], [], len(self._keys)
+        self._runs, self._unsorted, self.added, self.skipped = [], [], len(self._keys), 0
 
     @property
     def is_sorted(self) -> bool:
@@ -52,7 +53,9 @@ class SortedKeys:
 
     @property
     def _has_many_deleted(self) -> bool:
-        return not self._is_frozen and sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS
+        """Whether sorting all keys again is cheaper than continuing to skip the deleted ones."""
+        listed = max(sum(map(len, self._runs)), self.skipped)
+        return not self._is_frozen and listed > 1.25 * len(self._keys) + RUN_KEYS
 
     def sort_keys(self) -> Iterator[None]:
         """Sort the new keys in batches of RUN_KEYS, yielding after each batch. At most one batch is left unsorted."""

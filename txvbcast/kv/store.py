@@ -54,6 +54,8 @@ class KvStore:
     :ivar on_lease: called with a lease's ID after it was granted or has ended, but not when a snapshot is restored.
     :ivar size_bytes: the total size of all current keys and values.
     :ivar has_kv_limits: whether the cluster has reached ``KV_LIMITS_LEVEL``, as of the last applied entry.
+    :ivar has_safeguards: the same for ``SAFEGUARDS_LEVEL``.
+    :ivar copied: the bytes that the current entry has copied, by its seq. Snapshots fall between entries, and omit it.
     :ivar limits: the replicated limits and alarms.
     :ivar listings: the open listings, which must receive a key's old value before it changes.
     """
@@ -73,7 +75,8 @@ class KvStore:
         self._grants = Table(int)
         self._counters = Table(int)
         self.size_bytes = 0
-        self.has_kv_limits = False
+        self.has_kv_limits = self.has_safeguards = False
+        self.copied: dict[int, int] = {}
         self.limits = LimitState()
 
     @property
@@ -93,7 +96,7 @@ class KvStore:
         The history, leases and counters must be restored first.
         """
         self.values, self.changes, self.last_applied = rows, DirtyKeys(rows, seq), seq
-        self.order = SortedKeys(rows)
+        self.order, self.copied = SortedKeys(rows), {}
         self.listings.clear()  # open listings continue with the old data
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
@@ -151,6 +154,7 @@ class KvStore:
 
     def _read_limits(self) -> None:
         self.has_kv_limits = "kv_limits" in self._counters.now
+        self.has_safeguards = "safeguards" in self._counters.now
         self.limits = limits = LimitState.read(self._counters.now)
         self.history.changes = limits.written.history_changes if limits.written else 0
         self.history.bytes_max = limits.current.history_bytes if self.has_kv_limits else 0
@@ -181,6 +185,11 @@ class KvStore:
         """Enable the commands and tables of ``KV_LIMITS_LEVEL``. Call this once every member supports them."""
         self._counters.put("kv_limits", 1)
         self._counters.put("size", self.size_bytes)
+        self._read_limits()
+
+    def begin_safeguards(self) -> None:
+        """Limit the cost of each log entry. Call this once every member supports ``SAFEGUARDS_LEVEL``."""
+        self._counters.put("safeguards", 1)
         self._read_limits()
 
     def compact(self, revision: int) -> None:

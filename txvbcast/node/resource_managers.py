@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby, repeat
 from operator import attrgetter
-from typing import Any, cast
+from typing import Any, Protocol, cast, runtime_checkable
 
 import msgspec
 from msgspec import UNSET
@@ -50,6 +50,17 @@ class ApplyResult(msgspec.Struct, frozen=True):
     starts_check: bool = False
 
 
+@runtime_checkable
+class Validator(Protocol):
+    """A built-in resource manager that keeps harmful transactions out of the log."""
+
+    def harmful_payloads(self, payloads: Sequence[bytes], origin: int, /) -> Mapping[int, str]:
+        """Return the reason for rejecting each harmful payload, by offset.
+
+        :param origin: the node that created or forwarded the payloads, or 0 for a client of this node.
+        """
+
+
 class ResourceManagers:
     """All resource managers of a node.
 
@@ -80,6 +91,7 @@ class ResourceManagers:
         self._bounded: dict[str, Any] = {
             name: each for name, each in self._managers.items() if IBoundedResourceManager.providedBy(each)
         }
+        self._validating = {name: each for name, each in self._managers.items() if isinstance(each, Validator)}
         self._dedup = DedupTable(self.digest)
         self._votes = VoteCollector(self._managers)
         self._applier = Applier(self._managers, held_at_start)
@@ -99,6 +111,16 @@ class ResourceManagers:
             labelled += label.count
         if labelled != count:
             raise ValueError(f"the labels cover {labelled} transactions, but there are {count} payloads")
+
+    def rejections(self, payloads: Sequence[bytes], labels: Iterable[Label], origin: int) -> dict[int, str]:
+        """Return why managers reject payloads, by offset; see :class:`Validator`."""
+        found, end = {}, 0
+        for rm, group in groupby(labels, key=attrgetter("rm")):
+            begin, end = end, end + sum(map(attrgetter("count"), group))
+            if rm in self._validating:
+                for offset, reason in self._validating[rm].harmful_payloads(payloads[begin:end], origin).items():
+                    found[begin + offset] = reason
+        return found
 
     def commit_mode(self, rm: str, mode: Mode) -> Mode:
         """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import chain, groupby
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -24,7 +25,7 @@ from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
-from txvbcast.wire.labels import label_of_one
+from txvbcast.wire.labels import cut, label_of_one, neighbours
 from txvbcast.wire.messages import (
     OPERATIONS_LEVEL,
     FlightId,
@@ -133,6 +134,22 @@ class _PeerSink:
     def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
         """Report to the peer that these transactions failed, or that their outcome is unknown."""
         self._send(ForwardFailed(self._name, tuple(places), _FAILURES[type(error)], error.reason, error.who))
+
+
+class _SubsetSink(msgspec.Struct):
+    """A sink for the accepted transactions of a submission, which reports them at their original ``offsets``."""
+
+    sink: OutcomeSink
+    offsets: Sequence[int]
+
+    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        done = 0
+        for run in neighbours(self.offsets[place : place + len(results)]):
+            self.sink.committed(run.start, seq, index + done, results[done : done + len(run)])
+            done += len(run)
+
+    def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
+        self.sink.failed([self.offsets[place] for place in places], error)
 
 
 def _as_unknown(error: errors.SubmissionError) -> errors.OutcomeUnknown:
@@ -254,11 +271,14 @@ class Submissions:
         timeout_s: float = 5.0,
         request_id: str | None = None,
         user: str = "",
+        *,
+        origin: int = 0,
     ) -> Deferred[errors.Committed]:
         """Submit a transaction.  Either every member applies it or none does.
 
         :param timeout_s: after this time the Deferred fails with Aborted, NoQuorum or OutcomeUnknown.
         :param user: the submitter, if it may see only its own results.
+        :param origin: the node that created or forwarded the transaction, or 0 if it comes from a client of this node.
         :raises TypeError: an argument has the wrong type.
         :raises ValueError: the resource manager is unknown, the payload exceeds ``limits.payload``, the timeout
             is not positive, or the request ID is not valid Unicode.
@@ -266,12 +286,18 @@ class Submissions:
         named = None if request_id is None else arguments.text("request_id", request_id)
         label = label_of_one(arguments.text("rm", rm), named, user)
         one = _DeferredSink()
-        ticket = self.submit_many((arguments.data("payload", payload),), (label,), mode, timeout_s, one)
+        ticket = self.submit_many((arguments.data("payload", payload),), (label,), mode, timeout_s, one, origin)
         one.abandoned = lambda: self.forget(ticket)
         return one.deferred
 
     def submit_many(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
+        self,
+        payloads: tuple[bytes, ...],
+        labels: tuple[Label, ...],
+        mode: Mode,
+        timeout_s: float,
+        sink: OutcomeSink,
+        origin: int = 0,
     ) -> int:
         """Submit several transactions, each of which commits or fails independently.
 
@@ -283,11 +309,17 @@ class Submissions:
         """
         payloads, labels = arguments.many_data("payloads", payloads), arguments.labels(labels)
         return self.submit_validated(
-            payloads, labels, arguments.mode(mode), arguments.seconds("the timeout", timeout_s), sink
+            payloads, labels, arguments.mode(mode), arguments.seconds("the timeout", timeout_s), sink, origin
         )
 
     def submit_validated(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
+        self,
+        payloads: tuple[bytes, ...],
+        labels: tuple[Label, ...],
+        mode: Mode,
+        timeout_s: float,
+        sink: OutcomeSink,
+        origin: int = 0,
     ) -> int:
         """Like :meth:`submit_many`, for arguments whose types are already validated, such as decoded messages.
 
@@ -299,6 +331,14 @@ class Submissions:
         if largest > limit:
             raise ValueError(f"a payload of {largest} bytes exceeds limits.payload ({limit} bytes)")
         ticket = next(self._tickets)
+        if rejected := self._host.resource_managers.rejections(payloads, labels, origin):
+            for reason, offsets in groupby(rejected, rejected.__getitem__):
+                self._report_failed(sink, tuple(offsets), errors.Aborted(reason, (self._host.config.node_id,)))
+            accepted = [offset for offset in range(len(payloads)) if offset not in rejected]
+            if not accepted:
+                return ticket
+            payloads, sink = tuple([payloads[offset] for offset in accepted]), _SubsetSink(sink, accepted)
+            labels = tuple(chain.from_iterable(cut(labels, neighbours(accepted))))
         if self._host.halted:
             self._report_failed(sink, range(len(payloads)), errors.NoQuorum(errors.NODE_STOPPED))
             return ticket
@@ -373,7 +413,7 @@ class Submissions:
         start = self._host.replica.disks.start_of(effect.peer)
         sink = _PeerSink(forward.id, partial(self._send_reply, effect.peer, start))
         try:
-            self.submit_many(forward.items, forward.labels, forward.mode, forward.timeout_ms / 1000, sink)
+            self.submit_many(forward.items, forward.labels, forward.mode, forward.timeout_ms / 1000, sink, effect.peer)
         except ValueError as error:  # this node's configuration differs from the peer's
             sink.failed(range(len(forward.items)), errors.Aborted(str(error), (self._host.config.node_id,)))
 
@@ -414,7 +454,8 @@ class Submissions:
                 self._report_failed(sink, range(part.offset, part.offset + part.count), reported)
 
     def _report_failed(self, sink: OutcomeSink, places: Sequence[int], error: errors.SubmissionError) -> None:
-        if not isinstance(sink, _PeerSink):  # the forwarding node counts its own clients' failures
+        receiver = sink.sink if isinstance(sink, _SubsetSink) else sink
+        if not isinstance(receiver, _PeerSink):  # the forwarding node counts its own clients' failures
             self._host.node_metrics.fail(error, len(places))
         sink.failed(places, error)
 

@@ -14,7 +14,7 @@ from typing import Annotated, Union
 
 import msgspec
 
-#: The maximum number of comparisons, and of operations in each branch, of a Txn.
+#: The maximum number of comparisons, and of operations in each branch, of a Txn that a port or a client builds.
 OPERATIONS_MAX = 128
 #: The maximum nesting depth of Txn operations.
 DEPTH_MAX = 130
@@ -236,6 +236,7 @@ class CommandFailure(StrEnum):
     IN_FUTURE = "in-future"
     MALFORMED = "malformed"
     NO_SPACE = "no-space"
+    TOO_COSTLY = "too-costly"
 
 
 #: The reason for NO_SPACE. It is part of a transaction's result, which is replicated state, so it must never change.
@@ -246,10 +247,20 @@ NO_SPACE_REASON = (
 #: The result of every put and command that is rejected for lack of space. It has the form of a failed single-key put,
 #: which all releases can decode, and is constant, so that a port can recognize it without decoding.
 NO_SPACE_RESULT = msgspec.msgpack.encode((False, 0, 0, NO_SPACE_REASON))
+#: The reason and the result for TOO_COSTLY, to which the same rules apply.
+TOO_COSTLY_REASON = (
+    "the command compares the same keys too often, or its log entry keeps the same value too often; "
+    "send fewer such operations at a time"
+)
+TOO_COSTLY_RESULT = msgspec.msgpack.encode((False, 0, 0, TOO_COSTLY_REASON))
+#: The failures that the ports report as errors even for a raw payload, by their results.
+LIMIT_FAILURES = {NO_SPACE_RESULT: CommandFailure.NO_SPACE, TOO_COSTLY_RESULT: CommandFailure.TOO_COSTLY}
+_LIMIT_RESULTS = {failure: result for result, failure in LIMIT_FAILURES.items()}
 
 
 _REASONS = {
     CommandFailure.NO_SPACE: NO_SPACE_REASON,
+    CommandFailure.TOO_COSTLY: TOO_COSTLY_REASON,
     CommandFailure.NO_SUCH_KEY: "the key does not exist",
     CommandFailure.NO_SUCH_LEASE: "lease not found: it has expired, was revoked, or never existed",
     CommandFailure.LEASE_EXISTS: "a lease with that ID already exists; omit the ID to get an unused one",
@@ -310,7 +321,7 @@ def encode_command(command: Command) -> bytes:
 
 def encode_outcome(result: CommandResult) -> bytes:
     """Encode a command's result for the client."""
-    return NO_SPACE_RESULT if result.failure is CommandFailure.NO_SPACE else _encoder.encode(result)
+    return _LIMIT_RESULTS.get(result.failure) or _encoder.encode(result)
 
 
 def decode_outcome(result: bytes) -> CommandResult:
@@ -321,6 +332,6 @@ def decode_outcome(result: bytes) -> CommandResult:
     try:
         return _results.decode(result)
     except msgspec.MsgspecError as error:
-        if result == NO_SPACE_RESULT:
-            return CommandResult(0, CommandFailure.NO_SPACE)
+        if failure := LIMIT_FAILURES.get(bytes(result)):
+            return CommandResult(0, failure)
         raise ValueError(f"not a result of a key-value store command: {error}") from error

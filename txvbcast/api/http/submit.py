@@ -14,7 +14,7 @@ from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.site import auth_of
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
-from txvbcast.kv.service import RequestIdReused, check_space
+from txvbcast.kv.service import RequestIdReused, check_limits
 from txvbcast.security.access import Access
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire.messages import Mode
@@ -45,7 +45,7 @@ class Submitter:
     ) -> Committed:
         """Submit a transaction and wait for it to commit. ``field`` and the errors are as for :meth:`guard`."""
         with self.guard(payload, request_id, field):
-            return check_space(await self.node.submit(rm, payload, mode, timeout_s, request_id, self._user(request)))
+            return check_limits(await self.node.submit(rm, payload, mode, timeout_s, request_id, self._user(request)))
 
     async def submit_to_store(
         self,

@@ -39,7 +39,7 @@ from txvbcast.wire.client_messages import (
     Unfollow,
     Welcome,
 )
-from txvbcast.wire.kv_operations import NO_SPACE_REASON, NO_SPACE_RESULT
+from txvbcast.wire.kv_operations import LIMIT_FAILURES, why
 from txvbcast.wire.labels import label_of_one, neighbours
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX, VERSION
 from txvbcast.wire.messages import Label, Mode
@@ -155,8 +155,8 @@ class SubmitSink:
         :param seq: the log entry that contains the transactions.
         :param index: the position of the first transaction in that entry.
         """
-        if NO_SPACE_RESULT in results:
-            self._committed_without_space(offset, seq, index, results)
+        if not LIMIT_FAILURES.keys().isdisjoint(results):
+            self._committed_above_limits(offset, seq, index, results)
             return
         if len(results) > 1 and sum(map(len, results)) > RESULTS_BYTES_MAX:
             half = len(results) // 2
@@ -173,12 +173,12 @@ class SubmitSink:
             self._connection.send(Committed(self._number, self._begin + offset, seq, index, tuple(results)))
         self._answered(len(results))
 
-    def _committed_without_space(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """Report the writes that a full store rejected as failed, because callers rarely check a put's result."""
-        for is_rejected, group in groupby(results, lambda result: result == NO_SPACE_RESULT):
+    def _committed_above_limits(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        """Report the writes that exceeded a store's limits as failed, because callers rarely check a put's result."""
+        for failure, group in groupby(results, LIMIT_FAILURES.get):
             some = tuple(group)
-            if is_rejected:
-                self.failed(range(offset, offset + len(some)), Aborted(NO_SPACE_REASON))
+            if failure:
+                self.failed(range(offset, offset + len(some)), Aborted(why(failure)))
             else:
                 self.committed(offset, seq, index, some)
             offset, index = offset + len(some), index + len(some)

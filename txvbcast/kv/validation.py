@@ -1,0 +1,58 @@
+"""Reject harmful key-value commands before they enter the log, whichever port or member they come from.
+
+Everything else is accepted, including malformed payloads, which fail when they are applied. These checks never see log
+entries, so they can change without a new feature level. Costs that depend on a command's position in the log are
+limited by :mod:`txvbcast.kv.executor`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from txvbcast.core.epochs import master_of
+from txvbcast.kv.executor import COPIED_BYTES_MAX, Selection, copied_bytes
+from txvbcast.kv.store import KvStore
+from txvbcast.wire.kv import decode_operation
+from txvbcast.wire.kv_operations import ExpireLeases, GrantLease, PutOp, TxnCommand, UpdateLeases
+
+#: The first five bytes of an encoded ``Put`` and ``PutOp``. Most payloads are one of these, and need no decoding.
+_PUTS: Final = (b"\x94\xa3put", b"\x94\xa3set")
+
+
+def rejections(store: KvStore, payloads: Sequence[bytes], origin: int) -> dict[int, str]:
+    """Return the reason for rejecting each harmful payload, by offset.
+
+    :param origin: the node that created or forwarded the payloads, or 0 for a client of this node.
+    """
+    return {
+        offset: reason
+        for offset, payload in enumerate(payloads)
+        if payload[:5] not in _PUTS and (reason := _rejection(store, payload, origin))
+    }
+
+
+def _rejection(store: KvStore, payload: bytes, origin: int) -> str:
+    match decode_operation(payload):
+        case TxnCommand() as transaction if (size_bytes := _copied_by(store, transaction)) > COPIED_BYTES_MAX:
+            return (
+                f"the transaction would copy {size_bytes} bytes by repeating puts that keep a value, "
+                f"but the limit is {COPIED_BYTES_MAX}; write each key only once"
+            )
+        case GrantLease(lease=0):
+            return "lease ID 0 cannot be granted, because it means 'no lease'; choose another ID"
+        case ExpireLeases(epoch=epoch) | UpdateLeases(epoch=epoch) if not origin or origin != master_of(epoch):
+            return "only the master may expire or checkpoint leases; to end a lease, revoke it"
+    return ""
+
+
+def _copied_by(store: KvStore, transaction: TxnCommand) -> int:
+    """Return the bytes that a transaction would copy if all its comparisons held, or none, whichever is more."""
+    steps = transaction.steps
+    if not any(isinstance(step, PutOp) and step.value is None for step in steps):
+        return 0
+    try:
+        transaction.check()
+    except ValueError:
+        return 0
+    return max(copied_bytes(store, Selection(steps, [held] * len(steps)).planned(), None) for held in (True, False))
