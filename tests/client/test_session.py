@@ -293,6 +293,29 @@ class ConnectionTests(SessionCase):
         self.assertEqual(self.of(effects.AllRefused, produced), [])
         self.assertNotIn(self.of(Dial, produced)[0].address, SEEDS)
 
+    def refuse_dials(self, for_s: float) -> None:
+        """Let every node reject each connection as full."""
+        refused, until_s = 0, self.now_s + for_s
+        while self.now_s < until_s:
+            for dial in self.of(Dial)[refused:]:
+                self.do(self.session.opened(self.now_s, dial.link))
+                self.receive(dial.link, wire.Refused("full", NODES))
+                refused += 1
+            self.wait(0.05)
+
+    def test_client_connects_when_all_nodes_were_full_for_a_moment(self) -> None:
+        self.begin()
+        self.refuse_dials(0.5)
+        self.assertEqual(self.of(effects.AllRefused), [])
+        self.wait(1.0)
+        dial = self.of(Dial)[-1]
+        self.assertEqual(len(self.of(Using, self.welcome(dial.link, int(dial.address[len("tcp:node")])))), 1)
+
+    def test_client_gives_up_when_all_nodes_stay_full(self) -> None:
+        self.begin()
+        self.refuse_dials(3.0)
+        self.assertEqual(len(self.of(effects.AllRefused)), 1)
+
     def test_nodes_are_told_whether_their_link_is_a_standby(self) -> None:
         one, two = self.connect()
         for kind in (wire.ClientHello, wire.Ping):  # the Ping follows the ClientHello and overrides it

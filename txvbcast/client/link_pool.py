@@ -122,8 +122,14 @@ class LinkPool:
         return ""
 
     def on_refused(self, now_s: float, link: NodeLink, refused: Refused) -> None:
-        """Handle a node's rejection of this client."""
-        link.target.rejected(now_s, refused.reason, is_temporary=bool(refused.nodes))
+        """Handle a node's rejection of this client.
+
+        Clients that connect in a burst each dial several nodes, so all nodes may be full until those clients have
+        chosen one. A client that has no connection therefore tries again.
+        """
+        may_retry = self.in_use is None and len(refused.nodes) > 1
+        if not (may_retry and link.target.retry_rejection(now_s, refused.reason)):
+            link.target.rejected(now_s, refused.reason, is_temporary=bool(refused.nodes))
         if refused.nodes:
             self.targets.learn(refused.nodes)
         self.disconnect(link, refused.reason)

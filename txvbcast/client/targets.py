@@ -18,6 +18,8 @@ PAUSE_S_MAX: Final = 1.0
 HOME_PAUSE_S_MAX: Final = 0.25
 #: The backoff after a node has rejected this client, which is unlikely to change without reconfiguration.
 REFUSED_PAUSE_S: Final = 5.0
+#: How often a client without a connection retries a node that is full, with the normal backoff, before it gives up.
+FULL_RETRIES_MAX: Final = 5
 #: The maximum number of known addresses.
 TARGETS_MAX: Final = 1024
 
@@ -30,6 +32,7 @@ class DialTarget:
     :ivar node_id: the ID of the node at the address, or 0 if unknown.
     :ivar rank: the dial order, lowest first.
     :ivar failures: the number of failures since the last Welcome.
+    :ivar retries: the number of rejections that were retried since the last Welcome.
     :ivar not_before_s: the earliest time for the next attempt.
     :ivar problem: the error of the last attempt, or an empty string.
     :ivar refused: whether the node rejected the last attempt.
@@ -42,6 +45,7 @@ class DialTarget:
     rank: int
     node_id: int = 0
     failures: int = 0
+    retries: int = 0
     not_before_s: float = 0.0
     problem: str = ""
     refused: bool = False
@@ -67,6 +71,14 @@ class DialTarget:
         pause_s = HOME_PAUSE_S_MAX if self.is_home and is_temporary else REFUSED_PAUSE_S
         self._back_off(now_s + pause_s, f"refused: {reason}")
 
+    def retry_rejection(self, now_s: float, reason: str) -> bool:
+        """Record a temporary rejection as an ordinary failure. Return False if the retries are used up."""
+        if self.retries >= FULL_RETRIES_MAX:
+            return False
+        self.retries += 1
+        self.failed(now_s, f"refused: {reason}")
+        return True
+
     def leaves(self, now_s: float, reason: str) -> None:
         """Back off from a node that has announced a pause or shutdown.
 
@@ -77,7 +89,7 @@ class DialTarget:
     def answered(self, node_id: int) -> None:
         """Record a successful connection, and reset the backoff."""
         self.node_id = node_id
-        self.failures = 0
+        self.failures = self.retries = 0
         self.problem = ""
         self.refused = False
 

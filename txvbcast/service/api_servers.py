@@ -26,6 +26,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
 from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.api.listeners.scheduler import ClientScheduler, ScheduledPort
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
@@ -114,8 +115,13 @@ class ApiServers:
         shares = share(config.protocol.limits.clients, len(config.members), http_ports=http_ports)
         self.listeners = context.listeners
         self.connections = _native_connections(context, shares.clients)
+        self._scheduler = ClientScheduler(components.reactor)
         self._native = ClientPort(
-            self.connections, components.reactor, turn=components.turn, responses=context.responses
+            self.connections,
+            self._scheduler,
+            turn=components.turn,
+            responses=context.responses,
+            has_tls=config.security is not None,
         )
         self._http = _http_api(context, shares.requests)
         self._http.site.native_address = self.connections.facts.own_address
@@ -174,8 +180,9 @@ class ApiServers:
 
     async def _listen_tcp(self, key: str, address: Address, factory: IProtocolFactory) -> None:
         def listen(hosts: tuple[str, ...]) -> None:
+            port = ScheduledPort(self._scheduler, address.port, factory, LISTEN_BACKLOG, hosts[0], self._reactor)
             try:
-                port = self._reactor.listenTCP(address.port, factory, LISTEN_BACKLOG, interface=hosts[0])
+                port.startListening()
             except CannotListenError as error:
                 raise cannot_listen(f"listen.{key}", error) from error
             self._ports.append(port)

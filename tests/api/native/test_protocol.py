@@ -311,6 +311,12 @@ class HandshakeTests(ClientCase):
         await self.refused(strangers[0], "have not sent ClientHello", "limits.clients allows 3", "another node")
         self.assertEqual([client for client in [known, *strangers[1:]] if client.lost], [])
 
+    async def test_evicted_connection_that_may_use_tls_receives_no_plaintext(self) -> None:
+        self.port.has_tls = True
+        strangers = [await self.dial() for _ in range(FACTS.clients_max + BESIDE_MAX + 1)]
+        await self.until(lambda: strangers[0].lost)
+        self.assertEqual(strangers[0].raw, b"")
+
     async def test_rejected_connections_that_stay_open_are_limited(self) -> None:
         for client in [await self.dial() for _ in range(2 * BESIDE_MAX)]:
             client.tcp.pauseProducing()

@@ -39,8 +39,8 @@ HANDSHAKE_S: Final = 10.0
 #: How long a client has to read the TLS alert and disconnect after a failed handshake.
 ALERT_TIMEOUT_S: Final = 1.0
 
-#: Maximum number of concurrent handshakes per address and port.
-HANDSHAKES_MAX: Final = 512
+#: Maximum number of concurrent handshakes per address and port. A thousand clients may share a proxy's address.
+HANDSHAKES_MAX: Final = 1024
 
 
 class TlsSniffer(Factory):

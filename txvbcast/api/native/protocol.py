@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IAddress, IDelayedCall, IPushProducer
+from twisted.internet.interfaces import IAddress, IDelayedCall, IPushProducer, ISSLTransport
 from twisted.internet.protocol import Factory, connectionDone
 from twisted.internet.protocol import Protocol as TwistedProtocol
 from twisted.logger import Logger
@@ -145,7 +145,10 @@ class ClientProtocol(TwistedProtocol):
 
     def reject(self, reason: str) -> None:
         """Reject a connection that has not yet sent ClientHello."""
-        self._connection.reject(reason)
+        if self._port.has_tls and not self._start and not ISSLTransport.providedBy(self._tcp):
+            self.close(f"rejected: {reason}")  # a TLS client would take a plaintext message for a permanent error
+        else:
+            self._connection.reject(reason)
 
     def _leave(self, reason: str) -> None:
         """Enter the closing state and release the connection's resources. Log ``reason`` unless it is empty."""
@@ -361,11 +364,12 @@ class ClientProtocol(TwistedProtocol):
 class ClientPort(Factory):
     """The protocol factory of the native client port.
 
-    :param reactor: provides IReactorTime.
+    :param reactor: the clock for timeouts.
     :param hello_timeout_s: how long a new connection may take to send ClientHello.
     :param unread_bytes_max: how many bytes of responses a client may leave unread before it is disconnected.
     :param unread_s: how long a client may leave responses unread before it is disconnected.
     :param responses: the node's memory budget for large responses.
+    :param has_tls: whether the port's listener accepts TLS.
     """
 
     noisy = False
@@ -379,7 +383,9 @@ class ClientPort(Factory):
         unread_s: float = UNREAD_S,
         turn: EndOfTurnQueue | None = None,
         responses: ResponseBudget | None = None,
+        has_tls: bool = False,
     ) -> None:
+        self.has_tls = has_tls
         self.connections = connections
         self.reactor = reactor
         self.turn = turn or EndOfTurnQueue(reactor)

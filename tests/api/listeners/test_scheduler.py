@@ -1,0 +1,102 @@
+"""Tests of the time slices for client work."""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter
+from functools import partial
+from typing import Any
+
+from twisted.internet.error import ConnectionDone
+from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.task import Clock, LoopingCall
+from twisted.trial import unittest
+
+from tests.cluster.embedded import reactor, until
+from txvbcast.api.listeners.scheduler import ACCEPTS_MAX, SLICE_S, ClientScheduler, ScheduledPort, Stage
+
+
+class QueueTests(unittest.SynchronousTestCase):
+    """Each call uses up a whole slice."""
+
+    def setUp(self) -> None:
+        self.clock = Clock()
+        self.served: list[str] = []
+        self.scheduler = ClientScheduler(self.clock, lambda: len(self.served) * 2 * SLICE_S)
+
+    def test_established_clients_do_not_wait_for_new_ones(self) -> None:
+        for stage, name in ((Stage.NEW, "a"), (Stage.NEW, "b"), (Stage.ESTABLISHED, "X"), (Stage.ESTABLISHED, "Y")):
+            self.scheduler.add(stage, partial(self.served.append, name))
+        self.clock.advance(0)
+        self.assertEqual(self.served, ["X", "a", "Y", "b"])
+
+    def test_expired_timer_is_cancelled_by_work_that_was_queued_before(self) -> None:
+        timer = self.scheduler.callLater(0, self.served.append, "cancelled")
+        self.scheduler.callLater(0, self.served.append, "expired")
+        self.scheduler.add(Stage.NEW, lambda: self.served.append(f"read: {timer.active()} {timer.cancel()}"))
+        self.clock.advance(0)
+        self.assertEqual(self.served, ["read: True None", "expired"])
+
+
+class PortTests(unittest.TestCase):
+    """Real connections. Each read uses up a whole slice."""
+
+    timeout = 30
+
+    def setUp(self) -> None:
+        self.turn = 0
+        self.accepts: Counter[int] = Counter()  # by reactor turn
+        self.reads: Counter[int] = Counter()
+        self.transports: list[Any] = []
+        self.lost: Counter[type] = Counter()
+        test = self
+
+        class Recorder(Protocol):
+            def connectionMade(self) -> None:
+                test.accepts[test.turn] += 1
+                test.transports.append(self.transport)
+
+            def dataReceived(self, data: bytes) -> None:
+                test.reads[test.turn] += 1
+                if data == b"fail":
+                    raise ZeroDivisionError
+                if data == b"pause" and test.reads.total() == 2:
+                    for transport in test.transports:
+                        transport.pauseProducing()
+
+            def connectionLost(self, reason: Any = None) -> None:
+                test.lost[reason.type] += 1
+
+        scheduler = ClientScheduler(reactor, lambda: (self.reads.total() + self.lost.total()) * 2 * SLICE_S)
+        self.port = ScheduledPort(scheduler, 0, Factory.forProtocol(Recorder), 128, "127.0.0.1", reactor)
+        self.port.startListening()
+        self.addCleanup(self.port.stopListening)
+        turns = LoopingCall(lambda: setattr(self, "turn", self.turn + 1))
+        turns.start(0)
+        self.addCleanup(turns.stop)
+
+    def connect(self, count: int, data: bytes) -> None:
+        for _ in range(count):
+            with socket.create_connection(("127.0.0.1", self.port.getHost().port)) as connection:
+                connection.sendall(data)
+
+    async def test_burst_is_spread_over_reactor_turns(self) -> None:
+        self.connect(100, b"x")
+        await until(lambda: self.lost.total() == 100)
+        self.assertEqual((self.reads.total(), self.lost), (100, {ConnectionDone: 100}))
+        self.assertLessEqual(max(self.reads.values()), 2)
+        self.assertLessEqual(max(self.accepts.values()), 2 * ACCEPTS_MAX)
+
+    async def test_exception_is_logged_and_closes_its_connection(self) -> None:
+        self.connect(5, b"fail")
+        await until(lambda: self.lost.total() == 5)
+        self.assertEqual((self.lost, len(self.flushLoggedErrors(ZeroDivisionError))), ({ZeroDivisionError: 5}, 5))
+
+    async def test_connection_that_is_paused_in_the_queue_is_not_read_until_it_resumes(self) -> None:
+        self.connect(5, b"pause")
+        await until(lambda: self.reads.total() >= 2 and self.turn > max(self.reads) + 10)
+        self.assertEqual(self.reads.total(), 2)
+        for transport in self.transports:
+            transport.resumeProducing()
+        await until(lambda: self.lost.total() == 5)
+        self.assertEqual(self.reads.total(), 5)

@@ -1,0 +1,189 @@
+"""Limit the time that one reactor turn spends on clients, so that they cannot delay heartbeats and replication.
+
+A reactor reads from every ready socket before it runs a timer, and a thousand TLS handshakes take seconds. Here, client
+sockets are read only until the turn's time slice is used up. The others are queued, and their data stays in the kernel.
+New connections have queues of their own, so that a burst of them does not hold up established clients.
+"""
+
+from __future__ import annotations
+
+import enum
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet import tcp
+from twisted.internet.error import ConnectionDone
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txvbcast.runtime.clock import Clock, Timer
+
+log = Logger()
+
+#: The time per reactor turn for the sockets that have just become readable, and again for each queue.
+SLICE_S: Final = 0.005
+#: The number of connections that a port accepts per reactor turn.
+ACCEPTS_MAX: Final = 16
+
+
+class Stage(enum.IntEnum):
+    """The progress of a connection, by its number of reads. A TLS handshake normally takes the first two."""
+
+    NEW = 0
+    GREETING = 1
+    ESTABLISHED = 2
+
+
+class ClientScheduler:
+    """The queues of client work that all ports of a node share. The ports' connection limits also limit the queues.
+
+    :param seconds: a monotonic clock.
+    """
+
+    def __init__(self, clock: Clock, seconds: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self.seconds = seconds
+        self._queues: list[dict[Callable[[], None], None]] = [{} for _ in Stage]
+        self._timer: Timer | None = None
+        self._until_s: float | None = None  # the end of this turn's slice, once it has begun
+
+    def may_run(self, stage: Stage) -> bool:
+        """Return whether work may run now. If not, pass it to :meth:`add`."""
+        if self._queues[stage]:
+            return False
+        if self._until_s is not None:
+            return self.seconds() < self._until_s
+        self._arm()
+        self._until_s = self.seconds() + SLICE_S
+        return True
+
+    def add(self, stage: Stage, call: Callable[[], None]) -> None:
+        """Queue ``call`` after the other work of its stage."""
+        self._arm()
+        self._queues[stage][call] = None
+
+    def discard(self, stage: Stage, call: Callable[[], None]) -> None:
+        """Remove ``call`` if it is queued."""
+        self._queues[stage].pop(call, None)
+
+    def callLater(self, delay_s: float, call: Callable[..., object], /, *args: object) -> Timer:
+        """Set a timer whose call is paced too, because the timeouts of a burst expire together.
+
+        It waits behind the new connections, so it does not punish one whose data the node has not read yet.
+        """
+        return _PacedTimer(self, self._clock, delay_s, partial(call, *args))
+
+    def _arm(self) -> None:
+        if self._timer is None:
+            self._timer = self._clock.callLater(0, self._serve)
+
+    def _serve(self) -> None:
+        self._timer = self._until_s = None
+        for queue in reversed(self._queues):
+            if queue:
+                self._serve_slice(queue)
+
+    def _serve_slice(self, queue: dict[Callable[[], None], None]) -> None:
+        until_s = self.seconds() + SLICE_S
+        while queue:
+            call = next(iter(queue))
+            del queue[call]
+            with log.failuresHandled("unexpected error while serving a client"):
+                call()
+            if self.seconds() >= until_s:
+                self._arm()
+                return
+
+
+class _PacedTimer:
+    """A timer that can still be cancelled while its call is queued."""
+
+    def __init__(self, scheduler: ClientScheduler, clock: Clock, delay_s: float, call: Callable[[], object]) -> None:
+        self._call: Callable[[], object] | None = call
+        self._timer = clock.callLater(delay_s, scheduler.add, Stage.NEW, self._run)
+
+    def active(self) -> bool:
+        return self._call is not None
+
+    def cancel(self) -> None:
+        self._call = None
+        if self._timer.active():
+            self._timer.cancel()
+
+    def _run(self) -> None:
+        call, self._call = self._call, None
+        if call is not None:
+            call()
+
+
+class _ScheduledConnection(tcp.Server):
+    """A client's TCP connection, which reads when the scheduler lets it."""
+
+    server: Any
+    _stage = Stage.NEW
+    _wants_data = False
+
+    def doRead(self) -> Any:
+        if not self._wants_data:  # paused since the reactor polled
+            return None
+        if self.server.scheduler.may_run(self._stage):
+            return self._read_now()
+        self.server.scheduler.add(self._stage, self._read_queued)
+        super().stopReading()
+        return None
+
+    def startReading(self) -> None:
+        self._wants_data = True
+        super().startReading()
+
+    def stopReading(self) -> None:
+        """Stop reading, and leave the queue. Twisted calls this when a connection is paused, closed or lost."""
+        self._wants_data = False
+        self.server.scheduler.discard(self._stage, self._read_queued)
+        super().stopReading()
+
+    def _read_now(self) -> Exception | None:
+        if self._stage is not Stage.ESTABLISHED:
+            self._stage = Stage(self._stage + 1)
+        return super().doRead()
+
+    def _read_queued(self) -> None:
+        """Read, and handle the end of the connection or an exception as the reactor would."""
+        self.startReading()
+        try:
+            end = self._read_now()
+        except BaseException:
+            self.connectionLost(Failure())
+            raise
+        if end is not None:
+            self.stopReading()
+            (self.readConnectionLost if isinstance(end, ConnectionDone) else self.connectionLost)(Failure(end))
+
+
+class ScheduledPort(tcp.Port):
+    """A listening TCP port whose accepts and reads are paced by ``scheduler``.
+
+    It accepts no faster than handshakes begin, so that a burst waits in the listen backlog, where no timeout of the
+    node runs and nothing is evicted.
+    """
+
+    transport = _ScheduledConnection
+
+    def __init__(
+        self, scheduler: ClientScheduler, port: int, factory: Any, backlog: int, interface: str, reactor: Any
+    ) -> None:
+        super().__init__(port, factory, backlog, interface, reactor)
+        self.scheduler = scheduler
+
+    def doRead(self) -> None:
+        if self.scheduler.may_run(Stage.NEW):
+            self._accept()
+        else:
+            self.scheduler.add(Stage.NEW, self._accept)
+
+    def _accept(self) -> None:
+        if self.connected and not self.disconnecting:
+            self.numberAccepts = ACCEPTS_MAX  # Twisted raises it without limit while connections are waiting
+            super().doRead()
