@@ -28,6 +28,9 @@ RELEASE_FAULTS: dict[str, str] = {
     "test_catch_up.AdoptionTests.test_log_with_another_epoch_at_a_committed_seq_is_not_adopted": (
         "it acknowledges the log of a new master that differs in a committed entry"
     ),
+    "test_handover.OutgoingMasterTests.test_successor_whose_announcement_has_crossed_the_handoff_hands_over_again": (
+        "it stays master while it is inactive"
+    ),
     "test_handshake.AcceptingTests.test_non_member_that_names_the_members_is_rejected_unless_its_log_is_newer": (
         "it accepts the link, and then drops it with a KeyError"
     ),

@@ -24,6 +24,7 @@ from txvbcast.wire.messages import (
     Grant,
     Handoff,
     Heartbeat,
+    Inactive,
     MoveMaster,
     MoveRefused,
     Order,
@@ -114,6 +115,19 @@ class OutgoingMasterTests(ConformanceCase):
 
         cluster.restart()
         self.assertEqual(cluster.hello.promised, claimed)
+
+    @checks("HAND-1", "HAND-4")
+    def test_successor_whose_announcement_has_crossed_the_handoff_hands_over_again(self) -> None:
+        cluster = self.start_follower(node_id=2)
+        old = cluster.master
+        switch_off(cluster, "elections", "standings")
+        cluster.adapter.begin(kind="snapshot", expected_s=600)
+        old.expect(Inactive, member=cluster.node_id)
+
+        epoch = old.hand_over()
+
+        expect_standing(old, cluster.node_id, Standing.INACTIVE, change_id=1)
+        old.expect(Handoff, epoch=next_epoch(epoch, old.id))
 
     @checks("HAND-2", "HAND-3")
     def test_move_request_is_refused_unless_the_master_can_hand_over_to_that_member(self) -> None:

@@ -63,6 +63,7 @@ class AbsenceProtocol:
     election: Election
     reconcile: Callable[[], None]
     _leave_by_s: float = 0.0
+    _accepted: frozenset[int] = frozenset()  # the tickets that were pending when the latest change began
     _answered: tuple[int, int] = (0, 0)
 
     @property
@@ -83,6 +84,7 @@ class AbsenceProtocol:
         self.changes.begin(event, proxy_number)
         away = self.own.state in ("leaving", "inactive")
         self._leave_by_s = self.context.now_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
+        self._accepted = self.submissions.pending_tickets()
         if away:
             self.context.reach(CoverageProbe.CHANGES_OVERLAP)
         self.own.machine.change_began()
@@ -150,6 +152,7 @@ class AbsenceProtocol:
             if self.election.plan is not None and self.election.plan.why is HandoverWhy.ABSENCE:
                 self.context.reach(CoverageProbe.HANDOVER_CALLED_OFF)
                 self.election.cancel_plan("the VM change has ended")
+        self._accepted = frozenset()
         self.own.machine.changes_over()
 
     def on_tick(self) -> None:
@@ -235,7 +238,14 @@ class AbsenceProtocol:
         self.changes.answer(self.own.core.announced_number, step.unsafe or "no normal voter can take over as master")
 
     def on_answer(self, peer: int, message: Confirmed | Unsafe) -> None:
-        """Record the master's verdict on this node's absence: confirmed or unsafe."""
+        """Record the master's verdict on this node's absence: confirmed or unsafe.
+
+        A confirmation is ignored while transactions from before the change lack their results, because the pause would
+        fail them. The repeated announcement brings another one.
+        """
+        may_wait = self.changes.holdable and self.context.now_s < self._leave_by_s
+        if isinstance(message, Confirmed) and may_wait and self._accepted & self.submissions.pending_tickets():
+            return
         if message.incarnation == self.context.incarnation:
             self.changes.answer(message.change_id, message.reason if isinstance(message, Unsafe) else "")
 

@@ -114,6 +114,13 @@ class Coordinator:
             pending += flight.core.waiting_clients
         return pending + self.forwarding.waiting_clients if self.forwarding.in_progress else pending
 
+    def pending_tickets(self) -> frozenset[int]:
+        """Return the tickets of the submissions that have no result yet."""
+        sent = [flight.core.unanswered for flight in self.in_progress.values()]
+        sent += [batch.unanswered for _, batch in self.forwarding.in_progress.values()]
+        queued = frozenset(waiting.tx_slice.ticket for queue in self.queued.values() for waiting in queue)
+        return queued.union(tx_slice.ticket for unanswered in sent for _, tx_slice in unanswered)
+
     def submit(self, submitted: Submitted) -> None:
         """Queue a submission, or reject it if there is no quorum or the node is overloaded."""
         tx_slice = SubmissionSlice(submitted.ticket, 0, len(submitted.items))

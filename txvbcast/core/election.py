@@ -20,7 +20,7 @@ from txvbcast.core.effects import Send
 from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
-from txvbcast.core.mastership import Mastership
+from txvbcast.core.mastership import Candidacy, Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
 from txvbcast.core.signals import TermContinues
 from txvbcast.core.standing import OwnStanding, Peer
@@ -149,8 +149,17 @@ class Election:
         elif core.candidacy is not None and self.context.now_s >= core.candidacy.until_s:
             self.context.reach(CoverageProbe.CLAIM_NOT_GRANTED_IN_TIME)
             self.mastership.give_up("the claim timed out without a quorum of grants")
+        elif core.candidacy is not None:
+            self._repeat_claim(core.candidacy)
         elif self.mastership.term is not None:
             self._on_term_tick()
+
+    def _repeat_claim(self, candidacy: Candidacy) -> None:
+        """Ask an absent master for its vote again. It refuses until it learns that its followers have moved on."""
+        master = self.following.master
+        is_missing = candidacy.transfer is None and master not in candidacy.grants
+        if is_missing and master in self.context.links and self._is_leaving(master):
+            self.context.send(master, Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
 
     def _maybe_suspect(self) -> None:
         me, table, now_s = self.context.me, self.journal.table, self.context.now_s
@@ -379,18 +388,21 @@ class Election:
         term, plan = self.mastership.term, self.plan
         if term is None or plan is None or self.mastership.core.role not in ("starting", "master"):
             return
-        held = min(term.stored.get(plan.to, -1), self.journal.stored)
-        if held >= self.journal.tail:
+        if not self.can_take_over(plan.to) and plan.why in (HandoverWhy.ABSENCE, HandoverWhy.STOPPING):
+            plan.to = self.successor() or plan.to
+            term.paused = f"handing over to node {plan.to}"
+        is_fit = self.can_take_over(plan.to)
+        if is_fit and min(term.stored.get(plan.to, -1), self.journal.stored) >= self.journal.tail:
             self.mastership.machine.hand_over(plan.to, plan.why)
             return
-        if self.context.now_s < plan.until_s and self.can_take_over(plan.to):
+        if self.context.now_s < plan.until_s and is_fit:
             return
         if plan.why is HandoverWhy.ABSENCE and plan.to in self.context.links:
             self.context.reach(CoverageProbe.HANDED_OVER_WITHOUT_WHOLE_LOG)
             self.mastership.machine.hand_over(plan.to, plan.why)  # the successor will try to fetch the rest
         else:
             self.context.reach(CoverageProbe.SUCCESSOR_LACKS_LOG_IN_TIME)
-            self.cancel_plan("the successor did not catch up in time")
+            self.cancel_plan("the successor did not catch up in time" if is_fit else "it can no longer take over")
 
     def _on_term_tick(self) -> None:
         term = self.mastership.term

@@ -223,12 +223,19 @@ class MemberMonitor:
     # --- the answer to an announcement ---------------------------------------------
 
     def answer(self, node_id: int, key: tuple[int, int]) -> None:
-        """Tell a member whether its announced absence is CONFIRMED or UNSAFE, once the entry for it is committed."""
+        """Tell a member whether its announced absence is CONFIRMED or UNSAFE, once the entry for it is committed.
+
+        A master that is absent itself leaves the confirmation to its successor.
+        """
         table = self.journal.committed_table
         member = table.get(node_id)
         if member is None or member.standing is not Standing.INACTIVE or member.absence < key:
             return
         unsafe = unsafe_now(table)
+        if not unsafe and (self.own.state == "inactive" or node_id == self.context.me):
+            if self.departing is not None or node_id == self.context.me:
+                return
+            unsafe = f"the master, node {self.context.me}, is absent too, and no member can take over"
         if not unsafe:
             self.context.send(node_id, Confirmed(*member.absence))
             return

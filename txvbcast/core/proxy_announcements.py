@@ -31,12 +31,14 @@ class ProxyAnnouncement:
 
     :ivar key: the (incarnation, change_id) of the absence.
     :ivar overdue_s: when the announcement expires if it is not ended first.
+    :ivar is_logged: whether this node has applied the entry that records the absence.
     """
 
     change_id: int
     member: int
     key: tuple[int, int]
     overdue_s: float
+    is_logged: bool = False
     answered: bool = False
 
 
@@ -45,12 +47,16 @@ class ProxyAnnouncements:
     """The proxy announcements that this node has made.
 
     :ivar announcements: those still in effect, by the driver's change id.
+    :ivar master: the node that orders transactions, or 0 if there is none.
+    :ivar ended: for each member, the key of the last absence that this node has ended.
     """
 
     context: ReplicaContext
     journal: Journal
     peers: Mapping[int, Peer]
     announcements: dict[int, ProxyAnnouncement] = attrs.field(factory=dict)
+    master: int = 0
+    ended: dict[int, tuple[int, int]] = attrs.field(factory=dict)
 
     def begin(self, event: MemberAbsent, change_id: int) -> None:
         """Announce to all members that another member is, or is about to be, away."""
@@ -99,6 +105,13 @@ class ProxyAnnouncements:
         if announcement is not None:
             self._close(announcement, outcome)
             self.context.send_all(AbsenceOver(announcement.member, *announcement.key))
+            self.ended[announcement.member] = announcement.key
+
+    def on_link(self, peer: int) -> None:
+        """Repeat ABSENCE_OVER to a member that is still inactive. It resets its links when it resumes from a pause."""
+        core = self.peers[peer].core
+        if core.standing is Standing.INACTIVE and self.ended.get(peer) == core.absence:
+            self.context.send(peer, AbsenceOver(peer, *core.absence))
 
     def on_tick(self) -> None:
         """Expire overdue announcements. No message is needed, because the other members also time them out."""
@@ -106,23 +119,34 @@ class ProxyAnnouncements:
             if announcement.overdue_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.PROXY_OVERDUE)
                 self._close(announcement, "overdue")
+            else:
+                self._answer(announcement)
+
+    def on_master(self, master: int) -> None:
+        """Record the new master (0 for none), and confirm the absences that were waiting for it."""
+        self.master = master
+        for announcement in self.announcements.values():
+            self._answer(announcement)
 
     def on_applied(self, entry: StandingEntry) -> None:
         """Confirm or end the absences that this node announced for a member, after applying a log entry about it."""
         for announcement in tuple(self.announcements.values()):
             if announcement.member != entry.node_id or (entry.incarnation, entry.change_id) < announcement.key:
                 continue
-            if entry.standing is Standing.INACTIVE:
+            announcement.is_logged = entry.standing is Standing.INACTIVE
+            if announcement.is_logged:
                 self._answer(announcement)
             elif entry.standing is not Standing.FAILED:
                 self.context.reach(CoverageProbe.PROXY_ENDED_BY_MEMBER)
                 self._close(announcement, "done")
 
     def _answer(self, announcement: ProxyAnnouncement) -> None:
-        if announcement.answered:
+        if announcement.answered or not announcement.is_logged:
             return
-        announcement.answered = True
         unsafe = unsafe_now(self.journal.committed_table)
+        if not unsafe and (not self.master or self.peers[self.master].core.standing is Standing.INACTIVE):
+            return  # the member may be needed for the handover
+        announcement.answered = True
         self.context.out.append(ChangeAnswered(announcement.change_id, not unsafe, unsafe))
 
     def _close(self, announcement: ProxyAnnouncement, outcome: str) -> None:

@@ -280,6 +280,7 @@ class Replica:
         if context.signals or context.loopback:
             self._settle()
         if context.started and self.watch.check():
+            self.proxy.on_master(self.watch.known[0])
             self._settle()
         return context.take_effects()
 
@@ -414,6 +415,7 @@ class Replica:
         self.liveness.on_heard(event.peer, self.context.now_s)
         self.submissions.on_link(event.peer)
         self.reads.on_link(event.peer)
+        self.proxy.on_link(event.peer)
         self.following.on_link(event.peer)
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.asked_others:
@@ -561,12 +563,12 @@ class Replica:
         self.heartbeats.send()
 
     def _on_term_opened(self, signal: signals.TermOpened) -> None:
+        self.absence.continue_leaving()
         for peer in self.context.others:  # answer announcements from before this term, such as the last master's
             self.monitor.answer(peer, self.journal.committed_table[peer].absence)
         self._reconcile()
         if self.term is not None:
             self.checks.begin(self.term)  # serve reads that arrived before the term opened
-        self.absence.continue_leaving()
 
     def _on_term_ended(self, signal: signals.TermEnded) -> None:
         self.election.plan = None

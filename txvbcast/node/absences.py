@@ -34,6 +34,9 @@ from txvbcast.wire.messages import Standing
 
 log = Logger()
 
+#: Queued absences are staggered by this many poll intervals: one to notice the free slot, and the rest to announce.
+STAGGER_POLLS = 3
+
 #: Draining clients delays a confirmation by at most this fraction of the absence's expected duration. That duration
 #: runs from the announcement, so a longer drain could use up ``inactivity.margin``.
 DRAIN_FRACTION = 0.25
@@ -83,8 +86,22 @@ class Absences:
 
     @property
     def retry_s(self) -> float:
-        """The interval in seconds at which a deferred VM change rechecks whether the cluster allows another absence."""
+        """The time in seconds for which a VM change waits after it has withdrawn its announcement."""
         return self._replica.context.config.heartbeat.timeout_s
+
+    @property
+    def poll_s(self) -> float:
+        """The interval in seconds at which a deferred VM change checks the absence slots."""
+        return self._replica.context.config.heartbeat.interval_s
+
+    def stagger_s(self, member: int) -> float:
+        """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it.
+
+        They go in the order of their IDs, but the master goes last, so that it hands over to a member that is done.
+        """
+        master, members = self._replica.master, self._replica.context.members
+        before = sum((other.id == master, other.id) < (member == master, member) for other in members)
+        return before * STAGGER_POLLS * self.poll_s
 
     # --- changes ---------------------------------------------------------------------------
 

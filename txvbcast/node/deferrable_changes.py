@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import Protocol
 
 import attrs
@@ -53,7 +54,14 @@ class Announcer(Protocol):
 
     @property
     def retry_s(self) -> float:
-        """The interval in seconds at which a deferred VM change rechecks whether the cluster allows another absence."""
+        """The time in seconds for which a VM change waits after it has withdrawn its announcement."""
+
+    @property
+    def poll_s(self) -> float:
+        """The interval in seconds at which a deferred VM change checks the absence slots."""
+
+    def stagger_s(self, member: int, /) -> float:
+        """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it."""
 
     def begin(
         self,
@@ -110,6 +118,7 @@ class DeferrableChange:
     deadline_s: float
     change_id: int | None = None
     _retry_s: float = 0.0
+    _free_since_s: float = -inf  # a change that finds a free slot at once is not staggered
     _clearance: Clearance | None = None
     _announced: bool = False
     _outcome: str = ""
@@ -186,14 +195,20 @@ class DeferrableChange:
             self._next = self.absences.clock.callLater(delay_s, self._check_slot)
 
     def _check_slot(self) -> None:
-        """Announce the VM change if the cluster can tolerate another absence, and otherwise check again later."""
-        if self._announced or self._clearance is not None:
-            return
-        now_s = self.absences.clock.seconds()
-        if now_s < self._retry_s or self.absences.refusal(self.member, self.notice.expected_s):
-            self._check_slot_in(self.absences.retry_s)
+        """Announce the VM change when its turn has come, and withdraw it if another absence has taken the slot."""
+        absences, now_s = self.absences, self.absences.clock.seconds()
+        self._check_slot_in(absences.poll_s)
+        if self._announced:
+            # There may never be a response: a master without a successor does not log its own absence.
+            if self.change_id is not None and absences.came_before(self.member):
+                self._withdraw(self.change_id)
+        elif now_s < self._retry_s or absences.refusal(self.member, self.notice.expected_s):
+            self._free_since_s = inf
         else:
-            self._announce(self.deadline_s - now_s)
+            self._free_since_s = min(self._free_since_s, now_s)
+            left_s = self.deadline_s - now_s
+            if now_s - self._free_since_s >= min(absences.stagger_s(self.member), left_s - absences.retry_s):
+                self._announce(left_s)
 
     def _announce(self, wait_s: float) -> None:
         in_time = wait_s > 0
@@ -234,7 +249,6 @@ class DeferrableChange:
         self._retry_s = self.absences.clock.seconds() + self.absences.retry_s
         if self.absences.is_in_progress(change_id):
             self.absences.end(change_id, "cancelled")
-        self._check_slot_in(self.absences.retry_s)
 
     def _on_deadline(self) -> None:
         refused = ""
