@@ -45,9 +45,11 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.reconfiguration import Reconfiguration, is_fulfilled
 from txvbcast.core.replica import Replica
 from txvbcast.core.signals import Advanced
-from txvbcast.core.standing import Peer
+from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.errors import LocalProtocolError
+from txvbcast.node.absences import Absences
 from txvbcast.node.dedup import DedupTable
+from txvbcast.node.deferrable_changes import DeferrableChange
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
@@ -140,6 +142,7 @@ PROFILES: Mapping[str, Options] = {
     "proxy announcements": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "in_turn", "noticed", "told")),
     "lost proxy announcements": attrs.evolve(QUIET, seconds=8.0, faults=("deaf", "one_way", "told")),
     "punctual": attrs.evolve(QUIET, nodes=4, seconds=8.0, faults=("punctual",), fault_every_s=0.5),
+    "queued absences": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_confirmed_absences(),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
     "unregistered disks": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
     "clones": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "isolated"), fault_every_s=0.6),
@@ -1244,4 +1247,35 @@ def uncommitted_entries_taken_for_divergence() -> Iterator[None]:
 def chain_left_out_of_the_snapshot() -> Iterator[None]:
     """A node that continues from a snapshot has lost its hash chain."""
     with replaced(Chain, "head_at", lambda self, seq: None):
+        yield
+
+
+# --- progress during absences -----------------------------------------------------------------
+
+
+@mutant(24, profile="queued absences")
+def inactive_node_stays_master() -> Iterator[None]:
+    """A node that becomes master while it is inactive confirms its predecessor's absence, and stays master."""
+    continue_leaving, check_slot = AbsenceProtocol.continue_leaving, DeferrableChange._check_slot
+    answer = MemberMonitor.answer
+
+    def only_while_leaving(self: AbsenceProtocol) -> None:
+        if self.own.state == "leaving":
+            continue_leaving(self)
+
+    def confirm(self: MemberMonitor, node_id: int, key: tuple[int, int]) -> None:
+        answer(attrs.evolve(self, own=OwnStanding.make(self.context)), node_id, key)
+
+    def only_until_announced(self: DeferrableChange) -> None:
+        if self.change_id is None:
+            check_slot(self)
+        else:
+            self._check_slot_in(self.absences.poll_s)
+
+    with (
+        replaced(AbsenceProtocol, "continue_leaving", only_while_leaving),
+        replaced(MemberMonitor, "answer", confirm),
+        replaced(Absences, "stagger_s", lambda self, member: 0.0),
+        replaced(DeferrableChange, "_check_slot", only_until_announced),
+    ):
         yield

@@ -53,7 +53,7 @@ class Clients(Watcher):
         return b"k%d" % self.random.randrange(self.options.keys)
 
     def _timeout_s(self) -> float:
-        return self.random.choice([0.3, 1.0, TIMEOUT_S])
+        return TIMEOUT_S if self.options.must_commit else self.random.choice([0.3, 1.0, TIMEOUT_S])
 
     def _submit(self, node_id: int) -> None:
         self._number += 1

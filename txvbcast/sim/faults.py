@@ -28,6 +28,9 @@ MOVES = 2 * RUNS_MAX
 #: Cluster size at which the ``joined`` fault stops adding members.
 NODES_MAX = 7
 
+#: How long a change of the ``queued`` fault may wait, and how long it says that it will last. No run reaches either.
+QUEUED_S = 120.0
+
 Fault = Callable[["FaultInjector", int], None]
 
 #: Every kind of fault, by name.
@@ -405,6 +408,41 @@ def _hold(injector: FaultInjector, node_id: int, expected_s: float) -> None:
     def end() -> None:
         if injector.world.nodes[node_id] is node and node.able:
             held.end("done")
+
+    held.go.addCallback(go)
+
+
+@_fault
+def queued(injector: FaultInjector, node_id: int) -> None:
+    """Make several nodes queue for an absence, as one backup schedule does. Each pauses only if it is confirmed.
+
+    The requests come at the same moment or shortly after each other, and some are made through another node.
+    """
+    random, nodes = injector.random, list(injector.world.nodes)
+    if all(held.over for held in injector.held):
+        gap_s = random.choice([0.0, 0.0, 0.002, 0.02, 0.2])
+        for each in random.sample(nodes, random.randint(2, len(nodes))):
+            injector.later(random.uniform(0.0, gap_s), _queue, injector, random.choice([each, each, node_id]), each)
+
+
+def _queue(injector: FaultInjector, asked: int, node_id: int) -> None:
+    world = injector.world
+    if not injector.able(asked) or injector.faults_stopped:
+        return
+    notice = Notice("snapshot", {}, "backup", True, QUEUED_S, node_id, expected_s=QUEUED_S)
+    held = world.nodes[asked].driver.absences.hold(notice)
+    injector.held.append(held)
+    pause_s = injector.random.choice([0.2, 4.0]) * world.config.heartbeat.timeout_s
+
+    def go(clearance: Clearance) -> None:
+        if clearance.confirmed:
+            round_trip_s = 2 * world.network.conditions.delay_max_s  # the request to the hypervisor
+            injector.later(round_trip_s, injector.freeze, node_id, pause_s, end)
+        else:
+            held.end("cancelled")
+
+    def end() -> None:
+        world.nodes[asked].deliver(held.end, "done")
 
     held.go.addCallback(go)
 

@@ -32,6 +32,9 @@ MEMBER_FAULTS = frozenset({"joined", "left"})
 LOSSY_FAULT = "rolled_back"
 LOSSY_RUN_FAULTS = ("crashed", "isolated", LOSSY_FAULT, "split")
 LOSSY_SHARE = 0.06
+#: The fault of the runs that check progress during confirmed absences, and the fraction of all runs that do so.
+CONFIRMED_FAULT = "queued"
+CONFIRMED_SHARE = 0.06
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -95,7 +98,7 @@ class Options:
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
-        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT})
+        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT})
         options = cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
@@ -128,8 +131,36 @@ class Options:
             comings=Random(f"members {seed} {soak}").random() < 0.25,
             queue_bytes=Random(f"queue {seed} {soak}").choice([1000, 10_000, QueueConfig().max_bytes]),
         )
-        return (
-            options.with_lossy_disks() if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE else options
+        if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
+            return options.with_lossy_disks()
+        if not soak and Random(f"confirmed absences {seed}").random() < CONFIRMED_SHARE:
+            return options.with_confirmed_absences()
+        return options
+
+    @property
+    def must_commit(self) -> bool:
+        """Whether confirmed absences are the only fault, so that every transaction must commit."""
+        return self.faults == (CONFIRMED_FAULT,)
+
+    def with_confirmed_absences(self) -> Options:
+        """Return a copy of these options with queued absences, and without any other reason for a write to fail."""
+        limits = LimitsConfig()
+        return attrs.evolve(
+            self,
+            faults=(CONFIRMED_FAULT,),
+            fault_every_s=0.3,
+            preset="lan",
+            conditions=Conditions(delay_max_s=min(self.conditions.delay_max_s, 0.005)),
+            rate=max(self.rate, 150.0 / self.nodes),
+            seconds=min(self.seconds, 15.0),
+            refusal=0.0,
+            vote_s=min(self.vote_s, 0.02),
+            flights=limits.flights,
+            flight_bytes=limits.flight_bytes,
+            pending=limits.pending,
+            window=WINDOW_ENTRIES,
+            programs=0,
+            comings=False,
         )
 
     @property

@@ -12,6 +12,7 @@ from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.errors import Committed
 from txvbcast.interfaces import Tx
 from txvbcast.sim.checks import Violation
+from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
 from txvbcast.sim.faults import FaultInjector
@@ -72,13 +73,14 @@ class Swarm:
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
+        progress = (WritesCommit(),) if options.must_commit else ()
         self.world = World(
             seed,
             options.nodes,
             options.conditions,
             options.disk_s,
             options.config(),
-            watchers=(self._windows, self._clients, *remote, *watchers),
+            watchers=(self._windows, self._clients, *remote, *progress, *watchers),
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),

@@ -1,0 +1,44 @@
+"""Invariant 24: while confirmed absences are the only fault, writes commit."""
+
+from __future__ import annotations
+
+from math import inf
+
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.outcomes import Outcome
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+
+#: A transaction must commit within this many heartbeat timeouts. A leaving master may wait for two.
+COMMIT_TIMEOUTS = 3
+
+
+class WritesCommit(Watcher):
+    """A check that every transaction commits in time, unless the node that received it is paused meanwhile.
+
+    It is valid only in runs without other faults, vetoes or overload, and begins with the first absence.
+    """
+
+    def __init__(self) -> None:
+        self._has_begun = False
+        self._frozen_s: dict[int, float] = {}
+
+    def on_fault(self, what: str) -> None:
+        self._has_begun = True
+
+    def on_freeze(self, node: SimNode) -> None:
+        self._frozen_s[node.node_id] = self.world.clock.seconds()
+
+    def on_submitted(self, outcome: Outcome) -> None:
+        if self._has_begun:
+            self.world.clock.post(COMMIT_TIMEOUTS * self.world.config.heartbeat.timeout_s, self._check, outcome)
+
+    def _check(self, outcome: Outcome) -> None:
+        ended_s = inf if outcome.answer is None else outcome.ended_s
+        was_paused = outcome.began_s <= self._frozen_s.get(outcome.node_id, -inf) <= ended_s
+        if outcome.kind != "committed" and not was_paused:
+            raise Violation(
+                f"invariant 24: a {outcome.mode.value} transaction that node {outcome.node_id} received at "
+                f"{outcome.began_s:.3f} s has not committed ({outcome.answer or 'no result'}), although the only "
+                f"faults were confirmed absences; {self.world.describe()}"
+            )
