@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -293,9 +292,9 @@ for n in range(10**6):
             f"pid = os.fork()\nif not pid: time.sleep(100)\nsay(**{{**{BEGIN!r}, 'id': str(pid)}}); os._exit(3)"
         )
         yield sink.until_called("begin")
-        self.addCleanup(os.kill, int(sink.of("begin")[0][2]), signal.SIGKILL)
         yield sink.until_called("lost")
         self.assertIn("exited with code 3", sink.of("lost")[0][0])
+        self.assertTrue(self.is_gone(int(sink.of("begin")[0][2])))
 
 
 class StopTests(CommandCase):
@@ -320,6 +319,10 @@ class StopTests(CommandCase):
         end = f"signal.signal(signal.SIGTERM, lambda *_: (open({str(path)!r}, 'w'), sys.exit()))"
         yield self.check(end, "30s")
         self.assertTrue(path.exists())
+
+    @inlineCallbacks
+    def test_child_that_outlives_the_program_and_ignores_sigterm_is_killed(self) -> Any:
+        yield self.check("if os.fork(): os.wait()\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)", "100ms")
 
     @inlineCallbacks
     def test_program_that_ignores_sigterm_is_killed(self) -> Any:
@@ -366,6 +369,16 @@ class ChildTests(CommandCase):
         ended = yield child.ended()
         self.assertEqual((reported, ended.code), ([], 0))
         self.assertEqual((yield child.ended()), ended)
+
+    async def test_program_inherits_the_environment_directory_and_umask(self) -> None:
+        self.addCleanup(os.umask, os.umask(0o077))
+        os.environ["VBCAST_EXAMPLE"] = "kept"
+        self.addCleanup(os.environ.pop, "VBCAST_EXAMPLE")
+        output = bytearray()
+        child = ChildProcess(reactor, ["sh", "-c", "echo $VBCAST_EXAMPLE; pwd -P; umask"], output.extend)
+        child.start()
+        await child.ended()
+        self.assertEqual(output.decode().splitlines(), ["kept", os.getcwd(), "0077"])
 
 
 class OptionTests(unittest.TestCase):

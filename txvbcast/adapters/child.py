@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import shutil
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred
-from twisted.internet.error import ProcessTerminated
-from twisted.internet.interfaces import IDelayedCall, IPushProducer
-from twisted.internet.protocol import ProcessProtocol
-from twisted.logger import Logger
+from twisted.internet.interfaces import IPushProducer
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.adapters.polling import PlatformUnreachable
-
-log = Logger()
+from txvbcast.node.command_group import ProcessGroup
 
 #: Number of trailing bytes of stderr that are kept, so that a process's last error line can be reported.
 ERRORS_BYTES_MAX: Final = 4096
 
 #: Seconds to keep reading a process's pipes after it has exited, since its children may hold them open. Also the time
-#: to wait for a killed process, so that an unkillable process cannot block the node.
+#: between SIGTERM and SIGKILL for those children.
 LINGER_S: Final = 2.0
 
 
@@ -43,8 +42,8 @@ class ExitStatus:
         return f"{self.description}: {self.last_error_line}" if self.last_error_line else self.description
 
 
-class ChildProcess(ProcessProtocol):
-    """A child process run by an adapter.
+class ChildProcess(ProcessGroup):
+    """A program run by an adapter. Processes that it leaves behind are terminated.
 
     :param reactor: the reactor that spawns the process and provides timers.
     :param argv: the program, looked up in ``PATH``, and its arguments.
@@ -59,31 +58,31 @@ class ChildProcess(ProcessProtocol):
         on_output: Callable[[bytes], None],
         on_full: Callable[[], None] = lambda: None,
     ) -> None:
-        self._reactor = reactor
-        self._argv = list(argv)
+        super().__init__(reactor, argv)
         self._on_output = on_output
         self._on_full = on_full
         self._errors = b""
-        self._process: Any = None
-        self._is_running = False
         self._is_paused = False
         self._is_closed = False
         self._exit: ExitStatus | None = None
         self._waiting: list[Deferred[ExitStatus]] = []
-        self._timers: list[IDelayedCall] = []
 
     def start(self) -> None:
         """Spawn the process.
 
         :raises PlatformUnreachable: the program cannot be run.
         """
+        program = self._words[0]
         try:
-            self._reactor.spawnProcess(self, self._argv[0], self._argv, env=None)
+            if shutil.which(program) is None:  # the launcher would report this only through its exit code
+                code = errno.EACCES if shutil.which(program, os.F_OK) else errno.ENOENT
+                raise OSError(code, os.strerror(code))
+            self._spawn(os.environb)
         except OSError as error:
-            raise PlatformUnreachable(f"{self._argv[0]!r} cannot be run: {error.strerror}") from error
+            raise PlatformUnreachable(f"{program!r} cannot be run: {error.strerror}") from error
 
     def ended(self) -> Deferred[ExitStatus]:
-        """Return a Deferred that fires once the process has exited and all its output has been read.
+        """Return a Deferred that fires once all processes have exited and their output has been read.
 
         The Deferred fails only if it is cancelled, which also kills the process.
         """
@@ -100,19 +99,14 @@ class ChildProcess(ProcessProtocol):
         self.kill()
 
     def stop(self, grace_s: float) -> Deferred[ExitStatus]:
-        """Send SIGTERM, followed by SIGKILL if the process is still running after ``grace_s`` seconds."""
-        ended = self.ended()
-        if self._exit is None:
-            self._signal("TERM")
-            self._timers.append(self._reactor.callLater(grace_s, self.kill))
-        return ended
+        """Terminate the process group, and return :meth:`ended`."""
+        self.terminate(grace_s)
+        return self.ended()
 
     def kill(self) -> None:
-        """Kill the process immediately and stop reading its output."""
-        if self._exit is None:
-            self._signal("KILL")
-            self._close()
-            self._timers.append(self._reactor.callLater(LINGER_S, self._on_end, None, "it could not be killed"))
+        """Kill the process group immediately and stop reading its output."""
+        super().kill()
+        self._close()
 
     def write(self, line: bytes) -> None:
         """Write to the process's stdin. The data is dropped if stdin is closed."""
@@ -131,21 +125,13 @@ class ChildProcess(ProcessProtocol):
             self._process.resumeProducing()
 
     def _close(self) -> None:
-        self._is_closed = True  # Twisted must not resume reading a pipe that it is about to close
-        self._process.loseConnection()
-
-    def _signal(self, name: str) -> None:
-        if not self._is_running:
-            return
-        try:
-            self._process.signalProcess(name)
-        except PermissionError as error:  # it runs as another user, for example through sudo
-            log.warn("failed to terminate {program}: {error}", program=self._argv[0], error=error)
+        if not self._is_closed:
+            self._is_closed = True  # Twisted must not resume reading a pipe that it is about to close
+            self._process.loseConnection()
 
     def connectionMade(self) -> None:
-        self._process = self.transport
+        super().connectionMade()
         self._process.registerProducer(_PipeFullNotifier(self._on_full), streaming=True)
-        self._is_running = True
 
     def outReceived(self, data: bytes) -> None:
         self._on_output(data)
@@ -158,29 +144,30 @@ class ChildProcess(ProcessProtocol):
 
         The wait has a timeout, because other processes may hold the pipes open.
         """
-        self._is_running = False
-        self._wait_for_rest()
-
-    def _wait_for_rest(self) -> None:
-        self._timers.append(self._reactor.callLater(LINGER_S, self._wait_for_rest if self._is_paused else self._close))
+        super().processExited(reason)
+        if self._last_signal is None:
+            self._set_timeout(LINGER_S)
 
     def processEnded(self, reason: Failure) -> None:
-        # txvbcast.api.http.redaction matches this wording, to keep stderr out of support bundles.
-        if not isinstance(reason.value, ProcessTerminated):
-            self._on_end(0, "exited with code 0")
-        elif reason.value.signal is not None:
-            self._on_end(None, f"terminated by signal {reason.value.signal}")
-        else:
-            self._on_end(reason.value.exitCode, f"exited with code {reason.value.exitCode}")
+        super().processEnded(reason)
+        self.terminate(LINGER_S)
 
-    def _on_end(self, code: int | None, description: str) -> None:
-        for timer in self._timers:
-            if timer.active():
-                timer.cancel()
-        if self._exit is not None:
-            return  # the process exited after it had been reported as unkillable
+    def _awaits_output(self) -> bool:
+        if self._last_signal is not None:
+            return False
+        if self._is_paused:
+            self._set_timeout(LINGER_S)  # the remaining output is read at the adapter's pace
+        return True
+
+    def _on_timeout(self) -> None:
+        self._close()
+        self.terminate(LINGER_S)
+
+    def _on_finished(self, has_survived: bool) -> None:
+        self._is_closed = True
         lines = self._errors.decode("utf-8", "replace").split("\n")
-        self._exit = ExitStatus(code, description, next((line.strip() for line in reversed(lines) if line.strip()), ""))
+        last_line = next((line.strip() for line in reversed(lines) if line.strip()), "")
+        self._exit = ExitStatus(self.exit_code, self.exit_text or "it could not be killed", last_line)
         waiting, self._waiting = self._waiting, []
         for each in waiting:
             each.callback(self._exit)

@@ -20,12 +20,14 @@ LOCK_DESCRIPTOR = 100
 def main(folder: str, lock: str, *command: str) -> None:
     """Execute ``command`` in ``folder``. If that fails, exit with status 126 or 127, as ``env`` does.
 
+    :param folder: an empty string keeps the node's working directory and its umask.
     :param lock: a file for :func:`take_over`, or an empty string.
     """
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that
         signal.signal(number, signal.SIG_DFL)
     os.setsid()
-    os.umask(UMASK)
+    if folder:
+        os.umask(UMASK)
     try:
         if lock:
             take_over(lock)
@@ -33,11 +35,12 @@ def main(folder: str, lock: str, *command: str) -> None:
         sys.stderr.write(f"cannot lock {lock}: {error.strerror}\n")
         sys.exit(126)
     try:
-        os.chdir(folder)
+        if folder:
+            os.chdir(folder)
         os.execvp(command[0], command)
     except OSError as error:
         missing = isinstance(error, FileNotFoundError)
-        sys.stderr.write(f"cannot run {command[0]} in {folder}: {error.strerror}\n")
+        sys.stderr.write(f"cannot run {command[0]} in {folder or os.curdir}: {error.strerror}\n")
         sys.exit(127 if missing else 126)
 
 

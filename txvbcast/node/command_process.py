@@ -2,36 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
-import signal
-import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO, Any, Final
 
 import attrs
-from twisted.internet.error import ProcessExitedAlready, ProcessTerminated
-from twisted.internet.process import reapAllProcesses
-from twisted.internet.protocol import ProcessProtocol
-from twisted.internet.task import LoopingCall
-from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from txvbcast.config import Config
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.units import format_duration, format_size
-
-log = Logger()
+from txvbcast.node.command_group import ProcessGroup
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S: Final = 5.0
-#: Time to wait after SIGKILL, so that an unkillable command does not block later ones.
-KILLED_S: Final = 2.0
-#: Interval at which a running command is checked.
-TICK_S: Final = 0.1
 
 #: Number of bytes kept from the end of a command's output.
 PRINTED_BYTES_MAX: Final = 4096
@@ -42,8 +28,6 @@ READ_BYTES_MAX: Final = 64 << 10
 VARIABLE_CHARS_MAX: Final = 4096
 #: Variables from systemd that are meant only for the node.
 _SYSTEMD_VARIABLES: Final = (b"NOTIFY_SOCKET", b"WATCHDOG_PID", b"WATCHDOG_USEC")
-
-_LAUNCHER: Final = Path(__file__).with_name("command_launcher.py")
 
 
 @attrs.frozen
@@ -82,45 +66,31 @@ class ProcessResult:
     exit_status: int | None = None
 
 
-class CommandProcess(ProcessProtocol):
-    """The child process that runs one command.
-
-    The command is finished when its process group is empty. The timeout is counted in timer ticks, so that a pause of
-    the whole VM does not use it up.
+class CommandProcess(ProcessGroup):
+    """The process group that runs one command.
 
     :param reactor: provides processes and timers.
     :param on_end: called once with the result, possibly before :meth:`start` returns.
     """
 
     def __init__(self, reactor: Any, command: CommandSpec, on_end: Callable[[ProcessResult], None]) -> None:
-        self._reactor = reactor
+        super().__init__(reactor, command.words)
         self._command = command
         self._on_end = on_end
-        self._process: Any = None
-        self._group = 0
         self._printed = b""
         self._printed_bytes = 0
         self._read_bytes = 0  # since the last tick
-        self._exit: str | None = None  # how the first process failed; empty if it succeeded
-        self._exit_status: int | None = None
         self._overdue = ""
-        self._left_s = command.timeout_s
-        self._signals = iter((("TERM", GRACE_S), ("KILL", KILLED_S)))
-        self._ticks = LoopingCall(self._tick)
-        self._ticks.clock = reactor
 
     def start(self) -> None:
         """Start the command."""
         command = self._command
-        # Given a working directory or a user, Twisted would fork, which takes 20 ms in a 500 MB node.
-        launcher = [sys.executable, "-I", "-S", str(_LAUNCHER), str(command.folder), str(command.lock or "")]
         try:
             # From a pipe, a command that outlives a crashed node would take a truncated input for the whole.
             with _anonymous_file() as stdin:
                 stdin.write(command.stdin)
                 stdin.seek(0)
-                words, files = [*launcher, *command.words], {0: stdin.fileno(), 1: "r", 2: "r"}
-                self._reactor.spawnProcess(self, words[0], words, _environment(command.variables), childFDs=files)
+                self._spawn(_environment(command.variables), stdin.fileno(), command.folder, command.lock)
         except (OSError, ValueError) as error:  # ValueError: the system encoding lacks a character
             self._on_end(ProcessResult(f"cannot start the command: {error}"))
 
@@ -128,15 +98,14 @@ class CommandProcess(ProcessProtocol):
         """Terminate the command as if it had timed out, and report ``why`` as the problem."""
         if not self._overdue:
             self._overdue = why
-            self._escalate()
+            self.terminate(GRACE_S)
 
     # --- process events -----------------------------------------------------------------------
 
     def connectionMade(self) -> None:
         """Start the timeout."""
-        self._process = self.transport
-        self._group = self._process.pid
-        self._ticks.start(TICK_S, now=False)
+        super().connectionMade()
+        self._set_timeout(self._command.timeout_s)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         """Keep the tail of the command's output, and pause reading if the output exceeds the rate limit."""
@@ -153,89 +122,26 @@ class CommandProcess(ProcessProtocol):
     def _is_paused(self) -> bool:
         return self._read_bytes >= READ_BYTES_MAX
 
-    def processExited(self, reason: Failure) -> None:
-        """Record the exit status of the command's main process.
-
-        Its children may still run, and output may be unread.
-        """
-        self._exit = _describe_exit(reason.value)
-        self._exit_status = getattr(reason.value, "exitCode", None)
-        if self._ticks.running:
-            self._ticks.reset()
-
-    def processEnded(self, reason: Failure) -> None:
-        """Finish if the process group is empty, now that all output has been read."""
-        if self._ticks.running and self._is_over():
-            self._finish()
-
-    # --- termination ---------------------------------------------------------------------------
-
-    def _tick(self) -> None:
+    def _awaits_output(self) -> bool:
         was_paused, self._read_bytes = self._is_paused, 0
         if was_paused:
             self._process.resumeProducing()
-        elif self._is_over():  # even if a process outside the group still holds the pipes
-            self._finish()
-            return
-        self._left_s -= TICK_S
-        if self._left_s <= 0:
-            cause = "" if self._exit is None else ", because it left a child process running"
-            self._overdue = self._overdue or f"timed out after {format_duration(self._command.timeout_s)}{cause}"
-            self._escalate()
-        reapAllProcesses()  # an embedding application may run the reactor without a SIGCHLD handler
+        return was_paused
 
-    def _is_over(self) -> bool:
-        return self._exit is not None and _is_empty(self._group)
+    def _on_timeout(self) -> None:
+        cause = ", because it left a child process running" if self.exit_text else ""
+        self.end(f"timed out after {format_duration(self._command.timeout_s)}{cause}")
 
-    def _escalate(self) -> None:
-        """Send the next signal (SIGTERM, then SIGKILL), or give up waiting after the last one."""
-        name, self._left_s = next(self._signals, ("", 0.0))
-        if name:
-            self._signal(name)
-        else:
-            self._overdue += ", and is still running after SIGKILL"
-            self._finish()
-
-    def _signal(self, name: str) -> None:
-        try:
-            os.killpg(self._group, getattr(signal, f"SIG{name}"))
-        except ProcessLookupError:
-            with contextlib.suppress(ProcessExitedAlready):
-                self._process.signalProcess(name)  # the process has not created its group yet
-        except PermissionError as error:  # it runs as another user, for example through sudo
-            log.warn("cannot terminate {program}: {error}", program=self._command.words[0], error=error)
-
-    def _finish(self) -> None:
-        self._ticks.stop()
-        self._process.loseConnection()
-        printed = self._printed.decode("utf-8", "replace").strip()
-        self._on_end(ProcessResult(self._overdue or self._exit or "", printed, self._exit_status))
+    def _on_finished(self, has_survived: bool) -> None:
+        problem = self._overdue or ("" if self.exit_code == 0 else self.exit_text)
+        if has_survived:
+            problem += ", and is still running after SIGKILL"
+        self._on_end(ProcessResult(problem, self._printed.decode("utf-8", "replace").strip(), self.exit_code))
 
 
 def _anonymous_file() -> IO[bytes]:
     """Open an empty file without a name. It is kept in memory if this build of Python supports that."""
     return open(os.memfd_create("stdin"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile()
-
-
-def _describe_exit(error: BaseException | None) -> str:
-    if not isinstance(error, ProcessTerminated):
-        return ""
-    if error.signal is not None:
-        return f"terminated by signal {error.signal}"
-    return f"exited with code {error.exitCode}"
-
-
-def _is_empty(group: int) -> bool:
-    """Return whether a process group is empty, given that its first process has been reaped."""
-    with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-group, os.WNOHANG)[0]:  # as PID 1 of a container, the node inherits orphans
-            pass
-    with contextlib.suppress(PermissionError):  # the group has processes of another user
-        try:
-            os.killpg(group, 0)
-        except ProcessLookupError:
-            return True
-    return False
 
 
 # --- environment ---------------------------------------------------------------------------------
