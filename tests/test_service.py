@@ -143,22 +143,26 @@ class SharedReactorTests(EmbeddedCase):
     """An embedded node shares the reactor with its application.  Each test runs one in a new process."""
 
     PROGRAM = """
-import json, sys
-from twisted.internet.task import react
-from twisted.logger import LogLevel, formatEvent, globalLogPublisher
-from txvbcast import Service
+import json, signal, sys, threading, time
+signal.alarm(50)
+wall, steps_s = time.time, []
+time.time = lambda: wall() + sum(steps_s)
+from twisted.internet.task import deferLater, react
+from txvbcast import NoQuorum, Service
 from txvbcast.monotonic import use_monotonic_time
 
 async def main(reactor):
     if sys.argv[2] == "monotonic":
         use_monotonic_time(reactor)
-    events = []
-    globalLogPublisher.addObserver(events.append)
     before = dict(vars(reactor))
     service = Service.from_config(sys.argv[1])
     service.startService()
     await service.listening
     during = dict(vars(reactor))
+    timed_out = service.driver.read_barrier(0.2).addErrback(lambda failure: failure.trap(NoQuorum))
+    assert not timed_out.called
+    await deferLater(reactor, 0, steps_s.append, -3600)
+    await timed_out
     await service.stopService()
     touched = [
         name
@@ -166,14 +170,14 @@ async def main(reactor):
         for name, value in after.items()
         if (name not in before and not hasattr(type(reactor), name)) or (callable(value) and value != before.get(name))
     ]
-    warnings = [formatEvent(event) for event in events if event["log_level"] is LogLevel.warn]
-    print(json.dumps({"touched": touched, "warned": sum("use_monotonic_time" in text for text in warnings)}))
+    threads = [each.name for each in threading.enumerate() if "clock" in each.name]
+    print(json.dumps({"touched": touched, "threads": threads}))
 
 react(main)
 """
 
     async def run_node(self, clock: str) -> Any:
-        """Start and stop a node; return the reactor's new or replaced attributes, and the number of clock warnings."""
+        """Start and stop a node; return the reactor's new or replaced attributes, and its remaining threads."""
         arguments = ["-c", self.PROGRAM, str(self.configs[0].file), clock]
         stdout, stderr, status = await getProcessOutputAndValue(
             sys.executable, arguments, {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -181,11 +185,11 @@ react(main)
         self.assertEqual(status, 0, stderr.decode())
         return json.loads(stdout)
 
-    async def test_node_leaves_the_reactor_untouched_and_warns_about_the_wall_clock(self) -> None:
-        self.assertEqual(await self.run_node("wall"), {"touched": [], "warned": 1})
+    async def test_node_survives_a_clock_step_and_leaves_the_reactor_untouched(self) -> None:
+        self.assertEqual(await self.run_node("wall"), {"touched": [], "threads": []})
 
-    async def test_node_does_not_warn_if_the_application_uses_monotonic_time(self) -> None:
-        self.assertEqual(await self.run_node("monotonic"), {"touched": [], "warned": 0})
+    async def test_node_survives_a_clock_step_if_the_application_uses_monotonic_time(self) -> None:
+        self.assertEqual(await self.run_node("monotonic"), {"touched": [], "threads": []})
 
 
 class TlsTests(EmbeddedCase):

@@ -1,12 +1,22 @@
-"""Run a Twisted reactor on the monotonic clock."""
+"""Run a Twisted reactor, or only a node's own timers, on the monotonic clock."""
 
 from __future__ import annotations
 
+import math
+import threading
 import time
+from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
+from twisted.internet.base import DelayedCall, ReactorBase
 from twisted.internet.interfaces import IReactorTime
+from zope.interface import directlyProvides, providedBy
+
+#: The interval between checks for a backward step of the wall clock, and thus the time by which a step delays a timer.
+POLL_INTERVAL_S: Final = 0.05
+#: The smallest backward step that is corrected.
+STEP_S: Final = 0.01
 
 
 class _MonotonicSeconds:
@@ -28,7 +38,7 @@ def use_monotonic_time(reactor: IReactorTime | ModuleType) -> None:
     """Make ``reactor`` measure its delays with CLOCK_MONOTONIC instead of the wall clock.
 
     Twisted's reactors use the wall clock.  When an operator, NTP or a resumed virtual machine steps that clock, every
-    timer fires at once or none fires for hours, and the other members may consider this node failed.
+    timer fires at once or none fires for hours.
 
     This replaces ``reactor.seconds`` for the whole application.  It still returns seconds since the epoch, but differs
     from :func:`time.time` by any later step of the wall clock and by any time that the machine spends suspended.
@@ -45,3 +55,80 @@ def use_monotonic_time(reactor: IReactorTime | ModuleType) -> None:
         raise RuntimeError("use_monotonic_time must be called before the first timer is set")
     # Every Twisted reactor reads the time through its own ``seconds``, so an instance attribute is enough.
     clock.seconds = _MonotonicSeconds()
+
+
+def with_monotonic_timers(reactor: Any) -> Any:
+    """Return a :class:`MonotonicReactor` for a reactor that uses the wall clock, and any other reactor as it is."""
+    uses_wall_clock = isinstance(reactor, ReactorBase) and not uses_monotonic_time(reactor)
+    return MonotonicReactor(reactor) if uses_wall_clock else reactor
+
+
+class MonotonicReactor:
+    """A proxy for a reactor, whose timers are not affected by steps of the wall clock. The reactor is not modified.
+
+    Each timer is backed by one of the reactor's. After a forward step, that fires early and is set again. After a
+    backward step, nothing would wake the reactor, so a thread detects the step and has all timers set again.
+    """
+
+    def __init__(self, reactor: Any) -> None:
+        self.seconds: Callable[[], float] = _MonotonicSeconds()
+        self._reactor = reactor
+        self._timers: dict[DelayedCall, DelayedCall] = {}  # each with the reactor's timer that backs it
+        self._lead_s = -math.inf  # the furthest that the reactor's clock was ahead when one of them was set
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="txvbcast-clock", daemon=True)
+        directlyProvides(self, providedBy(reactor))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reactor, name)
+
+    def start_watching(self) -> None:
+        """Start the thread that detects backward steps. A second call does nothing."""
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def stop_watching(self) -> None:
+        """End that thread, if it is running."""
+        if self._thread.is_alive():
+            self._stopped.set()
+            self._thread.join()
+
+    def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kwargs: object) -> DelayedCall:
+        """Call ``callable`` after ``delay`` seconds of monotonic time."""
+        timer = DelayedCall(self.seconds() + delay, callable, args, kwargs, self._cancel, self._reset, self.seconds)
+        self._set(timer, delay)
+        return timer
+
+    def connectTCP(self, *args: Any, **kwargs: Any) -> Any:
+        """Connect as the reactor does, but measure the timeout with this object's timers."""
+        return type(self._reactor).connectTCP(self, *args, **kwargs)
+
+    def _set(self, timer: DelayedCall, delay_s: float) -> None:
+        backing = self._timers[timer] = self._reactor.callLater(delay_s, self._fire, timer)
+        self._lead_s = max(self._lead_s, backing.getTime() - delay_s - self.seconds())
+
+    def _cancel(self, timer: DelayedCall) -> None:
+        self._timers.pop(timer).cancel()
+
+    def _reset(self, timer: DelayedCall) -> None:
+        self._cancel(timer)
+        self._set(timer, max(0.0, timer.getTime() - self.seconds()))
+
+    def _fire(self, timer: DelayedCall) -> None:
+        left_s = timer.getTime() - self.seconds()
+        if left_s > 0:
+            self._set(timer, left_s)
+            return
+        del self._timers[timer]
+        timer.called = 1
+        timer.func(*timer.args, **timer.kw)
+
+    def _watch(self) -> None:
+        while not self._stopped.wait(POLL_INTERVAL_S):
+            if self.seconds() + self._lead_s - self._reactor.seconds() > STEP_S:
+                self._lead_s = -math.inf  # report each step once, even if the reactor is busy
+                self._reactor.callFromThread(self._reset_all)
+
+    def _reset_all(self) -> None:
+        for timer in sorted(self._timers, key=DelayedCall.getTime):
+            self._reset(timer)

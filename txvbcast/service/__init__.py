@@ -22,7 +22,7 @@ from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
 from txvbcast.interfaces import IObserver, ResourceManager
-from txvbcast.monotonic import uses_monotonic_time
+from txvbcast.monotonic import MonotonicReactor
 from txvbcast.node.deferrable_changes import WAIT_S, DeferrableChange, Notice
 from txvbcast.node.driver import Driver
 from txvbcast.node.resource_managers import ResourceManagers
@@ -141,11 +141,6 @@ class Service(service.Service):
         """
         if self._running is not None:
             raise RuntimeError("a service can be started only once; create a new one with new resource managers")
-        if not uses_monotonic_time(self._components.reactor):
-            log.warn(
-                "the reactor's timers use the wall clock, so a clock change can disrupt this node; "
-                "call txvbcast.monotonic.use_monotonic_time(reactor) before the first timer is set"
-            )
         resource_managers = self._components.make_resource_managers()
         set_aside = corrupt_files.finish_interrupted(self.config.data_dir)
         node = None
@@ -308,10 +303,15 @@ class Service(service.Service):
             raise RuntimeError("the service is not started")
         return self._running
 
+    def _mark_running(self) -> None:
+        super().startService()  # type: ignore[no-untyped-call]
+        if isinstance(self._components.reactor, MonotonicReactor):
+            self._components.reactor.start_watching()
+
     def _open(self, resource_managers: ResourceManagers) -> RunningNode:
         node = open_node(self._components, resource_managers, self._callbacks)
         self._running = Started(node)
-        super().startService()  # type: ignore[no-untyped-call]
+        self._mark_running()
         return node
 
     async def _repair(
@@ -319,7 +319,7 @@ class Service(service.Service):
     ) -> None:
         repair = Repair(self._components, resource_managers, self._callbacks)
         self._running, self.corruption = Started(repair), corruption
-        super().startService()  # type: ignore[no-untyped-call]
+        self._mark_running()
         set_aside = await repair.run(corruption, None if corrupt_node is None else corrupt_node.store)
         if self.running:
             node = self._open(resource_managers)

@@ -17,6 +17,7 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import loader
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
+from txvbcast.monotonic import with_monotonic_timers
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.hooks import Hooks
 from txvbcast.node.resource_managers import ResourceManagers
@@ -59,7 +60,7 @@ class Components:
 
     def __init__(self, config: Config, managers: Iterable[ResourceManager], reactor: Any) -> None:
         self.config = config
-        self.reactor = reactor
+        self.reactor = reactor = with_monotonic_timers(reactor)
         self.clock = MonotonicClock(reactor)
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()

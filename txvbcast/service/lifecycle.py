@@ -8,6 +8,7 @@ import attrs
 from twisted.internet.defer import succeed
 from twisted.logger import Logger
 
+from txvbcast.monotonic import MonotonicReactor
 from txvbcast.service.api_servers import ApiServers
 from txvbcast.service.components import Components
 from txvbcast.service.repair import Repair
@@ -59,4 +60,6 @@ async def shut_down(components: Components, started: Started | None) -> None:
         await node.network.stop()
         await node.store.close()
     await components.hooks.stop()
+    if isinstance(components.reactor, MonotonicReactor):
+        components.reactor.stop_watching()
     log.info("node {node_id} has stopped", node_id=node_id)
