@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
+from twisted.internet.utils import getProcessOutput
 
+from tests import ROOT
 from tests.store.test_corrupt_files import contents
 from tests.test_service import EmbeddedCase, RecordingObserver, Register, reactor
 from txvbcast import Service
@@ -131,6 +135,54 @@ class RepairedTests(RepairCase):
         self.restart(2, CorruptStore("found at run time"))
         await self.assert_repaired(2)
         self.assertEqual(self.set_aside(2)[0]["reason"], "found at run time")
+
+
+class WithoutOnHaltTests(RepairCase):
+    """An application without ``on_halt`` can learn of corruption only from ``startService``."""
+
+    #: Starts node 1 before the reactor runs, with a configuration that names no peer.
+    PROGRAM = """
+import signal, sys, attrs
+from twisted.internet import reactor
+from txvbcast import Service
+from txvbcast.errors import StoreError
+from txvbcast.net import quorum_probe
+
+signal.alarm(50)
+quorum_probe.TIMEOUT_S = float(sys.argv[2])
+config = Service.from_config(sys.argv[1]).config
+service = Service(attrs.evolve(config, protocol=attrs.evolve(config.protocol, members=config.members[:1])))
+try:
+    service.startService()
+except StoreError as error:
+    print(*error.__notes__)
+else:
+    service.listening.addCallback(lambda _: (print("repaired"), reactor.stop()))
+    reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+    reactor.run()
+"""
+
+    def start_program(self, timeout_s: float) -> Deferred[bytes]:
+        arguments = ["-c", self.PROGRAM, str(self.configs[0].file), str(timeout_s)]
+        return getProcessOutput(sys.executable, arguments, {**os.environ, "PYTHONPATH": str(ROOT)}, errortoo=True)
+
+    async def test_start_raises_only_if_no_repair_is_possible(self) -> None:
+        await self.start_with_data()
+        data_dir = await self.stop(1)
+        lose_database(data_dir)
+        shutil.copytree(data_dir, corrupt := self.mktemp())
+        self.assertEqual(await self.start_program(40), b"repaired\n")
+
+        for node_id in (3, 2):
+            await self.stop(node_id)
+        shutil.rmtree(data_dir)
+        shutil.copytree(corrupt, data_dir)
+        self.assertIn(b"repair is not possible: no other member", await self.start_program(0.1))
+
+        for number in range(corrupt_files.FOLDERS_MAX):
+            (data_dir / corrupt_files.DIRECTORY_NAME / str(number)).mkdir(parents=True)
+        error = self.assertRaises(CorruptStore, Service(self.configs[0]).startService)
+        self.assertIn("check or replace the disk", error.__notes__[0])
 
 
 class NotRepairedTests(RepairCase):

@@ -9,6 +9,7 @@ acknowledge entries or respond to quorum checks.
 from __future__ import annotations
 
 import secrets
+import socket
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -25,6 +26,23 @@ from txvbcast.wire.messages import NEW_DISK, U64_MAX, Message, Read, ReadAt
 TIMEOUT_S: Final = 5.0
 #: The interval between requests to the same peer, which may have become master in the meantime.
 RETRY_S: Final = 0.1
+
+
+def may_have_peers(config: Config) -> bool:
+    """Return whether the probe could find another member. This blocks for up to :data:`TIMEOUT_S`.
+
+    Members that joined later are not in the configuration, but they keep dialling this node.
+    """
+    if len(config.members) > 1:
+        return True
+    try:
+        family, *_, address = socket.getaddrinfo(config.listen.peer.host, config.listen.peer.port)[0]
+        with socket.create_server(address, family=family, dualstack_ipv6=family == socket.AF_INET6) as listener:
+            listener.settimeout(TIMEOUT_S)
+            listener.accept()[0].close()
+    except (OSError, ValueError) as error:
+        return not isinstance(error, TimeoutError)  # the probe waits for an unusable address, or reports it
+    return True
 
 
 class QuorumProbe:

@@ -33,7 +33,7 @@ from txvbcast.service.api_servers import ApiContext, ApiServers
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started, shut_down
 from txvbcast.service.reload import reload_config
-from txvbcast.service.repair import Repair, report_repair
+from txvbcast.service.repair import Repair, raise_if_unrepairable, report_repair
 from txvbcast.service.running_node import NodeCallbacks, RunningNode, open_node
 from txvbcast.service.status import status_details
 from txvbcast.store import corrupt_files
@@ -79,6 +79,7 @@ class Service(service.Service):
 
             reactor = default
         self._components = Components(config, managers, reactor)
+        self._has_on_halt = on_halt is not None
         self._on_halt = on_halt or (lambda error: reactor.callWhenRunning(reactor.stop))
         self._callbacks = NodeCallbacks(
             halted=self._halted,
@@ -133,7 +134,8 @@ class Service(service.Service):
 
         If the data directory is corrupt, the node first tries to repair itself (``docs/operations/repair.md``), and
         behaves like a stopped node meanwhile.  If the repair fails, ``on_halt`` is called with
-        :class:`~txvbcast.errors.CorruptStore`.
+        :class:`~txvbcast.errors.CorruptStore`. Without ``on_halt``, that error is raised here if the repair is certain
+        to fail.
 
         :raises StoreError: if the data directory cannot be used.
         :raises TypeError: if a resource manager has no ``applied_seq``.
@@ -150,6 +152,8 @@ class Service(service.Service):
             node = self._open(resource_managers)
             snapshot = node.read_snapshot()
         except errors.CorruptStore as corruption:
+            if not self._has_on_halt:
+                raise_if_unrepairable(self._components, corruption)
             Deferred.fromCoroutine(self._repair(corruption, resource_managers, node)).addErrback(self._cannot_start)
         else:
             self._run(node, snapshot, set_aside)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 from twisted.internet.defer import DeferredLock
 from twisted.logger import Logger
 
 from txvbcast import errors
-from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe
+from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe, may_have_peers
 from txvbcast.node.driver import Driver
 from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
@@ -52,11 +53,8 @@ class Repair:
         async with self._in_progress:
             if store is not None:
                 await store.close()
-            try:
+            with _failing_with(corruption):
                 return await self._set_aside_if_safe(reason)
-            except (errors.StoreError, errors.NoQuorum) as error:
-                corruption.add_note(f"automatic repair is not possible: {error}")
-                raise corruption from None
 
     async def stop(self) -> None:
         """Cancel the attempt, and wait until it has released the data directory and the peer port."""
@@ -79,6 +77,23 @@ class Repair:
                 raise errors.NoQuorum(f"no master with a quorum responded within {TIMEOUT_S:.0f} s")
             log.info("node {master} is master and has a quorum without this node", master=master)
             return corrupt_files.set_aside(data_dir, reason)
+
+
+def raise_if_unrepairable(components: Components, corruption: errors.CorruptStore) -> None:
+    """Raise ``corruption`` if a repair is certain to fail. This may block, but only while the reactor does not run."""
+    with _failing_with(corruption):
+        corrupt_files.check_repairable(components.config.data_dir)
+        if not (components.reactor.running or may_have_peers(components.config)):
+            raise errors.NoQuorum(f"no other member is configured, and none connected within {TIMEOUT_S:.0f} s")
+
+
+@contextmanager
+def _failing_with(corruption: errors.CorruptStore) -> Iterator[None]:
+    try:
+        yield
+    except (errors.StoreError, errors.NoQuorum) as error:
+        corruption.add_note(f"automatic repair is not possible: {error}")
+        raise corruption from None
 
 
 def report_repair(driver: Driver, set_aside: corrupt_files.SetAside) -> None:
