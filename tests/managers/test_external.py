@@ -315,6 +315,22 @@ class HomeTests(unittest.SynchronousTestCase):
         self.vote_yes(guest)
         self.assertIs(self.successResultOf(vote), True)
 
+    def test_guests_stand_in_and_veto_if_the_option_lets_them_vote(self) -> None:
+        self.manager = loader.load(PluginConfig(name="journal", plugin="program", options={"guests": "vote"}))
+        guest = self.manager.register("", "guest", is_guest=True)
+        vote = self.prepare()
+        self.vote_yes(guest)
+        self.assertIs(self.successResultOf(vote), True)
+        vote = self.prepare()
+        late = self.manager.register("", "late", is_guest=True)
+        self.vote_yes(guest)
+        self.manager.cast(late.life, [ProgramVote("1.1.2", 0, "no")])
+        self.assertEqual(self.successResultOf(vote), Refused("no"))
+
+    def test_unknown_value_of_the_guests_option_is_rejected(self) -> None:
+        config = PluginConfig(name="journal", plugin="program", options={"guests": True})
+        self.assertIn("expected 'follow' or 'vote'", str(self.assertRaises(ConfigError, loader.load, config)))
+
     def test_no_transaction_is_refused_while_the_client_leaves_and_returns(self) -> None:
         own = self.manager.register("", "own")
         votes = [self.prepare()]
@@ -350,7 +366,7 @@ class OptionTests(unittest.TestCase):
             ({"away": "maybe"}, "away: expected 'refuse' or 'wait', got 'maybe'"),
             ({"keep": "1KiB"}, "keep: expected a size of at least 1MiB, got '1KiB'"),
             ({"keep": 5}, "keep: expected a size of at least 1MiB, got 5"),
-            ({"kept": "1MiB"}, "unknown option kept; the options are 'away' and 'keep'"),
+            ({"kept": "1MiB"}, "unknown option kept; the options are 'away', 'guests' and 'keep'"),
         ):
             with self.assertRaises(ConfigError) as caught:
                 loader.load(PluginConfig("journal", "program", options))

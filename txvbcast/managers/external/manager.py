@@ -44,18 +44,19 @@ class ExternalManager:
 
     :param keep_bytes: the backlog size above which a client is asked to upload a snapshot.
     :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
+    :param guests_vote: whether clients whose home is another node are also asked to vote.
     :ivar state: the companion resource manager through which clients upload their snapshots.
     :ivar votes: the clients' registrations and votes.
     """
 
     row_type = ExternalTx
 
-    def __init__(self, name: str, keep_bytes: int = KEEP_BYTES, waits: bool = False) -> None:
+    def __init__(self, name: str, keep_bytes: int = KEEP_BYTES, waits: bool = False, guests_vote: bool = False) -> None:
         self.name = name
         self.applied_seq = 0
         self._backlog = ExternalBacklog()
         self.state = ExternalSnapshot(name, keep_bytes, self._backlog)
-        self.votes = ExternalVotes(name, waits, self._notify)
+        self.votes = ExternalVotes(name, waits, self._notify, guests_vote)
         self._listeners: list[Callable[[], None]] = []
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
@@ -185,14 +186,19 @@ class ExternalManagerFactory:
 
         :raises ValueError: an option is unknown or invalid.
         """
-        unknown = sorted(options.keys() - {"away", "keep"})
+        unknown = sorted(options.keys() - {"away", "guests", "keep"})
         if unknown:
-            raise ValueError(f"unknown option {', '.join(unknown)}; the options are 'away' and 'keep'")
+            raise ValueError(f"unknown option {', '.join(unknown)}; the options are 'away', 'guests' and 'keep'")
         away = options.get("away", "refuse")
         if away not in ("refuse", "wait"):
             raise ValueError(f"away: expected 'refuse' or 'wait', got {away!r}")
+        guests = options.get("guests", "follow")
+        if guests not in ("follow", "vote"):
+            raise ValueError(f"guests: expected 'follow' or 'vote', got {guests!r}")
         keep_bytes = _size(options["keep"]) if "keep" in options else KEEP_BYTES
-        manager: IResourceManager = ExternalManager(name, keep_bytes, waits=away == "wait")
+        manager: IResourceManager = ExternalManager(
+            name, keep_bytes, waits=away == "wait", guests_vote=guests == "vote"
+        )
         return manager
 
 

@@ -3,8 +3,8 @@
 Clients may disconnect and reconnect. Each instruction is therefore numbered and kept until the client acknowledges it.
 A reconnecting client resumes its **registration**, under which it may have prepared transactions.
 
-A client votes only at its home node. Elsewhere it is a **guest**, which follows the log but is never asked to vote,
-because it may be paused together with its home.
+A client votes at its home node. Elsewhere it is a **guest**, which follows the log but by default is not asked
+to vote, because it may be paused together with its home.
 """
 
 from __future__ import annotations
@@ -110,11 +110,13 @@ class ExternalVotes:
 
     :param waits: whether a transaction that needs a vote waits while no client is connected, instead of being refused.
     :param notify: called when there is a new instruction for a client.
+    :param guests_vote: whether clients whose home is another node are also asked to vote.
     """
 
-    def __init__(self, name: str, waits: bool, notify: Callable[[], None]) -> None:
+    def __init__(self, name: str, waits: bool, notify: Callable[[], None], guests_vote: bool = False) -> None:
         self._name = name
         self._waits = waits
+        self._guests_vote = guests_vote
         self._expects_clients = False
         self._notify = notify
         self._open: dict[_Key, PendingVote] = {}
@@ -181,8 +183,8 @@ class ExternalVotes:
     # --- votes ---
 
     def ask(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
-        """Ask all connected clients except guests to vote on ``tx``. A single refusal rejects it."""
-        voters = [registration for registration in self.connected if not registration.is_guest]
+        """Ask all connected voters to vote on ``tx``. A single refusal rejects it."""
+        voters = [registration for registration in self.connected if self._is_voter(registration)]
         if not (voters or self._waits or self._expects_clients):
             return Refused(self._no_client())
         if len(self._open) >= VOTES_MAX:
@@ -221,17 +223,20 @@ class ExternalVotes:
 
     # --- internals ---
 
+    def _is_voter(self, registration: Registration) -> bool:
+        return self._guests_vote or not registration.is_guest
+
     def _no_client(self) -> str:
         if self.connected:
             return (
                 f"the clients that serve {self._name!r} through this node have another node as their home; "
-                "start one that lists this node first in connect()"
+                "start one that lists this node first in connect(), or set the option 'guests: vote'"
             )
         return f"no client that serves {self._name!r} is connected to this node"
 
     def _request_open_votes(self, registration: Registration) -> None:
         for vote in self._open.values():
-            if not vote.is_answered and not registration.is_guest:
+            if not vote.is_answered and self._is_voter(registration):
                 self._request_vote(vote, registration)
 
     def _request_vote(self, vote: PendingVote, registration: Registration) -> None:
