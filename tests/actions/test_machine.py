@@ -19,7 +19,7 @@ from tests.node.test_hooks import is_gone
 from txvbcast.actions.machine import LocalMachine
 from txvbcast.node.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.store import corrupt_files
-from txvbcast.wire.actions import INPUT_BYTES_MAX, HostReport, HostState
+from txvbcast.wire.actions import INPUT_BYTES_MAX, Attempts, HostReport, HostState, encode_command
 
 #: A node that crashes as soon as it has started a command with the largest input.
 CRASHING_NODE = """\
@@ -94,6 +94,13 @@ class MachineTests(unittest.TestCase):
         with capturedLogs() as logged:
             self.assertEqual(LocalMachine(reactor, self.folder).load(), {"a.b": report})
         self.assertEqual(len(logged), 1)
+
+    async def test_attempts_are_saved_without_changing_the_file_that_older_versions_read(self) -> None:
+        report, attempts = HostReport("r", 1, 1, 0, HostState.CHECKED), Attempts(("r", 1, 1, 0, "apply"), 2)
+        await self.machine.save("a", report)
+        await self.machine.save_attempts("a", attempts)
+        self.assertEqual(LocalMachine(reactor, self.folder).load_attempts(), {"a": attempts})
+        self.assertEqual([path.read_bytes() for path in self.folder.glob("actions/*.report")], [encode_command(report)])
 
     async def test_repair_leaves_the_reports_in_place(self) -> None:
         report = HostReport("r", 1, 1, 0, HostState.APPLIED)

@@ -13,6 +13,7 @@ from twisted.trial import unittest
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.actions import decider, runner, state
 from txvbcast.actions.hosts import present_hosts
+from txvbcast.cli import action_text
 from txvbcast.config import HEARTBEAT_PRESETS, HeartbeatConfig, ProtocolConfig, QueueConfig
 from txvbcast.errors import Aborted
 from txvbcast.node.driver import Driver
@@ -263,6 +264,29 @@ class RestartTests(ActionCase):
         self.restart()
         self.assertEqual(self.commands(3), ["check run1", "apply run1", "apply run1"])
 
+    def test_command_that_takes_its_node_down_fails_after_three_attempts_until_it_is_retried(self) -> None:
+        for kind in ("check", "apply"):
+            self.start()
+            self.behaviour = {(3, kind): (4.0, "")}
+            self.propose()
+            for count in (1, 2, 3):
+                self.until(lambda kind=kind, count=count: len(self.running(3, kind)) == count)
+                self.take_down(3)
+                self.until(lambda: self.record("run1").state is RunState.COMMITTED)
+                self.world.restart(3)
+            self.actions.finish()
+            self.assertEqual((len(self.running(3, kind)), self.outcome("run1")), (3, "failed"))
+            self.assert_retry_is_not_recommended()
+            self.successResultOf(self.retry("run1"))
+            self.assertEqual(self.outcome("run1"), "applied")
+
+    def assert_retry_is_not_recommended(self) -> None:
+        service = self.actions.services[1]
+        ((_, _, advice),) = action_text.alarms(service.to_json())
+        for text in (advice, action_text.verdict(service.run_to_json(self.record("run1")))):
+            self.assertIn("Restarting hosts", text)
+            self.assertNotIn("vbcast action retry", text)
+
     def test_result_that_has_not_reached_the_log_survives_a_restart(self) -> None:
         execution = self.applying(1.0)
         self.world.network.cut |= {(3, 1), (3, 2), (1, 3), (2, 3)}
@@ -303,6 +327,7 @@ class RestartTests(ActionCase):
         self.stop()
         self.restart()
         self.assertEqual((self.commands(3), self.outcome("run1")), (["check run1", "apply run1"], "failed"))
+        self.assert_retry_is_not_recommended()
 
     def test_clean_shutdown_during_a_check_does_not_veto(self) -> None:
         self.start()

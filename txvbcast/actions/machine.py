@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from txvbcast.config.actions import ActionConfig
 from txvbcast.node.command_process import CommandProcess, CommandSpec, ProcessResult, program_problem
-from txvbcast.wire.actions import HostReport, decode_command, encode_command
+from txvbcast.wire.actions import Attempts, HostReport
 
 log = Logger()
 
@@ -23,10 +23,13 @@ log = Logger()
 DIRECTORY_NAME: Final = "actions"
 _REPORT: Final = ".report"
 _LOCK: Final = ".lock"
+_ATTEMPTS: Final = ".attempts"
+
+Record = TypeVar("Record")
 
 
 class LocalMachine:
-    """Runs commands as child processes, and keeps each action's last report in a file.
+    """Runs commands as child processes, and keeps each action's last report and attempt count in files.
 
     It implements :class:`~txvbcast.actions.runner.Machine`, and creates no file before its first command.
 
@@ -45,27 +48,35 @@ class LocalMachine:
 
     def save(self, action: str, report: HostReport) -> Deferred[None]:
         """Durably replace the saved report of an action. An error is only logged."""
+        text = "cannot save the result of run {run}: {error}; it is lost if the node stops before committing it"
+        return self._save(action + _REPORT, report, text, report.run)
 
-        def failed(failure: Failure) -> None:
-            text = "cannot save the result of run {run}: {error}; it is lost if the node stops before committing it"
-            log.warn(text, run=report.run, error=failure.getErrorMessage())
-
-        path, pool = self._directory / (action + _REPORT), self._reactor.getThreadPool()
-        return deferToThreadPool(self._reactor, pool, _replace, path, encode_command(report)).addErrback(failed)
+    def save_attempts(self, action: str, attempts: Attempts) -> Deferred[None]:
+        """Durably replace the attempt count of an action. An error is only logged."""
+        text = "cannot count an attempt of run {run}: {error}; the command is repeated if the node stops during it"
+        return self._save(action + _ATTEMPTS, attempts, text, attempts.step[0])
 
     def load(self) -> Mapping[str, HostReport]:
         """Return the last saved report of each action. An unreadable file is logged and ignored."""
-        reports = {}
-        for path in self._directory.glob(f"*{_REPORT}"):
+        return self._load(_REPORT, HostReport)
+
+    def load_attempts(self) -> Mapping[str, Attempts]:
+        """Return the last saved attempt count of each action. An unreadable file is logged and ignored."""
+        return self._load(_ATTEMPTS, Attempts)
+
+    def _save(self, name: str, record: msgspec.Struct, warning: str, run: str) -> Deferred[None]:
+        content, pool = msgspec.msgpack.encode(record), self._reactor.getThreadPool()
+        saved = deferToThreadPool(self._reactor, pool, _replace, self._directory / name, content)
+        return saved.addErrback(lambda failure: log.warn(warning, run=run, error=failure.getErrorMessage()))
+
+    def _load(self, suffix: str, kind: type[Record]) -> dict[str, Record]:
+        records = {}
+        for path in self._directory.glob(f"*{suffix}"):
             try:
-                report = decode_command(path.read_bytes())
-            except OSError:
-                report = None
-            if isinstance(report, HostReport):
-                reports[path.stem] = report
-            else:
+                records[path.stem] = msgspec.msgpack.decode(path.read_bytes(), type=kind)
+            except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
                 log.warn("ignoring {path}, which is unreadable or corrupt", path=str(path))
-        return reports
+        return records
 
 
 def _replace(path: Path, content: bytes) -> None:

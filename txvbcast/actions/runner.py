@@ -19,7 +19,14 @@ from txvbcast.errors import SubmissionError
 from txvbcast.node.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.actions import ACTIONS_MANAGER, CommandResult, HostReport, HostState, encode_command
+from txvbcast.wire.actions import (
+    ACTIONS_MANAGER,
+    Attempts,
+    CommandResult,
+    HostReport,
+    HostState,
+    encode_command,
+)
 from txvbcast.wire.messages import Mode
 
 log = Logger()
@@ -30,6 +37,10 @@ POLL_INTERVAL_S: Final = 0.1
 REQUEST_S: Final = 2.0
 #: The time that a stopping node gives a running ``apply`` or ``abort`` command before it terminates the command.
 STOP_S: Final = 20.0
+#: The number of times that a command is started without a result, for example because it takes its host down.
+ATTEMPTS_MAX: Final = 3
+#: Part of the problem of a command during which the node went down. txvbcast.cli.action_text matches this wording.
+NODE_STOPPED: Final = "because the node stopped"
 
 #: The state that a host reports after each kind of step, on success and on failure.
 _REPORTED: Final = {
@@ -59,12 +70,23 @@ class Machine(Protocol):
     def load(self) -> Mapping[str, HostReport]:
         """Return the last saved report of each action."""
 
+    def save_attempts(self, action: str, attempts: Attempts) -> Deferred[None]:
+        """Durably replace the attempt count of an action. The Deferred never fails."""
+
+    def load_attempts(self) -> Mapping[str, Attempts]:
+        """Return the last saved attempt count of each action."""
+
+
+class _Postponed(Exception):
+    """The host has not started a command, because its situation changed while it saved the attempt count."""
+
 
 class Runner:
     """Executes this host's steps, one at a time per action.
 
     Two rules prevent a command from running twice. Each step is chosen after a read barrier, so it reflects every
-    result in the log. And each result is saved on the local disk, and committed before the next step begins.
+    result in the log. And each result is saved on the local disk, and committed before the next step begins. A command
+    without a saved result is repeated after a restart, so each attempt is counted on disk before it starts.
 
     :param configs: returns this host's actions by name, as of the latest reload.
     :param variables: the environment variables that identify this host.
@@ -87,6 +109,7 @@ class Runner:
         self._variables = variables
         self._node_id = driver.config.node_id
         self._reports = dict(machine.load())
+        self._attempts = dict(machine.load_attempts())
         self._workers: dict[str, Deferred[None]] = {}
         self._running: dict[str, tuple[StepKind, RunningCommand]] = {}
         self._waiting: dict[str, Deferred[Any]] = {}  # what each worker waits for between two steps
@@ -116,7 +139,7 @@ class Runner:
     def _terminate(self, kinds: Iterable[StepKind]) -> None:
         for kind, command in tuple(self._running.values()):
             if kind in kinds:
-                command.end("terminated because the node stopped")
+                command.end(f"terminated {NODE_STOPPED}")
 
     def _on_finished(self, _: None, action: str) -> None:
         del self._workers[action]
@@ -146,7 +169,7 @@ class Runner:
     async def _work(self, action: str) -> None:
         with suppress(CancelledError):
             while self._has_work(action):
-                with suppress(SubmissionError):
+                with suppress(SubmissionError, _Postponed):
                     if await self._advance(action):
                         continue
                 if not self._is_stopping:
@@ -208,6 +231,8 @@ class Runner:
         words = config.commands.get(step.kind.value)
         if words is None:
             return None
+        if not await self._count_attempt(step):
+            return CommandResult(f"given up {NODE_STOPPED} during each of {ATTEMPTS_MAX} attempts")
         variables = {**self._variables, **_run_variables(step, config)}
         command = CommandSpec(words, config.folder, config.timeout_s, request.input, variables, config.output_bytes)
         ended: Deferred[ProcessResult] = Deferred()
@@ -218,6 +243,24 @@ class Runner:
         return CommandResult(
             result.problem, result.exit_status, result.printed.encode()[-room:].decode(errors="ignore")
         )
+
+    async def _count_attempt(self, step: ActionStep) -> bool:
+        """Record on disk that the command of a step is about to start. Return False if it has no attempts left.
+
+        :raises _Postponed: the command must not start now.
+        """
+        action, key = step.run.action, step.key
+        before = self._attempts.get(action)
+        count = before.count if before is not None and before.step == key else 0
+        if count >= ATTEMPTS_MAX:
+            return False
+        await self._machine.save_attempts(action, Attempts(key, count + 1))
+        due = self._step(action) if self._has_work(action) and self._is_present else None
+        if due is None or due.key != key:
+            await self._machine.save_attempts(action, Attempts(key, count))
+            raise _Postponed
+        self._attempts[action] = Attempts(key, count + 1)
+        return True
 
 
 def _run_variables(step: ActionStep, config: ActionConfig) -> dict[str, str]:

@@ -27,6 +27,11 @@ class ActionStep:
     run: RunRecord
     host: HostRecord
 
+    @property
+    def key(self) -> tuple[str, int, int, int, str]:
+        """The values that identify this step across restarts."""
+        return self.run.id, self.run.seq, self.host.node_id, self.host.retries, self.kind.value
+
 
 def next_step(state: ActionState, action: str, node_id: int, missed: str) -> ActionStep | None:
     """Return the next step of host ``node_id`` for an action, or None if the host has nothing to do.

@@ -20,6 +20,12 @@ _STATES: Final = {
 }
 #: What an absent host will do about a run that committed without its vote, by ``missed`` policy.
 _WHEN_BACK: Final = {"latest": "will apply the latest run when it is back", "skip": "will skip this run"}
+#: As in txvbcast.actions.runner, which is too slow to import for ``vbcast status``.
+NODE_STOPPED: Final = "because the node stopped"
+_AFTER_STOP: Final = (
+    "the command may have taken effect, and if it stops the node, repeating it does so again; see 'Restarting hosts' "
+    "in docs/operations/actions.md"
+)
 
 
 def host_lines(run: Document, host: Document, all_output: bool = False) -> list[str]:
@@ -69,8 +75,12 @@ def verdict(run: Document) -> str:
         return printable(f"{subject} was {outcome}, and no host applies it: {run['reason']}")
     if outcome == "failed":
         done = ("applied", "skipped", "removed")
-        names = ", ".join(host["name"] for host in run["hosts"] if not host["pending"] and host["state"] not in done)
-        return printable(f"{subject} failed on {names}; fix the cause, then run: vbcast action retry {run['id']}")
+        failed = [host for host in run["hosts"] if not host["pending"] and host["state"] not in done]
+        problems = [host[command]["problem"] for host in failed for command in ("check", "apply") if host.get(command)]
+        advice = f"fix the cause, then run: vbcast action retry {run['id']}"
+        if any(NODE_STOPPED in problem for problem in problems):
+            advice = _AFTER_STOP
+        return printable(f"{subject} failed on {', '.join(host['name'] for host in failed)}; {advice}")
     words = {"applied": "is applied on all present hosts", "passed": "passed its checks (dry run)"}
     return printable(f"{subject} {words.get(outcome, 'is still running')}")
 
@@ -86,6 +96,8 @@ def alarms(actions: object) -> Iterator[tuple[str, str, str]]:
         for host in action["hosts"]:
             if run := host["failed_run"]:
                 advice = f"see vbcast action show {run}; fix the cause, then run vbcast action retry {run}"
+                if NODE_STOPPED in host["problem"]:
+                    advice = f"see vbcast action show {run}; {_AFTER_STOP}"
                 yield name, f"run {run} failed on {host['name']}: {host['problem']}", advice + if_removed
             if host["dropped"]:
                 detail = f"{host['name']} was too far behind, and will not apply {host['dropped']} of its missed runs"

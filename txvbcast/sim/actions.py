@@ -20,7 +20,7 @@ from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 from txvbcast.store.memory import Disk
-from txvbcast.wire.actions import HostReport, RunRequest
+from txvbcast.wire.actions import Attempts, HostReport, RunRequest
 from txvbcast.wire.messages import Entry
 
 #: One action for each ``missed`` policy, named after it. Each command is a single word that names its kind.
@@ -54,11 +54,13 @@ class SimMachine:
     """The processes and files of one incarnation of a simulated host.
 
     :ivar reports: the saved reports on the host's disk.
+    :ivar attempts: the attempt counts on that disk.
     """
 
     actions: SimActions
     node: SimNode
     reports: dict[str, HostReport]
+    attempts: dict[str, Attempts]
 
     def start(self, action: str, command: CommandSpec, on_end: Callable[[ProcessResult], None]) -> SimCommand:
         """Start a command, whose duration and result :attr:`SimActions.behave` chooses."""
@@ -90,6 +92,16 @@ class SimMachine:
         """Return the saved reports."""
         return self.reports
 
+    def save_attempts(self, action: str, attempts: Attempts) -> Deferred[None]:
+        """Save an attempt count after a delay, during which a crash loses it."""
+        saved: Deferred[None] = Deferred()
+        self.node.clock.callLater(SAVE_S, saved.callback, None)
+        return saved.addCallback(lambda _: self.attempts.update({action: attempts}))
+
+    def load_attempts(self) -> Mapping[str, Attempts]:
+        """Return the saved attempt counts."""
+        return self.attempts
+
 
 class SimActions(Watcher):
     """A watcher that gives each node an action service.
@@ -104,6 +116,7 @@ class SimActions(Watcher):
         self.configs: dict[int, Mapping[str, ActionConfig]] = {}
         self.services: dict[int, ActionService] = {}
         self._reports: list[tuple[Disk, dict[str, HostReport]]] = []
+        self._attempts: dict[int, dict[str, Attempts]] = {}  # by the id() of a disk that _reports keeps alive
         self._numbers = iter(range(1, 1 << 31))
         self._is_loaded = False
 
@@ -115,8 +128,8 @@ class SimActions(Watcher):
 
     def on_life(self, node: SimNode) -> None:
         """Create the node's service, and start it once the node has replayed its log."""
-        reports = self.reports_on(node.disk)
-        machine, configs = SimMachine(self, node, reports), lambda: self.configs.get(node.node_id, ACTIONS)
+        reports, attempts = self.reports_on(node.disk), self._attempts.setdefault(id(node.disk), {})
+        machine, configs = SimMachine(self, node, reports, attempts), lambda: self.configs.get(node.node_id, ACTIONS)
         service = ActionService(
             node.driver, node.managers[0], node.clock, self.world.clock.seconds, machine, configs, {}
         )

@@ -231,6 +231,19 @@ class HostAlarm(_Record, frozen=True):
     dropped: int = 0
 
 
+# --- records on a host's own disk ---
+
+
+class Attempts(_Record, frozen=True):
+    """The number of times that a host has started the command of its latest step.
+
+    :ivar step: the run's ID and seq, the host's node ID and number of retries, and the kind of command.
+    """
+
+    step: tuple[str, int, int, int, str]
+    count: int
+
+
 _encoder = msgspec.msgpack.Encoder()
 _commands: msgspec.msgpack.Decoder[ActionCommand] = msgspec.msgpack.Decoder(ActionCommand)
 
