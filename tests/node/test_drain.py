@@ -128,6 +128,19 @@ class DrainTests(SynchronousTestCase):
         self.successResultOf(self.announce())
         self.assertEqual(self.port.served, {MOBILE, FIXED})
 
+    def test_drain_waits_for_members_that_announced_at_the_same_time_and_withdraw(self) -> None:
+        for replica in self.replicas.values():
+            replica.own.state = "leaving"
+        drained = self.announce()
+        for state in ("inactive", "returning", "catching_up", "normal"):
+            self.enter(state, 2)
+            self.clock.advance(POLL_INTERVAL_S)
+            self.assertNoResult(drained)
+        self.assertEqual(self.port.leaving, {MOBILE})
+        self.port.served.discard(FIXED)
+        self.port.close()
+        self.successResultOf(drained)
+
     def test_members_count_during_the_handover(self) -> None:
         for replica in self.replicas.values():
             replica.master = 0

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 import attrs
+from msgspec import UNSET
 from twisted.internet.defer import Deferred
 
 from txvbcast.config import EtcdConfig
@@ -53,9 +54,10 @@ class DrainablePort(Protocol):
 
 @attrs.define
 class _Report:
-    """The clients that a member has reported, and the number of requests that it has not answered since."""
+    """A member's latest response, and the number of requests that it has not answered since."""
 
     clients: frozenset[int]
+    is_absent: bool
     missed_polls: int = 0
 
 
@@ -124,12 +126,13 @@ class Drain:
     def received(self, peer: int, message: DrainMessage) -> None:
         """Handle a message from another member."""
         if isinstance(message, Draining):
-            self._send(peer, Clients(tuple(self._port.clients()) if self._can_take_clients else ()))
+            clients = tuple(self._port.clients()) if self._can_take_clients else ()
+            self._send(peer, Clients(clients, self._has_announced or UNSET))
             if message.is_done:
                 self._drained_peers.add(peer)
                 self._release(peer)
         elif self._is_absent:
-            self._reports[peer] = _Report(frozenset(message.fingerprints))
+            self._reports[peer] = _Report(frozenset(message.fingerprints), message.is_absent is True)
             self._unanswered.discard(peer)
             self._drain()
 
@@ -137,6 +140,27 @@ class Drain:
     def _can_take_clients(self) -> bool:
         """Whether this node serves clients. It may briefly have no master, because the absent node is handing over."""
         return self._replica.own.state == "normal" and not self._replica.submissions.refusing and not self._is_stopping
+
+    @property
+    def _has_announced(self) -> bool:
+        """Whether this node has announced an absence, and will serve clients again after it."""
+        return (self._is_absent or self._replica.own.state in ("leaving", "inactive")) and not self._is_stopping
+
+    @property
+    def _is_undecided(self) -> bool:
+        """Whether a member may still report one of this node's clients.
+
+        Members that announce at the same moment take no clients from each other, until all but one have withdrawn.
+        """
+        if self._settings().drain != "auto" or self._is_stopping:
+            return False
+        clients = self._port.clients()
+        if self._unanswered:
+            return bool(clients)
+        return any(report.is_absent for report in self._reports.values()) and not all(map(self._is_reported, clients))
+
+    def _is_reported(self, client: int) -> bool:
+        return any(client in report.clients for report in self._reports.values())
 
     def _peers(self) -> list[int]:
         """Return the linked members that understand the messages of a drain."""
@@ -186,15 +210,14 @@ class Drain:
         elif mode == "always" or self._is_stopping:
             self._port.drain(lambda client: True)
         else:
-            self._port.drain(lambda client: any(client in report.clients for report in self._reports.values()))
+            self._port.drain(self._is_reported)
         self._check_done()
 
     def _check_done(self) -> None:
         """Report the end of the drain, once every connection has closed or is known to stay."""
         if not self._is_absent or (self._is_done and not self._waiting):
             return
-        is_undecided = self._unanswered and self._settings().drain == "auto" and not self._is_stopping
-        if self._port.is_draining or (is_undecided and self._port.clients()):
+        if self._port.is_draining or self._is_undecided:
             return
         self._is_done = True
         if self._replica.changes and self._replica.changes.source != SELF:  # a proxy is waiting
