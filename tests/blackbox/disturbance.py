@@ -6,6 +6,8 @@ import random
 from collections.abc import Sequence
 from typing import ClassVar, Self
 
+import attrs
+
 from tests.blackbox.lab import Lab
 
 
@@ -18,11 +20,15 @@ class Disturbance:
 
     :cvar needs: the required :data:`tests.blackbox.machine.CAPABILITIES`.
     :cvar alone: whether this fault must not be combined with another one.
+    :cvar needs_health: whether the cluster must have recovered from all earlier faults.
+    :cvar is_planned: whether clients that know all nodes must see no failure.
     :ivar nodes: the IDs of the affected nodes.
     """
 
     needs: ClassVar[tuple[str, ...]] = ()
     alone: ClassVar[bool] = False
+    needs_health: ClassVar[bool] = False
+    is_planned: ClassVar[bool] = False
     nodes: tuple[int, ...]
 
     @classmethod
@@ -37,3 +43,19 @@ class Disturbance:
     def heal(self, lab: Lab) -> None:
         """Remove the fault."""
         raise NotImplementedError
+
+
+@attrs.define(eq=False)
+class SoleFault(Disturbance):
+    """The only fault in a healthy cluster, so that it can check what the cluster guarantees for this case."""
+
+    alone: ClassVar[bool] = True
+    needs_health: ClassVar[bool] = True
+    nodes: tuple[int, ...]
+
+    @classmethod
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),))
+
+    def heal(self, lab: Lab) -> None:
+        """Do nothing, for faults that are over when :meth:`begin` returns."""

@@ -152,9 +152,9 @@ def defects(lab: Lab) -> list[str]:
     """Return the lines in the nodes' log files that indicate a bug."""
     return [
         f"node {k}: {line}"
-        for k, node in lab.nodes.items()
+        for k, node in (lab.nodes | lab.extra_nodes).items()
         for line in node.log.read_text(errors="replace").splitlines()
-        if any(word in line for word in _DEFECTS) and not _DISK_FAILS.search(line)
+        if any(word in line for word in _DEFECTS) and not _DISK_FAILS.search(line) and line not in node.excused
     ]
 
 

@@ -6,14 +6,19 @@ them however the session ends.
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
+import yaml
 
 from tests import ROOT
 from tests.blackbox import machine
@@ -21,7 +26,7 @@ from tests.cluster.running import common_master
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, write_cluster
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.config import Address
 from txvbcast.security.client_credentials import ClientCredentials
 
@@ -35,6 +40,10 @@ _BASE_PORT: Final = 8400
 _CLOCK_GAP_S: Final = 100_000
 #: How long to wait for an election.
 _MASTER_S: Final = 60.0
+#: How long the cluster may take to recover from any fault.
+RECOVERY_S: Final = 90.0
+#: A node's ports, in the order of their numbers.
+_PORTS: Final = ("peer", "native", "http", "etcd")
 #: The size of the highest node's disk.
 SMALL_DISK_MIB: Final = 64
 
@@ -57,6 +66,34 @@ def run(*command: str) -> None:
         raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}: {done.stderr.strip()}")
 
 
+def vbcast(*words: object, on: LabNode | None = None) -> dict[str, Any]:
+    """Run a ``vbcast`` command, on a node's host or else on the clients', and return its JSON output.
+
+    :raises RuntimeError: if it fails.
+    """
+    command = (sys.executable, "-c", "from txvbcast.cli.main import main; main()", *map(str, words), "--json")
+    done = subprocess.run(
+        on.inside(*command) if on else command,
+        capture_output=True,
+        text=True,
+        timeout=RECOVERY_S,
+        env=_environment(None),
+    )
+    if done.returncode != 0:
+        raise RuntimeError(f"vbcast {words[0]} exited with code {done.returncode}: {done.stdout}{done.stderr}")
+    return json.loads(done.stdout)
+
+
+def _environment(program: Path | None) -> dict[str, str]:
+    paths = os.pathsep.join(str(path) for path in (program, ROOT, PLUGINS) if path is not None)
+    return {**os.environ, "PYTHONPATH": paths, "PYTHONSAFEPATH": "1"}
+
+
+def endpoint(node_id: int, port: str) -> Address:
+    """Return the address of a node's ``peer``, ``native``, ``http`` or ``etcd`` port."""
+    return Address(address(node_id), _BASE_PORT + 10 * node_id + _PORTS.index(port))
+
+
 def address(node_id: int) -> str:
     """Return a node's IP address."""
     return f"{_NETWORK}.{node_id}"
@@ -71,6 +108,8 @@ class LabNode(LocalNode):
     :ivar offset_file: the file with the node's wall clock offset, or None if the node uses the machine's clock.
     :ivar diaries: the directory with the node's applied transactions, in one file per incarnation.
     :ivar status_api: an HTTP client with a persistent connection, for status polls.
+    :ivar excused: the error lines in the node's log that an injected fault explains.
+    :ivar starts: how often the node has been started.
     """
 
     before: tuple[str, ...] = ()
@@ -78,27 +117,45 @@ class LabNode(LocalNode):
     offset_file: Path | None = None
     diaries: Path = Path()
     status_api: Api | None = None
+    excused: set[str] = attrs.field(factory=set)
+    starts: int = 0
+
+    def configure(self, **settings: object) -> None:
+        """Replace top-level keys in the node's configuration file."""
+        self.config.write_text(yaml.safe_dump({**self.settings(), **settings}))
+
+    def settings(self) -> dict[str, Any]:
+        """Return the contents of the node's configuration file."""
+        return yaml.safe_load(self.config.read_text())
+
+    def excuse(self, pattern: str) -> None:
+        """Accept the errors that the node has logged so far and that match ``pattern``."""
+        self.excused |= {line for line in self.log.read_text(errors="replace").splitlines() if re.search(pattern, line)}
 
     def inside(self, *command: str) -> tuple[str, ...]:
         """Return a command line that runs ``command`` in this node's network namespace."""
         return ("nsenter", f"--net=/run/netns/node{self.node_id}", "--", *command)
 
     def start(self) -> None:
+        self.starts += 1
         program = (sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(self.config))
-        paths = os.pathsep.join((str(ROOT), str(PLUGINS)))
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 self.inside(*self.before, *program),
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                env={**os.environ, "PYTHONPATH": paths, **self.environment},
+                env={**_environment(self.program), **self.environment},
             )
 
     @property
     def runs(self) -> bool:
         """Whether the node's process is running."""
         return self.process is not None and self.process.poll() is None
+
+    def await_status(self) -> dict[str, Any]:
+        """Return the status of a node that is listening, however busy it is."""
+        return self.api.get("/v1/status", wait_s=RECOVERY_S).to_json()
 
     def status(self) -> dict[str, Any] | None:
         """Return the node's status or None, without a TLS handshake for each poll."""
@@ -117,12 +174,17 @@ class Lab(LocalCluster):
     has a small disk, and every node has its own monotonic clock.
 
     :param settings: YAML that is added to the configuration of every node.
+    :param steps_clocks: whether any node needs a wall clock that can be stepped.
+    :ivar extra_nodes: the nodes from :meth:`add_host`, which clients and random faults leave alone.
+    :ivar commits: the number of acknowledged writes of each client that knows all nodes, by port.
     """
 
     nodes: dict[int, LabNode]  # type: ignore[assignment]
 
-    def __init__(self, directory: Path, nodes: int, settings: str = "") -> None:
+    def __init__(self, directory: Path, nodes: int, settings: str = "", steps_clocks: bool = True) -> None:
         self.directory = directory
+        self.extra_nodes: dict[int, LabNode] = {}
+        self.commits: Counter[str] = Counter()
         self._kept = ExitStack()
         self._claim = None  # no ports need to be claimed in a private network
         _make_network(nodes)
@@ -134,7 +196,7 @@ class Lab(LocalCluster):
             node.diaries.mkdir()
             with node.config.open("a") as file:
                 file.write(_RESOURCE_MANAGERS.format(directory=node.diaries) + settings)
-        for k in {min(self.nodes), max(self.nodes)}:
+        for k in {min(self.nodes), max(self.nodes)} if steps_clocks else ():
             self._give_clock(self.nodes[k])
         self.small_disk = None if machine.lack("small disk") else self.nodes[nodes].data_dir
         if self.small_disk is not None:
@@ -146,7 +208,7 @@ class Lab(LocalCluster):
     def _node(self, k: int, config: Path) -> LabNode:
         ahead = str(_CLOCK_GAP_S * k)
         own_clock = ("unshare", "--time", "--monotonic", ahead, "--boottime", ahead)
-        api = Api(f"https://{Address(address(k), _BASE_PORT + 10 * k + 2)}", self.credentials)
+        api = Api(f"https://{endpoint(k, 'http')}", self.credentials)
         return LabNode(
             k,
             config,
@@ -158,8 +220,38 @@ class Lab(LocalCluster):
             status_api=self._kept.enter_context(api.persistent()),
         )
 
+    def add_host(self, k: int) -> LabNode:
+        """Connect another host to the network, and return its node, which has no configuration yet."""
+        _make_host(k)
+        node = self.extra_nodes[k] = self._node(k, self.directory / f"host{k}" / f"node{k}.yaml")
+        node.log.touch()
+        return node
+
+    def wait(
+        self, what: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S, interval_s: float = 0.05
+    ) -> float:
+        return super().wait(what, condition, timeout_s, interval_s)
+
+    def wait_healthy(self, *joined: LabNode) -> None:
+        """Wait until all nodes are normal, have registered disks and, unless they are learners, vote."""
+        nodes = [*self.nodes.values(), *joined]
+
+        def has_all_votes(node: LabNode) -> bool:
+            status = node.status()
+            return status is not None and all(
+                each["has_named_disk"] and (each["voter"] or each["role"] == "learner") for each in status["members"]
+            )
+
+        self.wait(
+            "every node is normal and votes",
+            lambda: common_master(nodes) is not None and all(map(has_all_votes, nodes)),
+            RECOVERY_S,
+        )
+
     def stop(self) -> None:
         self._kept.close()
+        for node in self.extra_nodes.values():
+            node.stop()
         super().stop()
 
     def _give_clock(self, node: LabNode) -> None:
@@ -207,7 +299,7 @@ class Lab(LocalCluster):
 
     def http_addresses(self) -> dict[int, tuple[str, int]]:
         """Return the host and port of each node's HTTP API."""
-        return {k: (address(k), _BASE_PORT + 10 * k + 2) for k in self.nodes}
+        return {k: (address(k), endpoint(k, "http").port) for k in self.nodes}
 
 
 def _make_network(nodes: int) -> None:
@@ -218,10 +310,14 @@ def _make_network(nodes: int) -> None:
     run("ip", "addr", "add", f"{CLIENTS_HOST}/24", "dev", "switch")
     run("ip", "link", "set", "switch", "up")
     for k in range(1, nodes + 1):
-        name = f"node{k}"
-        run("ip", "netns", "add", name)
-        run("ip", "link", "add", f"port{k}", "type", "veth", "peer", "name", "eth0", "netns", name)
-        run("ip", "link", "set", f"port{k}", "master", "switch", "up")
-        run("ip", "-n", name, "addr", "add", f"{address(k)}/24", "dev", "eth0")
-        run("ip", "-n", name, "link", "set", "lo", "up")
-        run("ip", "-n", name, "link", "set", "eth0", "up")
+        _make_host(k)
+
+
+def _make_host(k: int) -> None:
+    name = f"node{k}"
+    run("ip", "netns", "add", name)
+    run("ip", "link", "add", f"port{k}", "type", "veth", "peer", "name", "eth0", "netns", name)
+    run("ip", "link", "set", f"port{k}", "master", "switch", "up")
+    run("ip", "-n", name, "addr", "add", f"{address(k)}/24", "dev", "eth0")
+    run("ip", "-n", name, "link", "set", "lo", "up")
+    run("ip", "-n", name, "link", "set", "eth0", "up")

@@ -9,9 +9,13 @@ from typing import Final
 import attrs
 
 from tests.blackbox import machine
+from tests.blackbox.absences import QueuedAbsences, SimultaneousAbsences
 from tests.blackbox.clocks import StepClock
+from tests.blackbox.data_loss import CorruptDisk, Diverge, LoseDisk, RollBackDisk
 from tests.blackbox.disks import FailDisk, FillDisk, KillAtSync, SlowDisk
 from tests.blackbox.disturbance import Disturbance
+from tests.blackbox.failover import FailMaster, FreezeLockWaiter
+from tests.blackbox.maintenance import AddStore, Join
 from tests.blackbox.partitions import Bridge, CutMaster, Deafen, Flap, Lose, Mute, Reset, Shatter, SlowLink, Split
 from tests.blackbox.processes import Depose, Freeze, FreezeAnnounced, Kill, MoveMaster, Starve, Stop
 
@@ -19,6 +23,12 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
     Kill, Stop, Freeze, Depose, FreezeAnnounced, Starve, MoveMaster,
     Split, Shatter, CutMaster, Deafen, Mute, Bridge, Reset, Lose, Flap, SlowLink,
     StepClock, SlowDisk, KillAtSync, FailDisk, FillDisk,
+)  # fmt: skip
+
+#: The faults that only a session of the whole product injects.
+SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
+    QueuedAbsences, SimultaneousAbsences, FailMaster, FreezeLockWaiter,
+    CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore,
 )  # fmt: skip
 
 #: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.
@@ -48,9 +58,9 @@ class Episode:
         return f"{what} for {self.hold_s:.1f} s{'' if self.rest else ', no rest'}"
 
 
-def available() -> tuple[type[Disturbance], ...]:
+def available(kinds: Sequence[type[Disturbance]] = KINDS) -> tuple[type[Disturbance], ...]:
     """Return the kinds of fault that this machine supports."""
-    return tuple(kind for kind in KINDS if not any(machine.lack(need) for need in kind.needs))
+    return tuple(kind for kind in kinds if not any(machine.lack(need) for need in kind.needs))
 
 
 def episodes(seed: int, node_ids: Sequence[int], kinds: Sequence[type[Disturbance]] = KINDS) -> Iterator[Episode]:

@@ -19,25 +19,23 @@ from tests.blackbox import calibration, machine, nemesis
 from tests.blackbox.clients import Clients
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.history import defects, gather, judge, outcomes, save
-from tests.blackbox.lab import Lab
+from tests.blackbox.lab import RECOVERY_S, Lab
 from tests.blackbox.scenarios import SCENARIOS
 
-#: How long the cluster may take to recover from any fault.
-RECOVERY_S: Final = 90.0
 #: The number of requests that must succeed after the last fault.
 ANSWERS_AFTER: Final = 200
-CLIENTS: Final = 10
-PAUSE_S: Final = 0.04
 
 
 @attrs.frozen
 class Plan:
     """The parameters of a session.
 
-    :ivar story: ``attack``, or a key of :data:`~tests.blackbox.scenarios.SCENARIOS`.
-    :ivar only: the names of the kinds of fault that ``attack`` may inject.
+    :ivar story: ``attack``, ``whole``, or a key of :data:`~tests.blackbox.scenarios.SCENARIOS`.
+    :ivar only: the names of the kinds of fault that ``attack`` and ``whole`` may inject.
     :ivar episodes: the maximum number of episodes, or None.
     :ivar minutes: the maximum duration, or None.
+    :ivar heartbeat_timeout_s: the nodes' heartbeat timeout, or None for the story's default.
+    :ivar upgrade_from: the commit on which the nodes of ``whole`` start, or None for this version.
     """
 
     story: str
@@ -47,6 +45,8 @@ class Plan:
     only: frozenset[str]
     episodes: int | None = None
     minutes: float | None = None
+    heartbeat_timeout_s: float | None = None
+    upgrade_from: str | None = None
 
 
 @attrs.define(eq=False)
@@ -57,6 +57,7 @@ class Report:
     :ivar kinds: how often each kind of fault was injected.
     :ivar missing: the capabilities that this machine lacks, with the reasons.
     :ivar outcomes: the number of client requests by outcome.
+    :ivar work: what each workload has done, and how often.
     :ivar steps: the number of steps that the linearizability search took.
     :ivar lives: the total number of incarnations of all nodes.
     :ivar lies: the anomalies injected for calibration, with the violations that each caused.
@@ -69,6 +70,7 @@ class Report:
     kinds: Counter[str] = attrs.field(factory=Counter)
     missing: dict[str, str] = attrs.field(factory=dict)
     outcomes: dict[str, int] = attrs.field(factory=dict)
+    work: dict[str, dict[str, int]] = attrs.field(factory=dict)
     steps: int = 0
     lives: int = 0
     lies: dict[str, str] = attrs.field(factory=dict)
@@ -85,6 +87,11 @@ class Session:
     :param progress: called with each line of progress output.
     """
 
+    kinds = nemesis.KINDS
+    client_count = 10
+    client_pause_s = 0.04
+    answers_after = ANSWERS_AFTER
+
     def __init__(self, plan: Plan, progress: Callable[[str], Any]) -> None:
         self._plan = plan
         self._progress = progress
@@ -95,8 +102,11 @@ class Session:
     def run(self) -> Report:
         """Run the session and return its report, which lists all violations and errors."""
         scenario = SCENARIOS.get(self._plan.story)
-        lab = Lab(self._plan.directory, self._plan.nodes, scenario.settings if scenario is not None else "")
-        clients = Clients(lab.http_addresses(), lab.credentials.context, CLIENTS, self._plan.seed, PAUSE_S)
+        settings = scenario.settings if scenario is not None else ""
+        lab = Lab(self._plan.directory, self._plan.nodes, settings, nemesis.StepClock in self.kinds)
+        clients = Clients(
+            lab.http_addresses(), lab.credentials.context, self.client_count, self._plan.seed, self.client_pause_s
+        )
         try:
             try:
                 self._start(lab)
@@ -105,7 +115,7 @@ class Session:
                         self._attack(lab, clients)
                     else:
                         scenario.run(lab, clients)
-                    self._recover(lab, clients, ANSWERS_AFTER)
+                    self._recover(lab, clients, self.answers_after)
                 self._judge(lab, clients)
             finally:
                 lab.stop()
@@ -119,11 +129,13 @@ class Session:
 
     def _start(self, lab: Lab) -> None:
         for node in lab.nodes.values():
+            if (timeout_s := self._plan.heartbeat_timeout_s) is not None:
+                node.configure(heartbeat={"timeout": f"{round(timeout_s * 1000)}ms"})
             node.start()
         lab.wait("every node is normal", lab.recovered, RECOVERY_S)
 
     def _attack(self, lab: Lab, clients: Clients) -> None:
-        kinds = [kind for kind in nemesis.available() if kind.__name__ in self._plan.only]
+        kinds = [kind for kind in nemesis.available(self.kinds) if kind.__name__ in self._plan.only]
         for number, episode in enumerate(nemesis.episodes(self._plan.seed, list(lab.nodes), kinds)):
             if self._is_finished(number):
                 return

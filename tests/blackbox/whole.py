@@ -1,0 +1,114 @@
+"""A session of the whole product: random faults while all workloads run at once."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+from tests.blackbox import nemesis
+from tests.blackbox.clients import Clients
+from tests.blackbox.disturbance import Violation
+from tests.blackbox.history import outcomes
+from tests.blackbox.lab import RECOVERY_S, Lab
+from tests.blackbox.maintenance import upgrade
+from tests.blackbox.session import Session
+from tests.blackbox.workloads.actions import Actions
+from tests.blackbox.workloads.backups import Backups
+from tests.blackbox.workloads.connections import Connections
+from tests.blackbox.workloads.corruption import CorruptionChecks
+from tests.blackbox.workloads.leases import Leases
+from tests.blackbox.workloads.locks import Locks
+from tests.blackbox.workloads.logins import Logins
+from tests.blackbox.workloads.managers import Managers
+from tests.blackbox.workloads.progress import Progress, await_commits
+from tests.blackbox.workloads.watches import Watches
+from tests.cluster.test_upgrade import unpack_earlier
+from txvbcast.sim import history_check, linearizability
+
+#: The workloads that run beside :class:`Progress`, which also runs during an upgrade.
+WORKLOADS: Final = (Watches, Leases, Locks, Logins, Connections, Managers, Actions, Backups, CorruptionChecks)
+
+
+class WholeSession(Session):
+    """A session with every workload.
+
+    The nodes take snapshots and compact their logs often, so the checks use only what clients can observe.
+    """
+
+    # libfaketime 0.9.10 makes time.sleep() fail with EINVAL, and a node calls that during a backup.
+    kinds = tuple(kind for kind in (*nemesis.KINDS, *nemesis.SOLE_KINDS) if kind is not nemesis.StepClock)
+    client_count = 3
+    client_pause_s = 0.15
+    answers_after = 10
+
+    def _start(self, lab: Lab) -> None:
+        self._writers = Progress(lab, self._plan.seed)
+        self._workloads = [self._writers, *(kind(lab, self._plan.seed) for kind in WORKLOADS)]
+        settings = {key: value for each in self._workloads for key, value in each.settings.items()}
+        earlier = None
+        if self._plan.upgrade_from is not None:
+            unpack_earlier(earlier := lab.directory / "earlier", self._plan.upgrade_from)
+        for node in lab.nodes.values():
+            node.program = earlier
+            signer = {**node.settings()["security"], "ca_key": "certs/ca-key.pem"}
+            node.configure(security=signer, snapshot_every="512KiB", queue={"max_bytes": "1MiB"}, **settings)
+        super()._start(lab)
+
+    def _attack(self, lab: Lab, clients: Clients) -> None:
+        try:
+            self._writers.start()
+            if self._plan.upgrade_from is not None:
+                with self._writers.without_failures("the upgrade"):
+                    upgrade(lab)
+                self._progress(f"upgraded from {self._plan.upgrade_from}")
+            for workload in self._workloads[1:]:
+                workload.start()
+            super()._attack(lab, clients)
+            self._finish(lab, clients)
+        finally:
+            for workload in self._workloads:
+                self.report.complaints += workload.complaints
+                self.report.work[workload.name] = dict(workload.done)
+                workload.stopping.set()
+                workload.ports.close()
+
+    def _is_finished(self, done: int) -> bool:
+        return self._has_failed() or super()._is_finished(done)
+
+    def _has_failed(self) -> bool:
+        return any(workload.complaints for workload in self._workloads)
+
+    def _do(self, lab: Lab, clients: Clients, number: int, episode: nemesis.Episode) -> None:
+        fault = episode.disturbances[0]
+        if fault.needs_health:
+            self._recover(lab, clients, 1)
+            lab.wait_healthy()
+        with self._writers.without_failures(str(fault)) if fault.is_planned else contextlib.nullcontext():
+            super()._do(lab, clients, number, episode)
+
+    def _finish(self, lab: Lab, clients: Clients) -> None:
+        """Let every workload do each kind of work at least once, and then stop and check them all."""
+
+        def missing() -> list[str]:
+            return [kind for workload in self._workloads for kind in workload.missing()]
+
+        self._recover(lab, clients, 1)
+        await_commits(lab, "after the last fault")
+        try:
+            lab.wait("every workload has done its work", lambda: self._has_failed() or not missing(), RECOVERY_S)
+        except TimeoutError:
+            raise Violation(f"some work never succeeded: {missing()}") from None
+        for workload in self._workloads:
+            workload.stopping.set()
+        for workload in self._workloads:
+            workload.join()
+        for workload in self._workloads:
+            self.report.complaints += (f"{workload.name}: {complaint}" for complaint in workload.check())
+
+    def _judge(self, lab: Lab, clients: Clients) -> None:
+        self.report.outcomes = outcomes(clients.history)
+        self.report.lives = sum(node.starts for node in lab.nodes.values())
+        finding = linearizability.check(history_check.operations(clients.history))
+        self.report.steps = finding.steps
+        if finding.verdict is not linearizability.Linearizability.LINEARIZABLE:
+            self.report.complaints.append(str(finding))

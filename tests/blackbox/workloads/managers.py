@@ -1,0 +1,149 @@
+"""Transactions for an embedded and an external resource manager, some of them in entries that are applied in slices."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from tests.blackbox.lab import Lab, endpoint
+from tests.blackbox.ledger import DUMP, VETO, Ledger, LedgerFactory, Record, parse_records
+from tests.blackbox.ports import CALL_S, eventually
+from tests.blackbox.workloads.base import Step, Workload
+from tests.blackbox.workloads.order import check_order
+from txvbcast import Committed
+from txvbcast.cli.http_client import Api
+from txvbcast.client import aio
+from txvbcast.errors import Aborted, NoQuorum, Overloaded
+from txvbcast.kv.executor import STEP_KEYS
+from txvbcast.wire.kv import put_payload
+from txvbcast.wire.kv_operations import DeleteRangeOp, encode_command
+
+_MANAGERS: Final = ("embedded", "external")
+#: Payloads are padded, so that the nodes and the external instances take snapshots.
+_PAYLOAD_BYTES: Final = 8192
+#: The number of keys in a sliced delete, the number that is written at a time, and the pause between two deletes.
+_BULK_KEYS: Final = 2 * STEP_KEYS + 500
+_BATCH: Final = 500
+_BULK_PAUSE_S: Final = 10.0
+
+
+def embedded_records(api: Api) -> list[Record]:
+    """Return the records of a node's embedded ledger."""
+    response = api.send("POST", "/v1/tx", body={"rm": "embedded", "payload": DUMP}, wait_s=CALL_S)
+    return parse_records(response.field("result", str))
+
+
+class Managers(Workload):
+    """Clients of two ledgers, in all commit modes, and an external instance for each node."""
+
+    settings = {
+        "resource_managers": [
+            {"name": "kv", "plugin": "kv"},
+            {"name": "embedded", "plugin": LedgerFactory.plugin},
+            {"name": "external", "plugin": "program", "options": {"keep": "1MiB"}},
+        ]
+    }
+    required = (*_MANAGERS, "embedded vetoes", "external vetoes", "sliced entries")
+    pause_s = 0.25
+
+    def __init__(self, lab: Lab, seed: int) -> None:
+        super().__init__(lab, seed)
+        self._committed: dict[str, dict[str, Committed]] = {rm: {} for rm in _MANAGERS}
+        self._aborted: set[str] = set()
+        self._instances: dict[str, Ledger] = {}
+
+    def start(self) -> None:
+        for k in self.lab.nodes:
+            self._serve(f"the external instance of node {k}", k)
+        super().start()
+
+    def _serve(self, name: str, home: int) -> None:
+        ledger = self._instances[name] = Ledger("external")
+
+        def serve() -> None:
+            try:
+                eventually(self.lab, f"{name} connects", partial(self.ports.native, home)).serve(ledger)
+            except Exception as error:  # noqa: BLE001 - the session reports it
+                self.complaints.append(f"{name} stopped: {error!r}")
+
+        threading.Thread(target=serve, daemon=True).start()
+
+    def steps(self) -> Iterable[Step]:
+        return [*(partial(self._submit_any, rm) for rm in _MANAGERS), self._slice]
+
+    def _submit_any(self, rm: str) -> None:
+        mode = self.rng.choice(("broadcast", "2pc", "3pc"))
+        self._submit(rm, mode, VETO if mode != "broadcast" and self.rng.random() < 0.3 else "tx")
+
+    def _submit(self, rm: str, mode: str = "broadcast", tag: str = "tx") -> str:
+        name, client = f"{tag}{next(self.numbers)}", self.ports.native(self.any_node())
+        if tag == VETO:
+            self._aborted.add(name)
+        try:
+            self._committed[rm][name] = client.submit(rm, name.ljust(_PAYLOAD_BYTES).encode(), mode)
+            self.done[rm] += 1
+        except (Aborted, NoQuorum, Overloaded) as error:
+            self._aborted.add(name)
+            if tag != VETO or VETO not in str(error):
+                raise
+            self.done[f"{rm} vetoes"] += 1
+        return name
+
+    def _slice(self) -> None:
+        began_s = time.monotonic()
+        asyncio.run(self._submit_around_large_delete())
+        self.stopping.wait(max(_BULK_PAUSE_S, 10 * (time.monotonic() - began_s)))
+
+    async def _submit_around_large_delete(self) -> None:
+        """Submit to both ledgers before and after a large delete, in one message, so that they share a log entry."""
+        where, written = str(endpoint(self.any_node(), "native")), 0
+        async with await aio.connect(where, tls=self.lab.credentials) as client:
+            for first in range(0, _BULK_KEYS, _BATCH):
+                puts = [put_payload(f"bulk/{number}", b"x") for number in range(first, first + _BATCH)]
+                written += (await client.submit_many("kv", puts)).committed
+            names = [(rm, f"sliced{next(self.numbers)}".encode()) for rm in 2 * _MANAGERS]
+            calls = [*names[:2], ("kv", encode_command(DeleteRangeOp(b"bulk/", b"bulk0"))), *names[2:]]
+            outcomes = await asyncio.gather(*(client.submit(*call) for call in calls), return_exceptions=True)
+        for (rm, payload), outcome in zip(calls, outcomes, strict=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            if rm != "kv":
+                self._committed[rm][payload.decode()] = outcome
+        if written > STEP_KEYS and len({outcome.seq for outcome in outcomes}) == 1:
+            self.done["sliced entries"] += 1
+
+    def check(self) -> Iterator[str]:
+        self._serve("a new external instance", self.any_node())
+        last = eventually(self.lab, "the last transaction commits", partial(self._submit, "external"))
+        eventually(
+            self.lab,
+            "every external instance has the last transaction",
+            lambda: all(any(name == last for _, name, _ in each.records) for each in self._instances.values()),
+        )
+        external = {name: ledger.records for name, ledger in self._instances.items()}
+        embedded = {
+            f"the ledger in node {k}": eventually(self.lab, f"node {k} commits", partial(embedded_records, node.api))
+            for k, node in self.lab.nodes.items()
+        }
+        yield from check_ledgers(external, self._committed["external"], self._aborted)
+        yield from check_ledgers(embedded, self._committed["embedded"], self._aborted)
+
+
+def check_ledgers(
+    ledgers: Mapping[str, Sequence[Record]], committed: Mapping[str, Committed], aborted: Collection[str]
+) -> Iterator[str]:
+    """Compare the instances of a ledger with each other and with the clients' results.
+
+    An embedded ledger's result covers all earlier transactions, so it also checks instances that have since crashed.
+    """
+    yield from check_order({who: [name for _, name, _ in each] for who, each in ledgers.items()}, committed, aborted)
+    for who, records in ledgers.items():
+        for seq, name, checksum in records:
+            told = committed.get(name)
+            if told is not None and (told.seq != seq or told.result not in (b"", b"%d" % checksum)):
+                yield f"{who} has {name} at seq {seq} with the checksum {checksum}, but the client got {told}"
+                break

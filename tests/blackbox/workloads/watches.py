@@ -1,0 +1,91 @@
+"""Writes and watches on all three ports. Every watch must deliver every write once, in the same order."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Final
+
+from tests.blackbox.disturbance import Violation
+from tests.blackbox.lab import Lab
+from tests.blackbox.ports import CALL_S, PORTS, eventually
+from tests.blackbox.workloads.base import Step, Workload
+from tests.blackbox.workloads.order import check_order
+
+_PREFIX: Final = "watched/"
+_LAST: Final = "last"
+#: The time after which a watch moves to another node.
+_STAY_S: Final = 3.0
+
+
+class Watches(Workload):
+    """A writer of unique values, and a watch on each port that keeps resuming on random nodes."""
+
+    required = tuple(f"{port} {kind}" for kind in ("writes", "events") for port in PORTS)
+    pause_s = 0.2
+
+    def __init__(self, lab: Lab, seed: int) -> None:
+        super().__init__(lab, seed)
+        self._acknowledged: set[str] = set()
+        self._seen: dict[str, list[str]] = {port: [] for port in PORTS}
+        self._next: dict[str, int] = {}  # a revision on the etcd port, otherwise a seq
+
+    def start(self) -> None:
+        send = partial(self.ports.http(self.any_node()).send, "POST", "/v1/kv", wait_s=CALL_S)
+        now = eventually(self.lab, "a read succeeds", lambda: send(body={"then": [{"get": _PREFIX}]}).to_json())
+        self._next = {port: now["revision" if port == "etcd" else "seq"] + 1 for port in PORTS}
+        super().start()
+
+    def steps(self) -> Iterable[Step]:
+        return [self._write, *(partial(self._follow, port) for port in PORTS)]
+
+    def _write(self, tag: str = "value") -> None:
+        number, port = next(self.numbers), self.rng.choice(PORTS)
+        self.ports.put(port, self.any_node(), f"{_PREFIX}{number % 10}", f"{tag}{number}".encode())
+        self._acknowledged.add(f"{tag}{number}")
+        self.done[f"{port} writes"] += 1
+
+    def _follow(self, port: str) -> bool:
+        """Watch on one node for a while, and return whether the last write has arrived."""
+        until_s = time.monotonic() + _STAY_S
+        watch = {"native": self._native, "http": self._http, "etcd": self._etcd}[port]
+        for position, values in watch(self.any_node(), self._next[port]):
+            self._next[port] = position + 1
+            self._seen[port] += values
+            self.done[f"{port} events"] += len(values)
+            if any(value.startswith(_LAST) and value in self._acknowledged for value in values):
+                return True
+            if time.monotonic() > until_s:
+                break
+        return False
+
+    def _native(self, k: int, seq: int) -> Iterator[tuple[int, list[str]]]:
+        watch = self.ports.native(k).watch(_PREFIX, since=seq)
+        while (entry := watch.wait(_STAY_S)) is not None:
+            yield entry.seq, [key.value.decode() for key in entry.keys]
+
+    def _http(self, k: int, seq: int) -> Iterator[tuple[int, list[str]]]:
+        for _, event in self.lab[k].api.messages("/v1/kv", {"watch": 1, "prefix": _PREFIX, "from": seq}, _STAY_S):
+            if event is not None:
+                if event["kind"] != "change":
+                    raise Violation(f"an HTTP watch on node {k} got {event}")
+                yield event["seq"], [change["value"] for change in event["changes"]]
+
+    def _etcd(self, k: int, revision: int) -> Iterator[tuple[int, list[str]]]:
+        request = {"key": _PREFIX.encode(), "range_end": _PREFIX.encode() + b"\xff", "start_revision": revision}
+        responses = self.ports.etcd(k).start("Watch", _STAY_S + 1, create_request=request)
+        try:
+            for response in responses:
+                if response.canceled:
+                    raise Violation(f"node {k} cancelled an etcd watch from revision {revision}: {response}")
+                for event in response.events:
+                    yield event.kv.mod_revision, [event.kv.value.decode()]
+        finally:
+            responses.cancel()
+
+    def check(self) -> Iterable[str]:
+        eventually(self.lab, "the last write commits", partial(self._write, _LAST))
+        for port in PORTS:
+            eventually(self.lab, f"the {port} watch delivers the last write", partial(self._follow, port))
+        return check_order({f"the {port} watch": seen for port, seen in self._seen.items()}, self._acknowledged)
