@@ -66,6 +66,14 @@ class WatchesTests(SynchronousTestCase):
         self.clock.advance(0)
         self.assertEqual([sink.received for sink in sinks], [[*self.names, "k39"], ["k39", "k39"], []] * 2)
 
+    def test_sink_that_raises_is_ended_and_the_others_miss_nothing(self) -> None:
+        broken, sink = self.watch(b"k"), self.watch(b"k")
+        self.patch(broken, "on_batch", lambda batch: 1 / 0)
+        self.delete_all()
+        self.clock.advance(0)
+        self.assertEqual((broken.received, sink.received), ([self.watches.oldest(REVISION)], self.names))
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
     def test_progress_does_not_pass_events_that_are_not_dispatched_yet(self) -> None:
         sink, calls = self.watch(b"k39", ENTRY), []
         self.delete_all()

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, DeferredList, TimeoutError
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, TimeoutError
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
@@ -239,6 +239,8 @@ class VmwareAdapter:
             return
         acknowledging = Deferred.fromCoroutine(self._acknowledge(operation_id))
         self._acknowledging.add(acknowledging)
+        acknowledging.addErrback(lambda failure: failure.trap(CancelledError))
+        acknowledging.addErrback(lambda failure: log.failure("unexpected error while acknowledging", failure))
         acknowledging.addBoth(lambda _: self._acknowledging.discard(acknowledging))
 
     async def _acknowledge(self, operation_id: int) -> None:

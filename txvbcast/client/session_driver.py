@@ -162,12 +162,18 @@ class SessionDriver:
         if self._busy:
             return  # re-entrant call: the outer loop runs these effects in order
         self._busy = True
+        errors: list[Exception] = []
         try:
             while self._effects:
                 effect = self._effects.popleft()
-                self._handlers[type(effect)](effect)
+                try:
+                    self._handlers[type(effect)](effect)
+                except Exception as error:  # noqa: BLE001 - later effects answer other calls, and set the only timer
+                    errors.append(error)
         finally:
             self._busy = False
+        if errors:
+            raise errors[0] if len(errors) == 1 else ExceptionGroup("unexpected errors in the client", errors)
 
     def _query_error(self, effect: effects.DeliverQueryFailed) -> SubmissionError:
         """Return the exception for a failed query."""

@@ -11,8 +11,9 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Final
 
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
+
+from txvbcast.runtime.callbacks import periodic
 
 #: The delay before resending a notification when systemd's socket buffer is full.
 RETRY_DELAY_S: Final = 0.1
@@ -31,8 +32,7 @@ class Supervisor:
         self._reactor = reactor
         self._address = environment.get("NOTIFY_SOCKET", "")
         self._watchdog_s = _watchdog_s(environment)
-        self._feeding = LoopingCall(self._send, "WATCHDOG=1")
-        self._feeding.clock = reactor
+        self._feeding = periodic(reactor, self._send, "WATCHDOG=1")
 
     def feed(self) -> None:
         """Start sending keep-alive notifications to systemd's watchdog, twice per watchdog timeout."""

@@ -62,6 +62,7 @@ class CommandBatcher:
         self._later = later
         self._payloads: list[bytes] = []
         self._bytes = 0
+        self._is_due = False
         self._waiting: list[Deferred[bytes]] = []
 
     def submit(self, payload: bytes) -> Deferred[bytes]:
@@ -79,11 +80,13 @@ class CommandBatcher:
         self._waiting.append(outcome)
         if len(self._payloads) >= limits.pending or self._bytes >= limits.flight_bytes:
             self._flush()  # keep it within the limits, because the node accepts or rejects it as a whole
-        elif len(self._payloads) == 1:
+        elif not self._is_due:
             self._later(self._flush)
+            self._is_due = bool(self._payloads)  # only now, because ``later`` may raise, or flush at once
         return outcome
 
     def _flush(self) -> None:
+        self._is_due = False
         payloads, sink = tuple(self._payloads), BatchSink(self._waiting)
         self._payloads, self._bytes, self._waiting = [], 0, []
         if payloads:

@@ -197,8 +197,8 @@ class Lessor:
         response: Deferred[LeaseTime] = Deferred(lambda _: self._forget(number))
         self._outstanding[number] = LeaseRequest(lease, renews, response)
         if not self._is_due:
-            self._is_due = True
             self._clock.callLater(0.0, self._send_to_master)
+            self._is_due = True
         return response
 
     def _forget(self, number: int) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.range_index import RangeIndex
@@ -20,6 +21,8 @@ from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
+
+log = Logger()
 
 #: Dispatching and catching up each yield to the reactor after examining this many events.
 EVENTS_PER_TURN: Final = 10_000
@@ -183,7 +186,8 @@ class Watches:
         elif self._after_dispatch:
             calls, self._after_dispatch = self._after_dispatch, {}
             for call in calls:
-                call()
+                with log.failuresHandled("unexpected error while reporting the progress of a watch"):
+                    call()
 
     def _skip_gap(self) -> None:
         """End the synced watches whose events were compacted before they were dispatched, as in a snapshot."""
@@ -232,7 +236,7 @@ class Watches:
             if first not in batches:
                 batches[first] = Batch([event for event in events if number_of(event) >= first])
             cursor.next = last + 1
-            watch.sink.on_batch(batches[first])
+            self._send(watch, batches[first])
 
     # --- watches that are behind ---
 
@@ -280,13 +284,21 @@ class Watches:
         batch = watch.cursor.read(self._kv.store, watch.key_range)
         watch.is_behind = not batch.is_last
         self.schedule(watch)
-        watch.sink.on_batch(batch)
+        self._send(watch, batch)
         return batch
+
+    def _send(self, watch: Watch, batch: Batch) -> None:
+        try:
+            watch.sink.on_batch(batch)
+        except Exception:  # noqa: BLE001 - the other watches must not miss these events
+            log.failure("unexpected error while sending events; ending the watch")
+            self._end_compacted(watch)  # its client learns that it has missed events
 
     def _end_compacted(self, watch: Watch) -> None:
         if watch in self._watches:
             self.remove(watch)
-            watch.sink.on_compacted(self.oldest(watch.cursor.unit))
+            with log.failuresHandled("unexpected error while ending a watch"):
+                watch.sink.on_compacted(self.oldest(watch.cursor.unit))
 
 
 class _Waiter:

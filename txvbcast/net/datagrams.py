@@ -14,7 +14,6 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.error import MessageLengthError
 from twisted.internet.protocol import DatagramProtocol
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from txvbcast.config import Address, Config
@@ -22,6 +21,7 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.resolver import is_ipv6, is_literal, resolve
 from txvbcast.net.tls import Encryption
+from txvbcast.runtime.callbacks import periodic
 from txvbcast.security.sealing import UnknownKey
 from txvbcast.wire.datagram import decode_datagram, encode_datagram
 from txvbcast.wire.messages import MemberLine, Message
@@ -99,8 +99,7 @@ class Datagrams:
         self._resolving: set[int] = set()
         self._sockets: list[_Socket] = []
         self._received: Callable[[int, Message], None] | None = None
-        self._resolve_loop = LoopingCall(self._resolve_all)
-        self._resolve_loop.clock = reactor
+        self._resolve_loop = periodic(reactor, self._resolve_all)
 
     # --- lifecycle ---------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from txvbcast.net.peer_settings import SettingsComparison
 from txvbcast.net.rejections import PeerRejections, heartbeat_ms
 from txvbcast.net.tls import Encryption
 from txvbcast.runtime import version
+from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import check_hello, members_digest
@@ -330,8 +331,8 @@ class LinkManager:
         link.send(self._frame_of(message))
         self._unflushed[link] = None
         if not self._will_flush and self.is_running:
-            self._will_flush = True
             self.turn.at_end_first(self._flush)
+            self._will_flush = True
 
     def reset(self, reason: str) -> None:
         """Abort every link. The dialling sides then reconnect."""
@@ -348,8 +349,7 @@ class LinkManager:
         self._will_flush = False
         self._encoded = None
         links, self._unflushed = self._unflushed, {}
-        for link in links:
-            link.flush()
+        call_all([link.flush for link in links])
 
     def links(self) -> dict[int, bool]:
         """Return, for the ID of each other member, whether its link is up."""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+
 from twisted.internet.defer import DeferredSemaphore
+
+from txvbcast.runtime.callbacks import WakeLoop
 
 
 class Semaphore(DeferredSemaphore):
@@ -12,18 +16,17 @@ class Semaphore(DeferredSemaphore):
     hundred of them raise RecursionError in whatever code happens to be running.
     """
 
-    _released = 0
-    _is_waking = False
+    def __init__(self, tokens: int) -> None:
+        super().__init__(tokens)
+        self._released = 0
+        self._waking = WakeLoop()
 
     def release(self) -> None:
         """Release a token. If the caller is a waiter that is being woken, the token is passed on after it returns."""
         self._released += 1
-        if self._is_waking:
-            return
-        self._is_waking = True
-        try:
-            while self._released:
-                self._released -= 1
-                super().release()
-        finally:
-            self._is_waking = False
+        self._waking.run(self._releases())
+
+    def _releases(self) -> Iterator[Callable[[], None]]:
+        while self._released:
+            self._released -= 1
+            yield super().release

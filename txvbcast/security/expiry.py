@@ -6,11 +6,11 @@ import datetime
 from collections.abc import Sequence
 from typing import Any, Final
 
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from txvbcast.config import Config
 from txvbcast.config.addresses import is_wildcard
+from txvbcast.runtime.callbacks import periodic
 from txvbcast.security.credentials import Credentials, format_time, subject_of
 
 #: The interval between expiry checks on a running node.
@@ -60,8 +60,7 @@ class ExpiryMonitor:
     def __init__(self, credentials: Credentials, reactor: Any, hosts: Sequence[str] = ()) -> None:
         self._credentials = credentials
         self._hosts = hosts
-        self._loop = LoopingCall(self._check)
-        self._loop.clock = reactor
+        self._loop = periodic(reactor, self._check)
 
     def use(self, credentials: Credentials) -> None:
         """Monitor newly loaded credentials instead of the previous ones, and log the change."""

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
-from twisted.internet.task import LoopingCall
 
 from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.api.interfaces import ApiHost, Event
+from txvbcast.runtime.callbacks import periodic
 from txvbcast.runtime.version import VERSION
 from txvbcast.security.visibility import without_keys
 
@@ -69,8 +69,7 @@ class LiveFeed:
         self._published_s = float("-inf")
         self._soon: IDelayedCall | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
-        self._sampling = LoopingCall(self._sample)
-        self._sampling.clock = clock
+        self._sampling = periodic(clock, self._sample)
 
     def start(self) -> None:
         """Start recording throughput, latency and each member's standing."""

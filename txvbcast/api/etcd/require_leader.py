@@ -13,6 +13,7 @@ import attrs
 from txvbcast.api.etcd.backend import NO_LEADER, Backend
 from txvbcast.api.grpc.calls import CallStream, Method, StreamHandler, StreamReceiver, UnaryHandler
 from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import Clock, Timer
 
 #: How often to check for a master, and how many consecutive checks must fail before "require leader" streams are ended.
@@ -90,8 +91,9 @@ class LeaderGuard:
     def _poll(self) -> None:
         self._timer = None
         self._failed_polls = 0 if self._node.driver.replica.master else self._failed_polls + 1
-        if self._failed_polls >= FAILED_POLLS_MAX:
-            for guarded in tuple(self._streams):
-                guarded.stream.end(NO_LEADER)
-        if self._streams:
-            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
+        try:
+            if self._failed_polls >= FAILED_POLLS_MAX:
+                call_all([partial(guarded.stream.end, NO_LEADER) for guarded in self._streams])
+        finally:
+            if self._streams:
+                self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, Protocol
 
+from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import Clock, Timer
 
 #: The timer's resolution. A call expires at most this late, so that nearby deadlines are handled together.
@@ -75,8 +76,9 @@ class Deadlines:
     def _expire_due(self) -> None:
         self._timer = None
         now_s = self._clock.seconds()
-        for call in [call for call, end_s in self._ends_s.items() if end_s <= now_s]:
-            if self._ends_s.pop(call, None) is not None:
-                call.expire()
-        if self._ends_s:
-            self._schedule(min(self._ends_s.values()))
+        due = [call for call, end_s in self._ends_s.items() if end_s <= now_s]
+        try:
+            call_all(call.expire for call in due if self._ends_s.pop(call, None) is not None)
+        finally:
+            if self._ends_s:
+                self._schedule(min(self._ends_s.values()))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from txvbcast.api.http2.frames import (
@@ -18,6 +19,7 @@ from txvbcast.api.http2.frames import (
     H2StreamError,
     frame,
 )
+from txvbcast.runtime.callbacks import WakeLoop
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import send
 
@@ -65,6 +67,8 @@ class FrameWriter:
         self._gathered_bytes = 0
         self._ready: dict[OutStream, None] = {}  # streams with unsent data and an open send window
         self._queued_calls: deque[Callable[[], None]] = deque()
+        self._pushing = WakeLoop()
+        self._starting = WakeLoop()
         self.is_full = False
         self.is_held = False
         self.window_bytes = WINDOW_BYTES
@@ -141,12 +145,15 @@ class FrameWriter:
 
     def _push(self) -> None:
         """Send pending data round-robin, one frame per stream, as far as the windows and the transport allow."""
+        self._pushing.run(self._push_frames())
+
+    def _push_frames(self) -> Iterator[Callable[[], None]]:
         while self._ready and self.window_bytes > 0 and not self.is_full:
             stream = next(iter(self._ready))
             del self._ready[stream]
             self._push_frame(stream)
             if not stream.unsent:
-                self._on_sent(stream)
+                yield partial(self._on_sent, stream)
             elif stream.window_bytes > 0:
                 self._ready[stream] = None
 
@@ -209,5 +216,8 @@ class FrameWriter:
         self._start_queued_calls()
 
     def _start_queued_calls(self) -> None:
+        self._starting.run(self._startable_calls())
+
+    def _startable_calls(self) -> Iterator[Callable[[], None]]:
         while self._queued_calls and self.unsent_bytes <= UNREAD_BYTES_MAX:
-            self._queued_calls.popleft()()
+            yield self._queued_calls.popleft()

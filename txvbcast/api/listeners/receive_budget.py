@@ -9,7 +9,11 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol
 
+from twisted.logger import Logger
+
 from txvbcast.runtime.sockets import READ_BYTES
+
+log = Logger()
 
 #: The memory that one port may spend on partially received requests. By default, a request that fits in a single socket
 #: read needs no reservation.
@@ -76,7 +80,8 @@ class ReceiveBudget:
                 return
             del self._waiting[first]
             self._take(first, size_bytes)
-            first.on_budget_available()
+            with log.failuresHandled("unexpected error while resuming a request"):
+                first.on_budget_available()
         if self._next_check is not None:
             self._next_check.cancel()
             self._next_check = None
@@ -89,7 +94,8 @@ class ReceiveBudget:
     def _check_stalled(self) -> None:
         self._next_check = None
         for waiter in tuple(self._stalled):
-            waiter.on_stalled()
+            with log.failuresHandled("unexpected error while abandoning a stalled request"):
+                waiter.on_stalled()
         self._watch()
 
     def _take(self, waiter: BudgetWaiter, size_bytes: int) -> None:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from txvbcast.api.interfaces import ExternalManagerView
+from txvbcast.runtime.callbacks import call_all
 from txvbcast.wire import client_messages as m
 
 
@@ -42,8 +43,7 @@ class ExternalManagerHost:
     def _wake(self) -> None:
         self._is_due = False
         waiting, self._waiting = self._waiting, {}
-        for wake in waiting:
-            wake()
+        call_all(waiting)
 
 
 def served(
