@@ -122,7 +122,8 @@ class WatchTests(KeyCase):
         self.assertEqual([change["key"] for change in entry.pop("changes")], list("abcde"))
         self.assertEqual((entry, other["seq"]), ({"kind": "change", "seq": 7}, 8))
 
-    async def test_start_beyond_the_log_shows_a_gap_and_continues(self) -> None:
+    async def test_start_beyond_a_restored_log_shows_a_gap_and_continues(self) -> None:
+        self.node.kv.jump_revision(0, 1)
         self.put("a", "1")
         child = await self.watch("--from", "9")
         await until(lambda: child.out.count(b"\n") == 2)

@@ -254,13 +254,13 @@ class WatchTests(ClientCase):
         await client.close()
         await following
 
-    async def test_watch_beyond_the_end_of_the_log_raises_history_compacted(self) -> None:
+    async def test_watch_beyond_the_end_of_the_log_waits_for_its_first_entry(self) -> None:
         await self.start()
         client = await self.client(2)
-        since = (await client.put("k", b"v")).version + 1000
-        with self.assertRaises(HistoryCompacted) as caught:
-            await client.watch("k", since=since).__anext__()
-        self.assertEqual(caught.exception.asked, since)
+        since = (await client.put("k", b"v")).version + 5
+        first = ensureDeferred(anext(client.watch("k", since=since)))
+        versions = [(await client.put("k", b"v")).version for _ in range(5)]
+        self.assertEqual((await first).seq, min(version for version in versions if version >= since))
 
 
 class OfflineTests(SynchronousTestCase):

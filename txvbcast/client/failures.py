@@ -44,7 +44,7 @@ class Unreachable(VbcastError):
 class HistoryCompacted(VbcastError):
     """A watch requested changes that are no longer in the key history.
 
-    It is also raised if the watch starts beyond the end of the log. ``asked`` is then greater than ``oldest``.
+    It is also raised if the watch starts beyond the end of a recovered log. ``asked`` then exceeds ``oldest``.
 
     :ivar asked: the first log entry that was requested.
     :ivar oldest: the first log entry from which the history is complete.

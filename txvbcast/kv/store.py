@@ -376,12 +376,17 @@ class KvStore:
         return max(self.compacted_at, unknown + 1 if unknown else 0)
 
     @property
+    def jump_seq(self) -> int:
+        """The seq of the latest revision jump, or 0 if there has been none."""
+        return self._counters.now.get("jump_seq", 0)
+
+    @property
     def watched_after(self) -> int:
         """The seq of the log entry after which the key history is complete."""
         history = self.history
         position = history.position_after(self.watched_from - 1)
         if position == history.origin:
-            return self._counters.now.get("jump_seq") or self._counters.now.get("begun", 0)
+            return self.jump_seq or self._counters.now.get("begun", 0)
         last = next(history.since(position - 1))  # or the oldest event, whose entry may be partly dropped
         return last.after.version
 

@@ -103,6 +103,15 @@ class Watches:
         """Return the revision or seq at which a watch starts if it wants only future events."""
         return unit.latest(self._kv.store) + 1
 
+    def may_be_lost(self, first: int, applied: int) -> bool:
+        """Return whether a watch from seq ``first`` may be resuming after entries that a recovery has lost.
+
+        In a cluster that has had no recovery, a watch from beyond the end of the log just waits.
+
+        :param applied: the last seq that this node has applied, after a read barrier.
+        """
+        return first > applied + 1 and self._kv.store.jump_seq > 0
+
     def add(self, key_range: KeyRange, cursor: Cursor, sink: WatchSink) -> Watch:
         """Add a watch that starts at ``cursor``. Past events are delivered once :meth:`start` is called."""
         if not self._watches:

@@ -82,17 +82,28 @@ class WatchRouteTests(Revisions, HttpCase):
             client.transport.abortConnection()
             await until(lambda: not self.node.kv._listeners)
 
-    async def test_start_beyond_the_log_gives_a_gap_and_continues_from_the_oldest_entry(self) -> None:
+    async def test_start_beyond_the_log_waits_for_that_entry(self) -> None:
+        _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=4&follow=0")
+        self.assertEqual(content, b"id: 3\n\nid: 3\n\n")
+        client = await self.watch("&from=4")
+        for key in "abc":
+            self.put(key)
+        await until(lambda: seqs(client.got))
+        self.assertEqual([(document["kind"], document["seq"]) for document in documents(client.got)], [("change", 4)])
+
+    async def test_start_beyond_a_restored_log_gives_a_gap_and_continues_from_the_oldest_entry(self) -> None:
+        self.node.kv.jump_revision(0, 1)
         self.put("a")
         for query, header in (("&from=4", ""), ("", "Last-Event-ID: 3\r\n")):
             client = await self.watch(query, header)
             await until(lambda: seqs(client.got) == [2])  # noqa: B023
-            self.assertEqual(documents(client.got)[0], {"kind": "gap", "asked": 4, "oldest": 1})
+            self.assertEqual(documents(client.got)[0], {"kind": "gap", "asked": 4, "oldest": 2})
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=4&follow=0")
         self.assertEqual([document["kind"] for document in documents(content)], ["gap", "change"])
         self.assertTrue(content.endswith(b"\n\nid: 2\n\n"))
 
     async def test_lagging_node_catches_up_instead_of_giving_a_gap(self) -> None:
+        self.node.kv.jump_revision(0, 1)
         self.node.holding = []
         client = await self.watch("&from=4")
         [barrier], self.node.holding = self.node.holding, None
@@ -231,13 +242,14 @@ class KeyWatchTests(unittest.TestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_start_is_checked_again_until_there_is_a_quorum(self) -> None:
+        self.node.kv.jump_revision(0, 1)
         self.node.failure = NoQuorum("no master")
         self.addCleanup(self.watch("", 9).stopProducing)
         self.clock.advance(0)
         self.assertEqual(documents(self.written()), [])
         self.clock.advance(kv_watch.RETRY_S)
-        self.assertEqual(documents(self.written()), [{"kind": "gap", "asked": 9, "oldest": 1}])
-        self.assertIn(b"id: 0\n\n", self.written())
+        self.assertEqual(documents(self.written()), [{"kind": "gap", "asked": 9, "oldest": 2}])
+        self.assertIn(b"id: 1\n\n", self.written())
 
     def test_disconnect_cancels_the_check(self) -> None:
         self.node.failure = NoQuorum("no master")

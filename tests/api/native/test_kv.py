@@ -141,11 +141,19 @@ class WatchTests(KeyCase):
         answer = await self.ask(client, self.ask_changes(1, first=5))
         self.assertEqual((answer.lost, answer.next), (True, self.node.kv.store.watched_after + 1))
 
-    async def test_start_beyond_the_log_reports_lost_changes(self) -> None:
+    async def test_start_beyond_the_log_waits_for_that_entry(self) -> None:
+        client = await self.welcomed()
+        await self.waits(client, self.ask_changes(1, first=4))
+        self.put("a", "a", "a")
+        (answer,) = await self.answers(client)
+        self.assertEqual((answer.lost, [entry.seq for entry in answer.entries]), (False, [4]))
+
+    async def test_start_beyond_a_restored_log_reports_lost_changes(self) -> None:
+        self.node.kv.jump_revision(0, 1)
         self.put("a")
         client, watching = await self.welcomed(), WatchCursor("kv", "a", 4)
         error = self.assertRaises(HistoryCompacted, watching.add, await self.ask(client, watching.question))
-        self.assertEqual((error.asked, error.oldest), (4, 1))
+        self.assertEqual((error.asked, error.oldest), (4, 2))
         self.assertIn("seq 4 is beyond the end of the log", str(error))
 
     async def test_start_right_after_the_log_needs_no_quorum(self) -> None:
@@ -153,6 +161,7 @@ class WatchTests(KeyCase):
         self.assertEqual(self.node.asked, [])
 
     async def test_lagging_node_catches_up_instead_of_reporting_lost_changes(self) -> None:
+        self.node.kv.jump_revision(0, 1)
         client, self.node.holding = await self.welcomed(), []
         await self.waits(client, self.ask_changes(1, first=4))
         [barrier], self.node.holding = self.node.holding, None

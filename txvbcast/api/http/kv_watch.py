@@ -42,8 +42,8 @@ class KeyWatch(ServerSentEvents):
 
     Changes are read from the key history, so a slow client misses nothing while the history still covers its position.
     Otherwise it receives a gap event, and continues from the oldest available entry.  A client that starts beyond the
-    end of the cluster's log receives the same gap event. If the node loses its quorum, the stream ends with an
-    error event. Implements :class:`txvbcast.kv.watches.WatchSink`.
+    end of a recovered cluster's log receives the same gap event. If the node loses its quorum, the stream ends with
+    an error event. Implements :class:`txvbcast.kv.watches.WatchSink`.
 
     :param first: the seq of the first entry to send, 0 for the oldest available entry, or None for the next new one.
     """
@@ -86,8 +86,8 @@ class KeyWatch(ServerSentEvents):
     async def _check_start(self) -> None:
         """Check a watch whose start position is beyond the last entry that this node has applied.
 
-        After a read barrier, either this node has caught up, or the position is beyond the end of the cluster's log, as
-        after a restore from a backup. In that case the client receives a gap event.
+        After a read barrier, either this node has caught up, or the position is beyond the end of the cluster's log.
+        The client then receives a gap event if a recovery, such as a restore from a backup, may be the cause.
         """
         while self._first > self._node.applied + 1:
             try:
@@ -97,7 +97,7 @@ class KeyWatch(ServerSentEvents):
                     break
                 await deferLater(self._clock, RETRY_S)
                 continue
-            if self._first > self._node.applied + 1:
+            if self._watches.may_be_lost(self._first, self._node.applied):
                 self._is_checking = False
                 self._watch.cancel()
                 self.on_compacted(self._watches.oldest(ENTRY))

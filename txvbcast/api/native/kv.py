@@ -80,7 +80,7 @@ class KeyQueries:
         watches = store.watches
         if query.first is None:
             return m.Changes(query.query, watches.upcoming(ENTRY))
-        if query.first > applied + 1:
+        if watches.may_be_lost(query.first, applied):
             return m.Changes(query.query, watches.oldest(ENTRY), lost=True)
         if len(self._watches) >= WATCHES_MAX:
             reason = f"too many watches on this connection; the limit is {WATCHES_MAX}"
