@@ -229,6 +229,18 @@ class AbsenceTests(ActionCase):
         self.actions.finish()
         self.assertEqual(self.actions.checks.applied(3, "all"), ["run1", "run2"])
 
+    def test_retry_can_name_a_host_and_removing_the_other_ends_its_report(self) -> None:
+        self.start()
+        self.behaviour = {(each, "apply"): (0.1, "exited with code 1") for each in (2, 3)}
+        self.assertEqual(self.outcome(self.propose()), "failed")
+        self.behaviour = {}
+        self.successResultOf(self.result(Deferred.fromCoroutine(self.actions.services[1].retry("run1", 2, ["2"]))))
+        self.assertEqual(self.outcome("run1"), "failed")
+        self.assertEqual([len(self.running(each, "apply")) for each in (1, 2, 3)], [1, 2, 1])
+        self.world.change_member(1, ChangeMember(MemberChange.REMOVE, 3))
+        self.until(lambda: 3 in self.world.nodes[1].driver.replica.journal.applied_table.removed)
+        self.assertEqual(self.outcome("run1"), "applied")
+
     def test_new_member_applies_an_earlier_run_only_if_it_is_retried(self) -> None:
         self.start()
         run_id = self.run_action()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from txvbcast.actions import views
 from txvbcast.actions.decider import Decider
-from txvbcast.actions.hosts import all_hosts, present_hosts
+from txvbcast.actions.hosts import all_hosts, former_alarms, present_hosts
 from txvbcast.actions.manager import ActionsManager
 from txvbcast.actions.runner import Machine, Runner
 from txvbcast.config.actions import ActionConfig
@@ -94,23 +94,36 @@ class ActionService:
         proposal = ProposeRun(request, user, began_unix_ms, vote_timeout_ms, present_hosts(self._driver))
         await self._submit(proposal, timeout_s)
 
-    async def retry(self, run_id: str, timeout_s: float) -> None:
+    async def retry(self, run_id: str, timeout_s: float, only: Sequence[str] = ()) -> None:
         """Repeat a run on the hosts where it has failed, and on those that joined after it.
 
-        :raises Aborted: a later run has committed, or there is nothing to retry.
+        :param only: the names or IDs of the hosts to which the retry is limited, if any.
+        :raises Aborted: a later run has committed, a host is unknown, or there is nothing to retry.
         :raises SubmissionError: the retry was not committed, or its outcome is unknown.
         """
-        await self._submit(RetryRun(run_id, tuple(all_hosts(self._driver))), timeout_s)
+        hosts = all_hosts(self._driver)
+        ids = {member.name: node_id for node_id, member in hosts.items()} | {str(each): each for each in hosts}
+        for name in only:
+            if name not in ids:
+                raise Aborted(f"{name[:80]!r} is not a host; use a name or an id from 'vbcast members list'")
+        await self._submit(RetryRun(run_id, tuple(sorted({ids[name] for name in only} or hosts))), timeout_s)
 
     async def dismiss(self, action: str, timeout_s: float) -> None:
-        """Stop reporting the failures of an action that was removed from the configuration.
+        """Stop reporting the failures of an action that was removed from the configuration, or of former hosts.
 
-        :raises Aborted: this node still has the action.
+        :raises Aborted: this node still has the action, and it has failed or is running on a current host.
         :raises SubmissionError: the request was not committed, or its outcome is unknown.
         """
-        if action in self.configs():
-            raise Aborted(f"this node still has action {action}; retry its failed run, or start a new one")
+        if action in self.configs():  # the command clears the alarms of all hosts
+            hosts = all_hosts(self._driver)
+            if any(alarm.node_id in hosts for alarm in self.state.alarms.get(action, ())):
+                raise Aborted(f"this node still has action {action}; retry its failed run, or start a new one")
+            if any(views.outcome_of(run, hosts, ()) == "running" for run in self.state.unfinished_runs(action)):
+                raise Aborted(f"action {action} is running; try again when it has finished")
         await self._submit(DismissAlarms(action), timeout_s)
+
+    def _former_alarms(self, action: str) -> list[HostAlarm]:
+        return former_alarms(self._driver, self.state.alarms[action]) if action in self.state.alarms else []
 
     async def _submit(self, command: ActionCommand, timeout_s: float) -> None:
         if behind := self._driver.behind(OPERATIONS_LEVEL):
@@ -128,12 +141,12 @@ class ActionService:
 
     def to_json(self) -> list[dict[str, Any]]:
         """Describe all actions, for ``status`` and ``GET /v1/actions``."""
-        return views.actions_to_json(self.state, self.configs(), all_hosts(self._driver))
+        return views.actions_to_json(self.state, self.configs(), all_hosts(self._driver), self._former_alarms)
 
     def run_to_json(self, run: RunRecord, has_results: bool = True) -> dict[str, Any]:
         """Describe a run; see :func:`txvbcast.actions.views.run_to_json`."""
         config = self.configs().get(run.action)
-        document = views.run_to_json(run, all_hosts(self._driver), has_results)
+        document = views.run_to_json(run, all_hosts(self._driver), self._former_alarms(run.action), has_results)
         return {**document, "missed": None if config is None else config.missed}
 
     # --- following the log ---

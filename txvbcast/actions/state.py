@@ -35,6 +35,8 @@ INPUT_BYTES_KEPT: Final = 16 << 20
 ACTIONS_KEPT: Final = 128
 
 _LOST: Final = "the cluster was restored or recovered, and may have lost log entries"
+#: The problem in the alarm of a host whose commands a recovery has cancelled.
+NO_RESULT: Final = f"no result is recorded: {_LOST}"
 
 _VOTES: Final = (HostState.CHECKED, HostState.REFUSED)
 _RESULTS: Final = (HostState.APPLIED, HostState.FAILED)
@@ -142,7 +144,7 @@ class ActionState:
                 if run.state is RunState.VOTING:
                     self._put(replace(self.runs[run.id], state=RunState.ABORTED, reason=_LOST))
                 for node_id in cancelled if run.state is RunState.COMMITTED else ():
-                    self._change_alarm(action, node_id, failed_run=run.id, problem=f"no result is recorded: {_LOST}")
+                    self._change_alarm(action, node_id, failed_run=run.id, problem=NO_RESULT)
             self._trim(action)
 
     def _propose(self, proposal: ProposeRun, seq: int) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -15,20 +15,23 @@ from txvbcast.wire.messages import Standing
 
 #: The members other than witnesses, by node ID.
 Hosts = Mapping[int, Member]
+#: An action's alarms that are reported for former hosts.
+Former = Sequence[HostAlarm]
 
 
-def outcome_of(run: RunRecord, hosts: Hosts) -> str:
+def outcome_of(run: RunRecord, hosts: Hosts, former: Former) -> str:
     """Return ``running`` while the vote is open or a normal host has not finished, and otherwise the run's result."""
     records = [host for host in run.hosts if host.node_id in hosts]
     present = [host for host in records if hosts[host.node_id].standing is Standing.NORMAL]
     if run.state is RunState.VOTING or any(map(run.is_pending, present)):
         return "running"
     if run.state is RunState.COMMITTED:
-        return "failed" if any(map(run.has_failed, records)) else "applied"
+        reported = {*hosts, *(alarm.node_id for alarm in former)}
+        return "failed" if any(run.has_failed(host) for host in run.hosts if host.node_id in reported) else "applied"
     return run.state.value
 
 
-def run_to_json(run: RunRecord, hosts: Hosts, has_results: bool = True) -> dict[str, Any]:
+def run_to_json(run: RunRecord, hosts: Hosts, former: Former, has_results: bool = True) -> dict[str, Any]:
     """Describe a run and each host's progress.
 
     :param has_results: whether to include the exit status and the output of the hosts' commands.
@@ -48,7 +51,7 @@ def run_to_json(run: RunRecord, hosts: Hosts, has_results: bool = True) -> dict[
         "input_bytes": len(request.input),
         "state": run.state.value,
         "reason": run.reason,
-        "outcome": outcome_of(run, hosts),
+        "outcome": outcome_of(run, hosts, former),
         "hosts": [_host(run, records[each], hosts.get(each), has_results) for each in sorted(records)],
     }
 
@@ -75,15 +78,17 @@ def _result(result: CommandResult | None) -> dict[str, Any] | None:
     return None if result is None else msgspec.structs.asdict(result)
 
 
-def actions_to_json(state: ActionState, configs: Mapping[str, ActionConfig], hosts: Hosts) -> list[dict[str, Any]]:
+def actions_to_json(
+    state: ActionState, configs: Mapping[str, ActionConfig], hosts: Hosts, former: Callable[[str], Former]
+) -> list[dict[str, Any]]:
     """Describe each action that this node has configured or that has runs.
 
     The result has no commands, argument values or output, because every user may see it.
     """
-    return [_action(name, configs.get(name), state, hosts) for name in sorted({*configs, *state.actions})]
+    return [_action(name, configs.get(name), state, hosts, former(name)) for name in sorted({*configs, *state.actions})]
 
 
-def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts) -> dict[str, Any]:
+def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts, former: Former) -> dict[str, Any]:
     newest = state.newest_run(name)
     committed = [run for run in state.unfinished_runs(name) if run.state is RunState.COMMITTED]
     pending = [host.node_id for run in committed for host in run.hosts if run.is_pending(host)]
@@ -94,18 +99,19 @@ def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: H
         "missed": None if config is None else config.missed,
         "args": {} if config is None else dict(config.args),
         "last_run": None if newest is None else newest.id,
-        "last_outcome": None if newest is None else outcome_of(newest, hosts),
+        "last_outcome": None if newest is None else outcome_of(newest, hosts, former),
         "hosts": [
-            _backlog(member, pending.count(node_id), alarms.get(node_id, HostAlarm(node_id)))
+            _backlog(member.name, pending.count(node_id), alarms.get(node_id, HostAlarm(node_id)))
             for node_id, member in hosts.items()
-        ],
+        ]
+        + [{**_backlog(f"node{alarm.node_id}", 0, alarm), "former": True} for alarm in former],
     }
 
 
-def _backlog(member: Member, pending: int, alarm: HostAlarm) -> dict[str, Any]:
+def _backlog(name: str, pending: int, alarm: HostAlarm) -> dict[str, Any]:
     return {
-        "node_id": member.node_id,
-        "name": member.name,
+        "node_id": alarm.node_id,
+        "name": name,
         "pending": pending,
         "dropped": alarm.dropped,
         "failed_run": alarm.failed_run or None,

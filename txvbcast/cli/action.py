@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import click
 
-from txvbcast.cli.action_text import Document, alarms, backlog, host_lines, verdict
+from txvbcast.cli.action_text import Document, alarms, backlog, failed_hosts, host_lines, verdict
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import ApiResponse
@@ -91,22 +91,29 @@ def run(
     with _naming(run_id):
         # The node waits for a read barrier and then for the commit.
         started = session.nodes.send("POST", path, body=body, wait_s=2 * timeout)
-        return _follow(session, _run_of(started), timeout)
+        return _EXIT_CODES.get(_follow(session, _run_of(started), timeout)["outcome"], ExitCode.REFUSED)
 
 
 @action.command()
 @run_argument
+@click.option(
+    "--host", "hosts", metavar="NAME", multiple=True, help="Retry only on this host (name or id); repeatable."
+)
 @timeout_option
 @node_command
-def retry(session: CommandSession, run_id: str, timeout: float) -> int:
+def retry(session: CommandSession, run_id: str, hosts: Sequence[str], timeout: float) -> int:
     """Check and apply a run again on the hosts where it failed, and on hosts that joined after it.
 
-    Only an action's latest committed run can be retried. The exit codes are those of vbcast action run.
+    Only an action's latest committed run can be retried. The exit codes are those of vbcast action run, but ignore
+    former members and the hosts that --host leaves out.
     """
     with _naming(run_id):
-        query = {"timeout_ms": to_ms(timeout)}
+        query = {"timeout_ms": to_ms(timeout), "hosts": text_argument(",".join(hosts), "host") if hosts else None}
         retried = session.nodes.send("POST", f"{_path_of(run_id)}/retry", query, wait_s=2 * timeout)
-        return _follow(session, _run_of(retried), timeout)
+        ended = _follow(session, _run_of(retried), timeout)
+    named = set(",".join(hosts).split(","))
+    failed = [{each["name"], str(each["node_id"])} for each in failed_hosts(ended) if each["standing"] is not None]
+    return ExitCode.FAILED if any(not hosts or each & named for each in failed) else ExitCode.DONE
 
 
 @action.command()
@@ -114,7 +121,7 @@ def retry(session: CommandSession, run_id: str, timeout: float) -> int:
 @timeout_option
 @node_command
 def dismiss(session: CommandSession, name: str, timeout: float) -> None:
-    """Stop reporting the failures of the action NAME, after it was removed from the configuration."""
+    """Stop reporting the failures of the action NAME on former members, or after the action was removed."""
     path, query = f"/v1/actions/{_quoted(name, 'name')}/dismiss", {"timeout_ms": to_ms(timeout)}
     response = session.nodes.send("POST", path, query, wait_s=2 * timeout)
     session.emit(response.to_json(), printable(f"dismissed the failures of action {name}"))
@@ -234,8 +241,8 @@ def _naming(run_id: str) -> Iterator[None]:
         raise failed.with_detail(f"{failed.message}; {advice}", id=run_id) from failed
 
 
-def _follow(session: CommandSession, current: Document, timeout_s: float) -> int:
-    """Show a run's progress until all present hosts have finished, and return the exit code for its outcome."""
+def _follow(session: CommandSession, current: Document, timeout_s: float) -> Document:
+    """Show a run's progress until all present hosts have finished, and return its final state."""
     with session.nodes.persistent() as nodes, _display(session) as update:
         update(current)
         while current["outcome"] == "running":
@@ -246,7 +253,7 @@ def _follow(session: CommandSession, current: Document, timeout_s: float) -> int
         session.emit(current, "")
     else:
         click.echo(verdict(current), err=True)
-    return _EXIT_CODES.get(current["outcome"], ExitCode.REFUSED)
+    return current
 
 
 def _poll(nodes: Failover, run_id: str, timeout_s: float) -> Document:

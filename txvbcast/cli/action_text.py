@@ -68,17 +68,31 @@ def _pending(run: Document, host: Document) -> str:
     return f"{checked}{absence}: {_WHEN_BACK.get(str(policy), 'will apply when it is back')}"
 
 
+def failed_hosts(run: Document) -> list[Document]:
+    """Return the hosts, including former ones, that will not apply a committed run without a retry."""
+    done = ("applied", "skipped", "removed")
+    return [host for host in run["hosts"] if not host["pending"] and host["state"] not in done]
+
+
+def _former_advice(action: str, run_id: str) -> str:
+    return (
+        "that id is no longer a member: if its machine has rejoined and lacks the change, run "
+        f"vbcast action retry {run_id} --host NEW_NAME; to end this report, run vbcast action dismiss {action}"
+    )
+
+
 def verdict(run: Document) -> str:
     """Summarize the outcome of a run in one line."""
     subject, outcome = f"run {run['id']} of {run['action']}", run["outcome"]
     if outcome in ("vetoed", "aborted"):
         return printable(f"{subject} was {outcome}, and no host applies it: {run['reason']}")
     if outcome == "failed":
-        done = ("applied", "skipped", "removed")
-        failed = [host for host in run["hosts"] if not host["pending"] and host["state"] not in done]
+        failed = failed_hosts(run)
         problems = [host[command]["problem"] for host in failed for command in ("check", "apply") if host.get(command)]
         advice = f"fix the cause, then run: vbcast action retry {run['id']}"
-        if any(NODE_STOPPED in problem for problem in problems):
+        if all(host["standing"] is None for host in failed):
+            advice = _former_advice(run["action"], run["id"])
+        elif any(NODE_STOPPED in problem for problem in problems):
             advice = _AFTER_STOP
         return printable(f"{subject} failed on {', '.join(host['name'] for host in failed)}; {advice}")
     words = {"applied": "is applied on all present hosts", "passed": "passed its checks (dry run)"}
@@ -96,7 +110,9 @@ def alarms(actions: object) -> Iterator[tuple[str, str, str]]:
         for host in action["hosts"]:
             if run := host["failed_run"]:
                 advice = f"see vbcast action show {run}; fix the cause, then run vbcast action retry {run}"
-                if NODE_STOPPED in host["problem"]:
+                if host.get("former"):
+                    advice = _former_advice(name, run)
+                elif NODE_STOPPED in host["problem"]:
                     advice = f"see vbcast action show {run}; {_AFTER_STOP}"
                 yield name, f"run {run} failed on {host['name']}: {host['problem']}", advice + if_removed
             if host["dropped"]:

@@ -136,14 +136,15 @@ class ActionRequests:
 
     async def retry(self, request: Request, run_id: str) -> bytes:
         """Repeat a run on the hosts where it has failed, and respond as soon as the retry has committed."""
-        timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
+        query = read_query(request.uri, "timeout_ms", "hosts")
+        timeout_s, only = parsing.timeout_s(query), query["hosts"].split(",") if "hosts" in query else ()
         await self._node.read_barrier(timeout_s)
         self._access.check_run(auth_of(request), self._run(run_id).action)
-        await self._actions.retry(run_id, timeout_s)
+        await self._actions.retry(run_id, timeout_s, only)
         return respond(request, self._actions.run_to_json(self._run(run_id)))
 
     async def dismiss(self, request: Request, name: str) -> bytes:
-        """Stop reporting the failures of an action that was removed from the configuration."""
+        """Stop reporting the failures of an action that was removed from the configuration, or of former hosts."""
         timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
         self._access.check_run(auth_of(request), name)
         await self._node.read_barrier(timeout_s)
