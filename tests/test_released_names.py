@@ -13,6 +13,7 @@ from txvbcast import client, errors, interfaces
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.client import blocking, connect
 from txvbcast.interfaces import Go, IChangeAdapter, Surroundings
+from txvbcast.sim.world import World
 
 #: The names that the first release's documentation and public docstrings mention, by module.
 NAMED = {
@@ -67,6 +68,11 @@ class NameTests(unittest.TestCase):
         self.assertIs(errors.MustNotGoOn, errors.NodeFenced)
         for module, names in ((interfaces, ("Go", "Surroundings")), (errors, ("MustNotGoOn",))):
             self.assertLessEqual(set(names), set(module.__all__))
+
+    def test_simulated_world_keeps_its_former_names(self) -> None:
+        world = World()
+        self.assertEqual((world.tell, world.next_life), (world.notify_watchers, world.next_incarnation))
+        self.assertIs(world.performed, world.applied)
 
     def test_adapter_of_the_first_release_still_verifies(self) -> None:
         self.assertTrue(verifyClass(IChangeAdapter, Adapter))
