@@ -8,9 +8,11 @@ from pathlib import Path
 from unittest import mock
 
 from twisted.logger import LogEvent, Logger, LogLevel
+from twisted.python.reflect import namedAny
 from twisted.trial import unittest
 
 from txvbcast.daemon import logs
+from txvbcast.daemon.former_loggers import FORMER_NAMES
 from txvbcast.daemon.logs import Level, LogFile
 
 
@@ -146,6 +148,21 @@ class LevelTests(unittest.TestCase):
         )
         level.change("error", {"core": "warn"})
         self.assertEqual(logged(), ["txvbcast.core"])
+
+    def test_former_names_are_given_after_filtering(self) -> None:
+        found: list[LogEvent] = []
+        observer = Level("info", {"ports": "error"}, former_names=True).only(found.append)  # type: ignore[arg-type]
+        for name in ("adapters.aws", "adapters.supervisor", "api.listeners.tls_sniffer", "node.driver"):
+            Logger(f"txvbcast.{name}", observer=observer).info("x")
+        Logger("other.adapters", observer=observer).info("x")
+        self.assertEqual(
+            [event["log_namespace"] for event in found],
+            ["txvbcast.virt.aws", "txvbcast.virt.adapters", "txvbcast.node.driver", "other.adapters"],
+        )
+
+    def test_every_name_with_a_former_name_exists(self) -> None:
+        for name in FORMER_NAMES:
+            self.assertIsNotNone(namedAny(f"txvbcast.{name}"))
 
 
 class RoutineEventTests(unittest.SynchronousTestCase):

@@ -64,7 +64,7 @@ class ConfigurationTests(unittest.TestCase):
             name, _, inner = key.partition(".")
             if default.startswith("`") and "[]" not in name and name not in NOT_LITERAL:
                 sections.setdefault(name, []).append(f"{inner}: {default.strip('`')}")
-        self.assertEqual(sum(map(len, sections.values())), 31)
+        self.assertEqual(sum(map(len, sections.values())), 33)
         top_level = ("snapshot_every", "corruption_check_interval")
         text = LEAST + "".join(f"{key}{sections.pop(key)[0]}\n" for key in top_level)
         text += "".join(f"{name}: {{{', '.join(pairs)}}}\n" for name, pairs in sections.items())

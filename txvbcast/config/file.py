@@ -246,6 +246,7 @@ _FILE: Final = section(
                     "drain": Key(one_of(DRAIN_MODES)),
                     "drain_timeout": Key(_DURATION, "drain_timeout_s"),
                     "progress_interval": Key(_DURATION, "progress_interval_s"),
+                    "strict_health": Key(BOOLEAN),
                 }
             )
         ),
@@ -293,6 +294,7 @@ _FILE: Final = section(
                     "format": Key(one_of(LOG_FORMATS)),
                     "file": Key(_path_of("file")),
                     "to": Key(one_of(LOG_STREAMS)),
+                    "former_names": Key(BOOLEAN),
                 }
             )
         ),

@@ -161,11 +161,13 @@ class EtcdConfig:
         those that are also connected to another member.
     :ivar drain_timeout_s: the longest time for which that delays an absence or a shutdown.
     :ivar progress_interval_s: the time between progress notifications for an idle watch that asks for them.
+    :ivar strict_health: whether ``/health`` also fails during an absence or an alarm, and not only without a master.
     """
 
     drain: str = "auto"
     drain_timeout_s: float = 2.0
     progress_interval_s: float = 600.0
+    strict_health: bool = True
 
 
 @attrs.frozen
@@ -315,6 +317,7 @@ class LogConfig:
     :ivar levels: the levels of individual components, by key of :data:`LOG_PARTS`.
     :ivar format: the line format, one of :data:`LOG_FORMATS`.
     :ivar to: the output stream of a foreground process without a log file, one of :data:`LOG_STREAMS`.
+    :ivar former_names: whether loggers have the names that they had in version 0.1.0.
     """
 
     level: str = "info"
@@ -322,6 +325,7 @@ class LogConfig:
     levels: Mapping[str, str] = attrs.field(factory=dict)
     format: str = "text"
     to: str | None = None
+    former_names: bool = False
 
     @property
     def has_flights(self) -> bool:

@@ -22,6 +22,7 @@ from twisted.logger import (
 from zope.interface import implementer, provider
 
 from txvbcast.config import LOG_PARTS
+from txvbcast.daemon.former_loggers import with_former_name
 from txvbcast.daemon.log_lines import Format, as_text
 
 #: The size at which the log file is rotated to ``NAME.1``.
@@ -162,9 +163,11 @@ class Level:
 
     :param name: the default level, one of :data:`~txvbcast.config.LOG_LEVELS`.
     :param parts: the levels of individual components, by key of :data:`~txvbcast.config.LOG_PARTS`.
+    :param former_names: whether the events that pass get the logger names of version 0.1.0.
     """
 
-    def __init__(self, name: str, parts: Mapping[str, str] | None = None) -> None:
+    def __init__(self, name: str, parts: Mapping[str, str] | None = None, former_names: bool = False) -> None:
+        self._former_names = former_names
         self.change(name, parts or {})
 
     def change(self, name: str, parts: Mapping[str, str]) -> None:
@@ -185,7 +188,8 @@ class Level:
 
     def only(self, observer: ILogObserver) -> ILogObserver:
         """Wrap ``observer`` in this filter. Twisted's routine start and stop messages count as debug events."""
-        filtered = FilteringLogObserver(observer, [self])
+        renaming = cast(ILogObserver, lambda event: observer(with_former_name(event)))
+        filtered = FilteringLogObserver(renaming if self._former_names else observer, [self])
 
         @provider(ILogObserver)
         def observe(event: LogEvent) -> None:

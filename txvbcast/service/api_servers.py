@@ -292,7 +292,11 @@ def _etcd_port(
     return EtcdPort(
         etcd.methods(etcd_node, components.reactor, config.etcd, context.responses),
         etcd.documents(
-            etcd_node, stopping, Metrics(node.driver, components.reactor).render, context.authenticator.by_header
+            etcd_node,
+            stopping,
+            Metrics(node.driver, components.reactor).render,
+            context.authenticator.by_header,
+            config.etcd.strict_health,
         ),
         components.reactor,
         limits=Limits(connections_max=connections_max),

@@ -22,6 +22,8 @@ PATHS = ("/readyz", "/health", "/livez", "/health?serializable=true")
 class EndpointSide(Side):
     """A port whose node has one user with permissions, ``prometheus``. A token is its user's name."""
 
+    strict_health = True
+
     def documents(self) -> Any:
         self.stopping = ""
         self.alarms: list[Alarm] = []
@@ -30,7 +32,9 @@ class EndpointSide(Side):
         node: Any = SimpleNamespace(
             driver=SimpleNamespace(replica=self.replica), kv=SimpleNamespace(alarms=self.alarms), access=self
         )
-        return documents(node, lambda: self.stopping, lambda accepted: self.rendering, self.by_header)
+        return documents(
+            node, lambda: self.stopping, lambda accepted: self.rendering, self.by_header, self.strict_health
+        )
 
     async def by_header(self, header: str, address: str) -> AuthContext:
         if header == "wrong":
@@ -74,6 +78,15 @@ class EndpointTests(SynchronousTestCase):
 
     def test_stopping_node_is_live_but_not_ready(self) -> None:
         self.side.stopping = "node 1 is stopping"
+        self.assertEqual(self.statuses(), [503, 503, 200, 200])
+
+    def test_health_that_is_not_strict_fails_only_without_a_master(self) -> None:
+        self.patch(EndpointSide, "strict_health", False)
+        self.setUp()
+        self.side.replica.own.state = "inactive"
+        self.side.alarms.append(Alarm(AlarmKind.NOSPACE, 0))
+        self.assertEqual(self.statuses(), [503, 200, 200, 200])
+        self.side.replica.master = 0
         self.assertEqual(self.statuses(), [503, 503, 200, 200])
 
     def test_alarms_count_as_in_etcd(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Final
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.grpc.gateway import JSON, TEXT, Document, Page, WebRequest
@@ -14,11 +15,13 @@ from txvbcast.wire.kv_limits import AlarmKind
 #: A health check, which returns the reason for its failure, or an empty string.
 Check = Callable[[], str]
 
+_NO_LEADER: Final = "RAFT NO LEADER"  # the same text as etcd's
+
 
 def why_not_ready(replica: Replica) -> str:
     """Return why clients should prefer another node, or an empty string if this node is normal and has a master."""
     if not replica.master:
-        return "RAFT NO LEADER"  # the same text as etcd's
+        return _NO_LEADER
     return "" if replica.own.state == "normal" else f"the node is {replica.own.state.replace('_', ' ')}"
 
 
@@ -29,10 +32,12 @@ class HealthEndpoints:
     quorum.
 
     :param stopping: returns the reason for the node's shutdown, or an empty string while it runs.
+    :param strict_health: False if ``/health`` fails only without a master.
     """
 
-    def __init__(self, node: Backend, stopping: Check) -> None:
+    def __init__(self, node: Backend, stopping: Check, strict_health: bool) -> None:
         self._node = node
+        self._strict_health = strict_health
         self._stopping = stopping
 
     def documents(self) -> Mapping[str, Document]:
@@ -46,15 +51,18 @@ class HealthEndpoints:
         return found
 
     def _health(self, request: WebRequest) -> Page:
-        reason = self._alarm(request.arguments.get("exclude", ()))
+        reason = self._alarm(request.arguments.get("exclude", ())) if self._strict_health else ""
         if request.arguments.get("serializable", [""])[0] != "true":
-            reason = reason or self._why_not_ready()
+            reason = reason or (self._why_not_ready() if self._strict_health else self._why_no_master())
         document = {"health": "false" if reason else "true", "reason": reason}
         return 503 if reason else 200, JSON, json.dumps(document, separators=(",", ":")).encode()
 
     def _alarm(self, excluded: Sequence[str]) -> str:
         kinds = (alarm.kind.value for alarm in self._node.kv.alarms)
         return next((f"ALARM {kind}" for kind in kinds if kind not in excluded), "")
+
+    def _why_no_master(self) -> str:
+        return "" if self._node.driver.replica.master else _NO_LEADER
 
     def _why_corrupt(self) -> str:
         is_corrupt = any(alarm.kind is AlarmKind.CORRUPT for alarm in self._node.kv.alarms)

@@ -57,12 +57,14 @@ def documents(
     stopping: Callable[[], str],
     render_metrics: Callable[[str], Awaitable[tuple[bytes, str]]],
     by_header: Callable[[str, str], Awaitable[AuthContext]],
+    strict_health: bool = True,
 ) -> Mapping[str, Document]:
     """Return the handlers of the GET endpoints. Only ``/metrics`` needs a permission, as on the HTTP port.
 
     :param stopping: returns the reason for the node's shutdown, or an empty string while it runs.
     :param render_metrics: returns the metrics and their content type, given an ``Accept`` header.
     :param by_header: authenticates a caller, given an ``Authorization`` header and the client's address.
+    :param strict_health: the setting ``etcd.strict_health``.
     """
 
     def version(request: WebRequest) -> Page:
@@ -82,4 +84,4 @@ def documents(
         body, content_type = await render_metrics(request.fields.get("accept", ""))
         return 200, content_type, body
 
-    return {"/version": version, "/metrics": metrics, **HealthEndpoints(node, stopping).documents()}
+    return {"/version": version, "/metrics": metrics, **HealthEndpoints(node, stopping, strict_health).documents()}
