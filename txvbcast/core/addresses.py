@@ -6,6 +6,8 @@ row, so that every node knows them while the member is down.
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 import msgspec
 
 from txvbcast.config import ProtocolConfig
@@ -34,6 +36,7 @@ def with_addresses(row: MemberRow, member: Member, advertised: Addresses) -> Mem
     return msgspec.structs.replace(row, advertised=advertised, peer=advertised.peer if has_moved else row.peer)
 
 
+@lru_cache(maxsize=256)  # every new client receives the member list, and parsing addresses is slow
 def resolved(advertised: Addresses, peer: str) -> Addresses:
     """Return the addresses at which a member whose peer address is ``peer`` is reached. None of them is a wildcard."""
     host = parse_address(peer).host

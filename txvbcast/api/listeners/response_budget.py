@@ -9,13 +9,18 @@ chunk for each waiting call.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
+from twisted.logger import Logger
 
+from txvbcast.runtime.callbacks import WakeLoop
 from txvbcast.runtime.clock import Clock, Timer
+
+log = Logger()
 
 BUDGET_BYTES: Final = 64 << 20
 #: A response of at most this size never waits for memory.
@@ -51,7 +56,7 @@ class ResponseBudget:
         self._waiting: dict[Share, Deferred[None]] = {}
         self._sending_bytes = 0
         self._next_check: Timer | None = None
-        self._is_waking = False
+        self._waking = WakeLoop()
         self.used_bytes = 0
 
     def admit(self, share: Share) -> Deferred[None]:
@@ -98,13 +103,12 @@ class ResponseBudget:
         is_oldest = share is next(iter(self._building))
         return (self._sending_bytes if is_oldest else self.used_bytes) < BUDGET_BYTES
 
-    def _wake(self) -> None:
-        if self._is_waking:  # an admitted response may end at once, and recursion would overflow the stack
-            return
-        self._is_waking = True
+    def _admissions(self) -> Iterator[Callable[[], None]]:
         while (share := next(filter(self._has_room, self._waiting), None)) is not None:
-            self._waiting.pop(share).callback(None)
-        self._is_waking = False
+            yield partial(self._waiting.pop(share).callback, None)
+
+    def _wake(self) -> None:
+        self._waking.run(self._admissions())
         if not self._waiting and self._next_check is not None:
             self._next_check.cancel()
             self._next_check = None
@@ -121,6 +125,7 @@ class ResponseBudget:
         since_s = self._clock.seconds() - STALL_S
         for share in [share for share in self._sending if not share.has_progressed and share.progressed_s <= since_s]:
             if self._waiting and share in self._sending:
-                share.abort()
+                with log.failuresHandled("unexpected error while aborting a stalled response"):
+                    share.abort()
                 self.release(share)
         self._watch()
