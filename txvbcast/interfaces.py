@@ -333,6 +333,16 @@ class IRevisionedResourceManager(IResourceManager):
         """
 
 
+class ISmallJumpResourceManager(IRevisionedResourceManager):
+    """A resource manager that can keep its numbers below 10^14 in a recovery, for clients that print only 14 digits."""
+
+    def jump_revision_small(unix_us: int, seq: int) -> None:
+        """Advance the revision counter beyond every number issued so far, and further for a later time ``unix_us``.
+
+        Called instead of ``jump_revision`` if the recovery uses the small revision jump.
+        """
+
+
 class IBoundedResourceManager(IResourceManager):
     """A resource manager that can report overload, so that the node rejects new transactions addressed to it."""
 
@@ -545,6 +555,7 @@ __all__ = [
     "IResourceManager",
     "IResourceManagerFactory",
     "IRevisionedResourceManager",
+    "ISmallJumpResourceManager",
     "IScannableRows",
     "ISlicedResourceManager",
     "PrepareAnswer",

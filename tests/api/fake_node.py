@@ -318,10 +318,10 @@ class FakeNode:
     def check_corruption(self, timeout_s: float) -> Deferred[dict[str, Any]]:
         return self._failing() or succeed({"seq": self.applied, "result": "ok", "reason": "", "nodes": []})
 
-    def replace_member(self, member: int) -> Deferred[None]:
+    def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
         if not 1 <= member <= 3:
             raise ValueError(f"node {member} is not a member; the members are: 1, 2, 3")
-        self.asked.append(("replace", member))
+        self.asked.append(("replace", member) if small_jump is None else ("replace", member, small_jump))
         if not self.hindrance:
             return fail(Unsafe("the cluster has a master"))
         failing = self._failing()

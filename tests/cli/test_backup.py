@@ -242,3 +242,10 @@ class VerifyTests(BackupCase):
     async def test_missing_path_and_directory_without_data_are_reported(self) -> None:
         await self.fails(2, "verify", str(self.folder / "none"), says="does not exist")
         await self.fails(1, "verify", str(self.folder), says="log.sqlite does not exist")
+
+
+class ReplaceTests(CliCase):
+    async def test_choice_of_revision_jump_reaches_the_node(self) -> None:
+        for rule in ("small", "large"):
+            await self.fails(1, "members", "replace", "2", "--revision-jump", rule, says="the cluster has a master")
+        self.assertEqual(self.node.asked, [("replace", 2, True)] * 2 + [("replace", 2, False)] * 2)  # text and JSON

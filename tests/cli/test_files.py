@@ -1,7 +1,8 @@
-"""Tests of the size limit of input files, and of the mode of output files."""
+"""Tests of unusable input files, and of the mode of output files."""
 
 from __future__ import annotations
 
+import gzip
 import os
 import stat
 from pathlib import Path
@@ -25,6 +26,11 @@ class OversizedInputTests(CliCase):
         await self.fails(
             2, "user", "password", "eve", stdin=bytes(33 << 20), says="the password on stdin is longer than"
         )
+
+
+class CompressedInputTests(CliCase):
+    async def test_import_says_that_a_compressed_file_must_be_unpacked(self) -> None:
+        await self.fails(2, "kv", "import", "-", stdin=gzip.compress(b"{}"), says="a gzip file; unpack it")
 
 
 class DataFileTests(unittest.SynchronousTestCase):

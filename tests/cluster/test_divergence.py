@@ -80,7 +80,7 @@ class GivenUpDiskTests(DivergenceCase):
         self.vbcast(2, "members", "replace", "1")
         self.write(2, 3)
         token = self.vbcast(2, "kv", "lock", "job", "--", "sh", "-c", "echo $VBCAST_LOCK_TOKEN")
-        self.assertGreater(int(token), 10**15)
+        self.assertTrue(10**9 < int(token) < 10**14, token)
         self.has_other_clients = True
         self.assert_stops_for_good(1, "the disk of node 1 was given up")
         self.rejoin_empty(1)

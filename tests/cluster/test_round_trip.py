@@ -176,6 +176,7 @@ class RoundTripCase(EmbeddedClusterCase):
             self.assertEqual(node.kv.store.revision, revision)
             self.assertGreaterEqual(revision, self.history["revision"] + REVISION_JUMP)
             self.assertGreaterEqual(revision, least_revision)
+            self.assertLess(revision, 10**14)
             self.assertGreaterEqual(node.kv.store.compacted, least_revision)
         await stop(nodes)
         nodes[:] = await self.start(*paths)
@@ -196,8 +197,9 @@ class RoundTripCase(EmbeddedClusterCase):
         return token
 
 
-def now_us() -> int:
-    return time.time_ns() // 1000
+def jump_clock() -> int:
+    """Return the time since 2026 in units of 10 microseconds."""
+    return time.time_ns() // 10_000 - 1_767_225_600 * 100_000
 
 
 class RestoreTests(RoundTripCase):
@@ -213,9 +215,9 @@ class RestoreTests(RoundTripCase):
         nodes = await self.start(paths[0])
         self.assertEqual(self.data_of(nodes[0]), self.data)
         self.assertEqual(self.history_of(nodes[0]), self.history)
-        started_us = now_us()
+        started = jump_clock()
         nodes += await self.start(paths[1])
-        return nodes, await self.check_recovered(paths, nodes, started_us)
+        return nodes, await self.check_recovered(paths, nodes, started)
 
     async def check_round_trip(self, seed: int, with_snapshot: bool) -> None:
         old = await self.run_workload(seed, with_snapshot)
@@ -252,10 +254,10 @@ class ForceQuorumTests(RoundTripCase):
     async def check_round_trip(self, seed: int, with_snapshot: bool) -> None:
         old = await self.run_workload(seed, with_snapshot)
         await stop(old)
-        forced_us = now_us()
+        forced = jump_clock()
         await self.vbcast("members", "force-quorum", self.paths[1], "--yes")
         survivor = await self.start(self.paths[1])
-        revision = await self.check_recovered([self.paths[1]], survivor, forced_us)
+        revision = await self.check_recovered([self.paths[1]], survivor, forced)
         self.assertGreater(await self.fencing_token(survivor[0]), revision)
 
     @extended

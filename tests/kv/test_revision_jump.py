@@ -56,6 +56,40 @@ class StoreTests(StoreCase):
         self.jump()
         self.assertEqual(self.kv.store.revision, NOW_US + REVISION_JUMP)
 
+    def after_small_jumps(self, revision: int, *times_s: int) -> int:
+        """Return the revision of a store that starts at ``revision``, and is recovered at the given times."""
+        kv = KeyValueManager()
+        kv.store.begin_revisions(revision)
+        for seq, time_s in enumerate(times_s, 2):
+            members = MembersEntry((), min_revision=NOW_US + time_s * 10**6, small_jump=True)
+            ResourceManagers([kv]).apply(Entry(seq, EPOCH, members=members), False)
+        self.assertEqual(kv.store.compacted, kv.store.revision)
+        return kv.store.revision
+
+    def test_small_jumps_stay_below_the_limit_for_decades(self) -> None:
+        month_s = 30 * 86400
+        self.assertLess(self.after_small_jumps(5, *range(0, 360 * month_s, month_s)), 10**14)
+        self.assertLess(self.after_small_jumps(99 * 10**12, 0), 10**14)
+
+    def test_second_recovery_of_the_same_data_leaves_room_for_the_writes_of_the_first(self) -> None:
+        cases = (
+            (5, (), 10**5),
+            (5, (0,), 10**5),
+            (5 * 10**13, (), 1000),
+            (10**14, (), 10**6),
+            (NOW_US, (), 1000),
+            (NOW_US, (0,), 10**5),
+        )
+        for revision, earlier, per_s in cases:
+            first, second = (self.after_small_jumps(revision, *earlier, time_s) for time_s in (1, 2))
+            self.assertEqual(second - first, per_s, (revision, earlier))
+
+    def test_older_backup_that_is_restored_later_starts_higher(self) -> None:
+        self.assertGreater(self.after_small_jumps(5, 1), self.after_small_jumps(10**10, 0))
+
+    def test_small_jump_adds_a_billion_even_if_the_clock_has_gone_back(self) -> None:
+        self.assertEqual(self.after_small_jumps(5, 0, -(10**9)), self.after_small_jumps(5, 0) + REVISION_JUMP)
+
     def test_entry_without_a_minimum_changes_nothing(self) -> None:
         ResourceManagers([self.kv]).apply(Entry(2, EPOCH, members=MembersEntry(())), False)
         self.assertEqual(self.kv.store.revision, 1)

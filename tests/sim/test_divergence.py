@@ -118,6 +118,18 @@ class GivenUpDiskTests(DivergenceCase):
         self.replace(4, 1, 2, 3)
         self.assert_stops(3, "the disk of node 3 was given up")
 
+    def test_replace_makes_the_small_jump_unless_one_of_the_requests_chose_the_large_one(self):
+        for choice, expected in ((None, True), (True, True), (False, False)):
+            world = self.start(3)
+            world.crash(1)
+            world.crash(3)
+            world.run(2)
+            world.nodes[2].driver.replace_member(1, choice)
+            self.replace(2, 3)
+            self.write(2, "new")
+            (jump,) = [e.members for e in world.disks[2].entries if e.members and e.members.min_revision]
+            self.assertEqual(bool(jump.small_jump), expected)
+
     def test_replace_asks_for_a_revision_jump_to_the_present_time(self):
         world = self.start(2)
         world.crash(1)

@@ -144,7 +144,7 @@ class ApiHost(Protocol):
     def check_corruption(self, timeout_s: float, /) -> Deferred[dict[str, Any]]:
         """Run a corruption check now, which compares the checksums of all members' data."""
 
-    def replace_member(self, member: int) -> Deferred[None]:
+    def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
 
     def change_member(self, change: ChangeMember) -> Deferred[None]:

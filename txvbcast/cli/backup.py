@@ -23,6 +23,7 @@ from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.host import Host, hand_over, home_option, refusing, start_option
 from txvbcast.cli.http_client import STREAM_SILENCE_S
 from txvbcast.cli.input_files import peek, seekable
+from txvbcast.cli.revision_jump import revision_jump_option
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command, printable
 from txvbcast.config import Config
 from txvbcast.config.file import load
@@ -53,7 +54,7 @@ def backup(session: CommandSession, file: str) -> None:
     from the node that has applied the most, and both the output and the file say that it was taken without a quorum.
 
     The node keeps serving. The data are checked as they arrive, and FILE is replaced only when the backup is complete
-    and on disk. FILE gets mode 0600.
+    and on disk. A new FILE gets mode 0600.
     """
     if file == "-" and (sys.stdout is None or sys.stdout.isatty()):
         raise click.UsageError("cannot write a binary backup to a terminal: specify a FILE, or redirect stdout")
@@ -92,6 +93,7 @@ def backup(session: CommandSession, file: str) -> None:
     "--node", "node_id", metavar="ID", type=NODE_ID, help="With DIR: node to restore to. Default: the lowest id."
 )
 @click.option("--skip-hash-check", is_flag=True, help="Accept an etcd database without a valid SHA-256 at its end.")
+@revision_jump_option
 @json_command
 @refusing()
 def restore(
@@ -104,6 +106,7 @@ def restore(
     no_start: bool,
     node_id: int | None,
     skip_hash_check: bool,
+    small_jump: bool | None,
     as_json: bool,
 ) -> None:
     """Restore the backup in FILE, or on stdin (-), into a new cluster.
@@ -124,7 +127,7 @@ def restore(
     names any directory that you must remove first.
     """
     if directory is not None and not (address or certs or port or no_start):
-        _restore_into(directory, node_id, file, not skip_hash_check, as_json)
+        _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
         return
     if directory is not None or address is None or node_id is not None:
         raise click.UsageError(
@@ -134,7 +137,7 @@ def restore(
     node, defaults = first_node(host, address, port)
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
     with _restoring(file), _read_backup(file, defaults, not skip_hash_check) as (chunks, from_etcd):
-        config, header = create_from_backup(chunks, host, node, kept)
+        config, header = create_from_backup(chunks, host, node, kept, small_jump)
     details, text = _describe(header, from_etcd, end=".")
     about_ca = "The CA was kept, so existing client certificates remain valid."
     if kept is None:
@@ -152,7 +155,9 @@ def _restoring(file: str) -> Iterator[None]:
         raise _refused(f"cannot restore {file}: {error}") from error
 
 
-def _restore_into(directory: Path, node_id: int | None, file: str, checks_hash: bool, as_json: bool) -> None:
+def _restore_into(
+    directory: Path, node_id: int | None, file: str, checks_hash: bool, small_jump: bool | None, as_json: bool
+) -> None:
     """Restore to a node that ``vbcast init`` has configured.
 
     Files that root restores get the owner of the data directory or, if that is new, of its parent.
@@ -161,7 +166,7 @@ def _restore_into(directory: Path, node_id: int | None, file: str, checks_hash: 
     owner = next(path for path in (config.data_dir, *config.data_dir.parents) if path.exists()).stat()
     with _restoring(file), _read_backup(file, config, checks_hash) as (chunks, from_etcd):
         try:
-            header = restore_to(chunks, config)
+            header = restore_to(chunks, config, small_jump)
         finally:
             if os.geteuid() == 0 != owner.st_uid and config.data_dir.exists():
                 hand_over(config.data_dir.resolve(), owner.st_uid, owner.st_gid)

@@ -70,7 +70,7 @@ def keep_the_ca(host: Host) -> str:
 
 
 def create_from_backup(
-    chunks: Iterable[bytes], host: Host, node: NodeSpec, kept: CertDirectory | None
+    chunks: Iterable[bytes], host: Host, node: NodeSpec, kept: CertDirectory | None, small_jump: bool | None
 ) -> tuple[Config, BackupHeader]:
     """Set up the only node of a cluster that continues from a backup.
 
@@ -90,7 +90,7 @@ def create_from_backup(
         cluster = attrs.evolve(cluster, cluster_id=cluster_id, generation=new_generation(header.generation))
     if host.certs.ca.exists() and (kept is None or read_authorities(host.certs.ca) != read_authorities(kept.ca)):
         raise ConfigError(f"{host.certs.path} holds another CA, or one without its key; move that directory away")
-    restore(chunks, host.plan(node, cluster))
+    restore(chunks, host.plan(node, cluster), small_jump)
     return _install(host, node, cluster, kept), header
 
 

@@ -10,6 +10,7 @@ import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.generation import begin_generation
+from txvbcast.cli.revision_jump import revision_jump_option
 from txvbcast.cli.session import json_command, printable
 from txvbcast.config import Config
 from txvbcast.config.file import load
@@ -22,8 +23,9 @@ from txvbcast.store.force_quorum import force_quorum as force
 @click.command(name="force-quorum", short_help="Recover from permanent quorum loss with one node.")
 @click.argument("config", metavar="CONFIG", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--yes", is_flag=True, help="Make the change. Without --yes, only describe it.")
+@revision_jump_option
 @json_command
-def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
+def force_quorum(config: Path, yes: bool, small_jump: bool | None, as_json: bool) -> None:
     """Form a new cluster from one surviving node, after a majority has been lost permanently.
 
     CONFIG is the configuration file of the surviving node, which must be stopped. The node becomes the only member of a
@@ -45,7 +47,8 @@ def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
         if found.cluster_id == node.qualified_cluster_id:
             node = begin_generation(config)
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
-        force(node, f"{when}: an operator has begun this cluster with node {node.node_id} alone, as of seq {found.seq}")
+        reason = f"{when}: an operator has begun this cluster with node {node.node_id} alone, as of seq {found.seq}"
+        force(node, reason, small_jump)
     except (ConfigError, StoreError) as error:
         raise _refused(str(error)) from error
     cluster_id = node.qualified_cluster_id

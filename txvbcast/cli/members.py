@@ -10,6 +10,7 @@ from txvbcast.cli.force_quorum import force_quorum
 from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.init_join import CHANGE_S
 from txvbcast.cli.invite import invitations, invite, revoke
+from txvbcast.cli.revision_jump import revision_jump_option
 from txvbcast.cli.session import NODE_ID, CommandSession, node_command, printable, single_node_command
 from txvbcast.cli.status_text import absence_text, fetch, master_of, standing
 from txvbcast.cli.tables import console, table
@@ -127,8 +128,9 @@ def _print(session: CommandSession, response: ApiResponse, text: str) -> None:
 
 @members.command()
 @click.argument("node_id", metavar="ID", type=NODE_ID)
+@revision_jump_option
 @single_node_command
-def replace(session: CommandSession, node_id: int) -> None:
+def replace(session: CommandSession, node_id: int, small_jump: bool | None) -> None:
     """Declare a node's disk lost, so that the cluster continues without it.
 
     This is needed only when vbcast status or vbcast doctor reports that the cluster is waiting for that disk. As long
@@ -140,7 +142,8 @@ def replace(session: CommandSession, node_id: int) -> None:
 
     Run this against a node that still has the cluster's log.
     """
-    response = session.api.send("POST", f"/v1/members/{node_id}/replace", wait_s=ELECTION_S)
+    body = None if small_jump is None else {"revision_jump": "small" if small_jump else "large"}
+    response = session.api.send("POST", f"/v1/members/{node_id}/replace", body=body, wait_s=ELECTION_S)
     document = response.to_json()
     waits = f"the cluster is still waiting: {document.get('hindrance')}"
     state = f"node {document['master']} is master" if document.get("master") else waits

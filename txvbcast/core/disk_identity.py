@@ -28,8 +28,10 @@ from txvbcast.wire.messages import (
     MEMBERS_LEVEL,
     NEW_DISK,
     OPERATIONS_LEVEL,
+    SAFEGUARDS_LEVEL,
     Addresses,
     Doubt,
+    Entry,
     Grant,
     MemberRow,
     MembersEntry,
@@ -70,6 +72,7 @@ class DiskRegistry:
     :ivar known: the reported progress of each disk, by disk id.
     :ivar untrusted: the disks that have lost data, each with the evidence.
     :ivar lost: the members whose disks an operator has declared permanently lost.
+    :ivar small_jump: that operator's choice of revision jump, if any.
     """
 
     context: ReplicaContext
@@ -78,6 +81,7 @@ class DiskRegistry:
     known: dict[str, KnownDisk] = attrs.field(factory=dict)
     untrusted: dict[str, str] = attrs.field(factory=dict)
     lost: set[int] = attrs.field(factory=set)
+    small_jump: bool | None = None
     _names: int = 0
 
     # --- which disks count -----------------------------------------------------------------
@@ -461,9 +465,14 @@ class DiskRegistry:
             return entry
         absent = (member for member in self.journal.table.members if member.node_id not in bootstrap_members)
         given_up = tuple(member.disk_id for member in absent if member.disk_id not in ("", NO_DISK, RESTORED))
-        may_have_lost_writes = given_up or self.journal.table.is_restored
-        min_revision = self.context.unix_us if may_have_lost_writes else UNSET
-        return msgspec.structs.replace(entry, starts_chain=True, given_up=given_up or UNSET, min_revision=min_revision)
+        entry = msgspec.structs.replace(entry, starts_chain=True, given_up=given_up or UNSET)
+        if not given_up and not self.journal.table.is_restored:
+            return entry
+        is_small = self.small_jump
+        if is_small is None:
+            is_small = defaults_to_small_jump(self.journal.table.level, self.journal.open_standings)
+        is_small = is_small and level >= SAFEGUARDS_LEVEL
+        return msgspec.structs.replace(entry, min_revision=self.context.unix_us, small_jump=is_small or UNSET)
 
     def _with_role(self, row: MemberRow, identity: Identity | None) -> MemberRow:
         """Set the member's role in ``row`` for a bootstrap. A learner that takes part becomes a full member."""
@@ -479,6 +488,19 @@ class DiskRegistry:
         if is_same_disk(member.disk_id, identity.disk_id):
             return member.row(disk_id=identity.disk_id, voter=True, level=identity.level)
         return self._new_incarnation_row(member, identity, voter=True)
+
+
+def defaults_to_small_jump(level: int, last_entries: Iterable[Entry] = ()) -> bool:
+    """Return whether a recovery of data at feature level ``level`` makes the small revision jump by default.
+
+    An earlier release may already have recovered older data, with the large jump.
+
+    :param last_entries: the end of the log. A restore records its choice there, because it raises the feature level.
+    """
+    for entry in last_entries:
+        if entry.members and any(row.disk_id == RESTORED for row in entry.members.rows):
+            return bool(entry.members.small_jump)
+    return level >= SAFEGUARDS_LEVEL
 
 
 def _role(identity: Identity, role: Role) -> Role:

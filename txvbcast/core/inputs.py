@@ -284,11 +284,13 @@ class ReplaceRequested(msgspec.Struct, frozen=True):
     """An operator has declared a member's disk permanently lost. Entries stored only on that disk are given up.
 
     :ivar unix_s: the wall-clock time.
+    :ivar small_jump: whether to make the small revision jump; None lets the feature level decide.
     """
 
     ticket: int
     member: int
     unix_s: float = 0.0
+    small_jump: bool | None = None
 
 
 class MemberChangeRequested(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import MoveAnswered, StopAllowed
 from txvbcast.core.election import Election
 from txvbcast.core.inputs import MasterMoveRequested, ReplaceRequested
-from txvbcast.wire.messages import HandoverWhy, MoveMaster, MoveRefused
+from txvbcast.wire.messages import SAFEGUARDS_LEVEL, HandoverWhy, MoveMaster, MoveRefused
 
 #: A request to move mastership times out after this many heartbeat timeouts.
 MOVE_AFTER_TIMEOUTS = 3
@@ -81,6 +81,7 @@ class OperatorRequests:
         """Complete the operator requests that were waiting for ``master`` to be elected."""
         self._answer(master, "")
         self.election.disks.lost.clear()
+        self.election.disks.small_jump = None
         for ticket in self.replaces:
             self.context.out.append(MoveAnswered(ticket))
         self.replaces.clear()
@@ -98,7 +99,7 @@ class OperatorRequests:
 
         Any log entries that only that disk held are lost.
         """
-        refused = self._why_not_replace(event.member)
+        refused = self._why_not_replace(event.member, event.small_jump)
         if refused:
             self.context.out.append(MoveAnswered(event.ticket, refused))
             return
@@ -106,12 +107,14 @@ class OperatorRequests:
         self.election.mastership.machine.stand_down("an operator gave up a disk that this node was waiting for")
         self.context.set_wall_clock(event.unix_s)
         self.election.disks.lost.add(event.member)
+        if event.small_jump is not None:
+            self.election.disks.small_jump = event.small_jump
         until_s = self.context.now_s + REPLACE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         self.replaces[event.ticket] = until_s
         reason = f"an operator gave up the disk of node {event.member}, including any entries that only it held"
         self.context.notify("node_disk", event.member, reason, {})
 
-    def _why_not_replace(self, member: int) -> str:
+    def _why_not_replace(self, member: int, small_jump: bool | None) -> str:
         term = self.election.mastership.term
         if self.election.hears_master() and (term is None or term.opened):
             return f"the cluster has a master, which will re-admit node {member} with any disk: just start the node"
@@ -119,6 +122,11 @@ class OperatorRequests:
             return "a node cannot give up its own disk: use another node that has the cluster's log"
         if not self.election.journal.tail:
             return "this node's own disk is new: use a node that has the cluster's log"
+        if small_jump and self.election.journal.table.level < SAFEGUARDS_LEVEL:
+            return (
+                f"the small revision jump needs feature level {SAFEGUARDS_LEVEL}, which this cluster has not reached: "
+                "use the large jump, or 'vbcast members force-quorum'"
+            )
         return ""
 
     # --- shutdown---------------------------------------------------------------------

@@ -25,9 +25,9 @@ from txvbcast.interfaces import (
     ILevelManager,
     IResourceManager,
     IResourceManagerFactory,
-    IRevisionedResourceManager,
     IScannableRows,
     ISlicedResourceManager,
+    ISmallJumpResourceManager,
     PrepareAnswer,
     Refused,
     Run,
@@ -64,7 +64,7 @@ _KV_LIMITS_COMMANDS = (UpdateLeases,)
     IBatchResourceManager,
     IIncrementalResourceManager,
     ILevelManager,
-    IRevisionedResourceManager,
+    ISmallJumpResourceManager,
     IScannableRows,
     ISlicedResourceManager,
 )
@@ -413,6 +413,11 @@ class KeyValueManager:
         This is used when writes may have been lost. Open watches then fail instead of continuing unaware of the loss.
         """
         self.store.jump_revision(min_revision, seq)
+        self._notify()
+
+    def jump_revision_small(self, unix_us: int, seq: int) -> None:
+        """Like :meth:`jump_revision`, but keep the revision below 10^14 unless it is above that already."""
+        self.store.jump_revision_small(unix_us, seq)
         self._notify()
 
     # --- internals ---

@@ -27,6 +27,10 @@ from txvbcast.wire.kv_values import StoredValue
 
 #: The minimum increase of the revision after a restore or a forced quorum, so that no earlier revision is reused.
 REVISION_JUMP: Final = 10**9
+#: Lua prints smaller numbers exactly.
+SMALL_REVISION_LIMIT: Final = 10**14
+#: The small revision jump counts time from the start of 2026, and reaches its limit after 31 years.
+SMALL_JUMP_EPOCH_US: Final = 1_767_225_600 * 10**6
 #: A scan of all keys merges this many keys of each sorted run at a time, which keeps its steps short.
 SCAN_AHEAD_KEYS: Final = 16
 
@@ -195,6 +199,21 @@ class KvStore:
     def compact(self, revision: int) -> None:
         """Make the revisions before ``revision`` unreadable."""
         self._counters.put("compacted", revision)
+
+    def jump_revision_small(self, unix_us: int, seq: int) -> None:
+        """Make the revision jump, with room for 100,000 revisions per second since the previous small jump.
+
+        The result always rises with ``unix_us``, so a second recovery of the same data starts above the first.
+        """
+        self.begin_revisions(seq)
+        counters, now_us = self._counters.now, max(unix_us, SMALL_JUMP_EPOCH_US)
+        elapsed_us = max(0, now_us - counters.get("jump_us", SMALL_JUMP_EPOCH_US))
+        by_clock = counters.get("jump_revision", 0) + elapsed_us // 10
+        # A revision from etcd can be ahead of that clock. The full rate on top of it would soon reach the limit.
+        target = max(by_clock, self.revision + elapsed_us // 1000) + REVISION_JUMP
+        self.jump_revision(target if self.revision < SMALL_REVISION_LIMIT else max(target, unix_us), seq)
+        self._counters.put("jump_us", now_us)
+        self._counters.put("jump_revision", self.revision)
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
         """Increase the store's revision by a large amount at entry ``seq``, and compact all earlier history.

@@ -104,16 +104,19 @@ class Admin:
         """
         return self._request_about(to, inputs.MasterMoveRequested)
 
-    def replace_member(self, member: int) -> Deferred[None]:
+    def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
         """Declare a member's disk lost, so that the cluster can continue without it.
 
         Log entries that were stored only on that disk are lost.
 
+        :param small_jump: whether to make the small revision jump; None lets the feature level decide.
         :returns: a Deferred that fires when a master is elected, or after a timeout; :meth:`status` then shows which
             members are still needed. It fails with :class:`~txvbcast.errors.Unsafe` if no election needs that disk.
         :raises ValueError: there is no such member.
         """
-        return self._request_about(member, partial(inputs.ReplaceRequested, unix_s=self._wall_s()))
+        return self._request_about(
+            member, partial(inputs.ReplaceRequested, unix_s=self._wall_s(), small_jump=small_jump)
+        )
 
     def change_member(self, change: ChangeMember) -> Deferred[None]:
         """Add or remove a member, promote a learner, or change a member's address.

@@ -14,6 +14,7 @@ from txvbcast.interfaces import (
     IResourceManager,
     IRevisionedResourceManager,
     ISlicedResourceManager,
+    ISmallJumpResourceManager,
     Run,
     Tx,
 )
@@ -52,11 +53,14 @@ class Applier:
             if ILevelManager.providedBy(manager) and self._held_at_start[name] < seq:
                 cast(Any, manager).on_level(level, seq)
 
-    def jump_revisions(self, min_revision: int, seq: int) -> None:
-        """Advance the revision of every resource manager that keeps one to at least ``min_revision``."""
+    def jump_revisions(self, min_revision: int, seq: int, is_small: bool) -> None:
+        """Advance the revision of every resource manager that keeps one."""
         for name, manager in self._managers.items():
             if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
-                cast(Any, manager).jump_revision(min_revision, seq)
+                if is_small and ISmallJumpResourceManager.providedBy(manager):
+                    cast(Any, manager).jump_revision_small(min_revision, seq)
+                else:
+                    cast(Any, manager).jump_revision(min_revision, seq)
 
     def defer_notifications(self, runs: Iterable[Run]) -> list[Any]:
         """Make the sliced managers of ``runs`` wait for ``publish`` before they notify readers, and return them."""

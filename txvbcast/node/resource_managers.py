@@ -209,7 +209,7 @@ class ResourceManagers:
         flight = entry.flight
         if flight is None:
             if entry.members and entry.members.min_revision is not UNSET:
-                self._applier.jump_revisions(entry.members.min_revision, entry.seq)
+                self._applier.jump_revisions(entry.members.min_revision, entry.seq, bool(entry.members.small_jump))
             return ApplyResult()
         if skipped:
             self._votes.settle(flight.id, frozenset())

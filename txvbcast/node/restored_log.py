@@ -19,6 +19,7 @@ from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.context import ReplicaContext
+from txvbcast.core.disk_identity import defaults_to_small_jump
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.journal import INCARNATION_BITS, Journal
 from txvbcast.core.membership_table import RESTORED, initial
@@ -30,9 +31,11 @@ class RestoredLog:
     """A converter from a backup's log entries to those of a new cluster. Every node gets the same result.
 
     :param members: the IDs of the new cluster's nodes.
+    :param small_jump: whether to make the small revision jump; None lets the data's feature level decide.
     """
 
-    def __init__(self, header: BackupHeader, members: Iterable[int]) -> None:
+    def __init__(self, header: BackupHeader, members: Iterable[int], small_jump: bool | None = None) -> None:
+        self._small_jump = defaults_to_small_jump(header.level) if small_jump is None else small_jump
         self._header = header
         self._members = sorted(members)
         self._incarnation = 1 << INCARNATION_BITS
@@ -60,6 +63,7 @@ class RestoredLog:
                 (),
                 level=level if level > level_before else UNSET,
                 min_revision=entry.members.min_revision if entry.members else UNSET,
+                small_jump=entry.members.small_jump if entry.members else UNSET,
             )
             return Entry(entry.seq, entry.epoch, members=kept)
         name = FlightId(self._members[0], self._incarnation, entry.seq)
@@ -71,4 +75,5 @@ class RestoredLog:
         rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL) for each in self._members)
         header = self._header
         reason = f"restored from a backup of cluster {header.cluster_name} ({header.cluster_id}) as of seq {header.seq}"
-        return Entry(self._old.tail + 1, epoch, members=MembersEntry(rows, reason=reason, level=LEVEL))
+        members = MembersEntry(rows, reason=reason, level=LEVEL, small_jump=self._small_jump or UNSET)
+        return Entry(self._old.tail + 1, epoch, members=members)

@@ -7,14 +7,17 @@ import time
 from collections.abc import Iterator
 
 import attrs
+from msgspec import UNSET
 
 from txvbcast.config import Config
 from txvbcast.core import epochs
+from txvbcast.core.disk_identity import defaults_to_small_jump
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.entries import read_log
 from txvbcast.store.mutator import StoreMutator, WriteBatch
 from txvbcast.store.verify import check_store
 from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, Standing
@@ -44,13 +47,14 @@ def inspect_survivor(config: Config) -> Survivor:
     return Survivor(meta.cluster_id, seq, meta.log_epoch)
 
 
-def force_quorum(config: Config, reason: str) -> None:
+def force_quorum(config: Config, reason: str, small_jump: bool | None = None) -> None:
     """Rewrite a stopped node's data to make it the only member of a new cluster, as described by ``config``.
 
     Acknowledged writes may be lost. The new cluster therefore increases the key-value revision by a large amount, to
     avoid reusing revisions that clients have seen.
 
     :param reason: the operator's explanation, which is recorded permanently in the new cluster's log.
+    :param small_jump: whether to make the small revision jump; None lets the data's feature level decide.
     :raises StoreError: the node is running, has no data, or has another node's data. Nothing is changed in that case.
     """
     path = config.data_dir / DATABASE_NAME
@@ -66,9 +70,18 @@ def force_quorum(config: Config, reason: str) -> None:
         epoch = epochs.pair(epochs.number_of(max(meta.promised_epoch, meta.log_epoch)) + 1, own.id)
         known = (own.id, meta.disk_id, True, Standing.NORMAL, meta.incarnation, 0, LEVEL)
         row = MemberRow(*known, name=own.name, peer=str(own.peer), role=Role.MEMBER)
+        if small_jump is None:  # the store format rises with the feature level
+            small_jump = defaults_to_small_jump(meta.format, read_log(connection, path, seq, seq, 1))
         now_us = time.time_ns() // 1000
         members = MembersEntry(
-            (row,), founding=True, reason=reason, removed=others, record=reason, min_revision=now_us, starts_chain=True
+            (row,),
+            founding=True,
+            reason=reason,
+            removed=others,
+            record=reason,
+            min_revision=now_us,
+            starts_chain=True,
+            small_jump=small_jump or UNSET,
         )
         entries = (Entry(seq + 1, epoch, members=members),)
         database.replace_meta(connection, meta)

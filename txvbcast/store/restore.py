@@ -52,10 +52,11 @@ def reject_used_directory(config: Config) -> None:
         )
 
 
-def restore(chunks: Iterable[bytes], config: Config) -> BackupHeader:
+def restore(chunks: Iterable[bytes], config: Config, small_jump: bool | None = None) -> BackupHeader:
     """Restore a backup into the data directory of the node that ``config`` describes.
 
     :param chunks: the contents of the backup file.
+    :param small_jump: whether to make the small revision jump; None lets the data's feature level decide.
     :returns: the backup's header.
     :raises StoreError: the backup is corrupt, or the directory is in use or cannot be written. No restored data is left
         behind in that case.
@@ -70,7 +71,7 @@ def restore(chunks: Iterable[bytes], config: Config) -> BackupHeader:
         staging.mkdir(mode=0o700)
         sync_directory(data_dir)
         try:
-            header = _write(unpack(chunks), staging, config)
+            header = _write(unpack(chunks), staging, config, small_jump)
         except BaseException:
             _clear(data_dir)
             raise
@@ -97,7 +98,7 @@ def _move_into_place(staging: Path, data_dir: Path) -> None:
     sync_directory(data_dir)
 
 
-def _write(contents: Iterator[Content], staging: Path, config: Config) -> BackupHeader:
+def _write(contents: Iterator[Content], staging: Path, config: Config, small_jump: bool | None) -> BackupHeader:
     header = next(contents)
     assert isinstance(header, BackupHeader)
     if header.level > LEVEL:
@@ -112,7 +113,8 @@ def _write(contents: Iterator[Content], staging: Path, config: Config) -> Backup
     connection, _ = database_open.open_for_writing(staging, config.node_id, config.qualified_cluster_id, {})
     path = staging / DATABASE_NAME
     with contextlib.closing(connection), database.store_errors(path):
-        restorer = _Restorer(header, staging, config, connection)
+        log = RestoredLog(header, [member.id for member in config.members], small_jump)
+        restorer = _Restorer(header, staging, log, connection)
         for content in contents:
             restorer.take(content)
     return header
@@ -121,9 +123,9 @@ def _write(contents: Iterator[Content], staging: Path, config: Config) -> Backup
 class _Restorer:
     """Writes the contents of one backup into the staging directory."""
 
-    def __init__(self, header: BackupHeader, staging: Path, config: Config, connection: apsw.Connection) -> None:
+    def __init__(self, header: BackupHeader, staging: Path, log: RestoredLog, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._log = RestoredLog(header, [member.id for member in config.members])
+        self._log = log
         self._seq = header.seq
         self._snapshot_dir = staging / DIRECTORY_NAME
         self._snapshot_name = f"0-{header.seq}-{header.made_unix_s:.0f}-restored" if header.state_bytes else ""

@@ -285,6 +285,9 @@ class MembersEntry(msgspec.Struct, frozen=True):
         it is lower, and treats its earlier history as compacted.
     :ivar starts_chain: whether the log's hash chain starts with this entry, unless it has already started.
     :ivar given_up: the IDs of disks that an operator has declared permanently lost; they can never take part again.
+    :ivar small_jump: whether key-value stores make the small revision jump instead, for which ``min_revision`` is the
+        Unix time in microseconds. In the last entry of a restored log, it asks the bootstrap for that jump. Absent
+        below feature level 11.
     """
 
     rows: tuple[MemberRow, ...]
@@ -296,6 +299,7 @@ class MembersEntry(msgspec.Struct, frozen=True):
     min_revision: Count | UnsetType = UNSET
     starts_chain: bool | UnsetType = UNSET
     given_up: tuple[str, ...] | UnsetType = UNSET
+    small_jump: bool | UnsetType = UNSET
 
 
 class Entry(msgspec.Struct, frozen=True):

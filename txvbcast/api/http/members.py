@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from twisted.web.server import Request
@@ -34,6 +34,12 @@ class AddressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``PATCH /v1/members/ID``."""
 
     peer: str
+
+
+class ReplaceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of ``POST /v1/members/ID/replace``."""
+
+    revision_jump: Literal["small", "large"] | None = None
 
 
 class NoBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,9 +81,9 @@ class MemberRequests:
     async def replace_disk(self, request: Request, member: int) -> bytes:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
         read_query(request.uri)
-        read_body(body_of(request) or b"{}", NoBody)
+        rule = read_body(body_of(request) or b"{}", ReplaceBody).revision_jump
         try:
-            await self._node.replace_member(member)
+            await self._node.replace_member(member, None if rule is None else rule == "small")
         except Unsafe as error:
             raise Problem("aborted", str(error)) from error
         except ValueError as error:

@@ -195,7 +195,7 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
 
     Each line is {"key": ..., "value": ..., "version": N}, in key order. A value that is not UTF-8 is written as base64
     in "value_b64". The export is a consistent view of one point in time, and is streamed, so its size is not limited.
-    FILE is replaced only when the export is complete. FILE gets mode 0600.
+    FILE is replaced only when the export is complete. A new FILE gets mode 0600.
     """
     from txvbcast.cli.atomic_file import data_file  # imported late: these are slow to load
     from txvbcast.cli.kv.jsonl import listed

@@ -22,6 +22,7 @@ from txvbcast.cli.kv import jsonl
 from txvbcast.cli.kv.import_formats import Entry, UnsupportedKey, entry_of, etcd_entry
 from txvbcast.cli.kv.json_stream import JsonStream
 from txvbcast.errors import StoreError
+from txvbcast.node.backup_format import compression_of
 from txvbcast.wire.kv import put_payload
 
 #: Maximum number of invalid entries that are listed. The rest are only counted.
@@ -113,6 +114,8 @@ class ImportFile:
         head, file = peek(file, _HEAD_BYTES)
         if head.startswith(b"txvbcast backup "):
             raise StoreError("the file is a txvbcast backup; use 'vbcast restore'")
+        if compressed := compression_of(head):
+            raise StoreError(f"it is {compressed} file; unpack it first")
         if is_snapshot(head):
             self._read_snapshot(file)
             return
