@@ -415,6 +415,8 @@ def field_values(hint: Any) -> st.SearchStrategy[Any]:
     if typing.get_origin(hint) in UNIONS:
         inner, nothing = typing.get_args(hint)
         return st.just(None if nothing is type(None) else msgspec.UNSET) | field_values(inner)
+    if typing.get_origin(hint) is tuple and ... not in typing.get_args(hint):
+        return st.tuples(*map(field_values, typing.get_args(hint)))
     if typing.get_origin(hint) is tuple:
         return st.lists(field_values(typing.get_args(hint)[0]), max_size=20).map(tuple)
     if typing.get_origin(hint) is typing.Annotated:
