@@ -224,12 +224,14 @@ class KeyHistory:
         for _ in range(min(len(self._garbage), 2 * STEP_PARTS)):
             self._garbage.popleft()
 
-    def restart(self) -> None:
+    def restart(self, origin: int | None = None) -> None:
         """Discard all key events.
 
         The history position is advanced by one, so that even an up-to-date watch detects the gap.
+
+        :param origin: the position at which to continue instead.
         """
-        self.origin = self.end + 1
+        self.origin = self.end + 1 if origin is None else origin
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
         self.parts, self._size_bytes = [OpenPart(self.origin)], 0

@@ -1,4 +1,7 @@
-"""Write the master's configured key-value limits to the log, so that all nodes apply the same limits."""
+"""Write the master's configured key-value limits to the log, so that all nodes apply the same limits.
+
+The master also writes the first revision of a store on which the nodes may disagree; see ``BeginStore``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from txvbcast.config import KvConfig
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.kv_limits import SetLimits, StoreLimits, encode_internal
+from txvbcast.wire.kv_limits import APPLIED, InternalCommand, SetLimits, StoreLimits, encode_internal
 from txvbcast.wire.labels import INTERNAL_PREFIX
 from txvbcast.wire.messages import Mode
 
@@ -28,6 +31,10 @@ class PublisherHost(Protocol):
 
     replica: Any
     events: Any
+
+    @property
+    def applied(self) -> int:
+        """The seq of the last entry that this node has applied."""
 
     def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0) -> Deferred[Committed]:
         """Submit a transaction."""
@@ -63,27 +70,35 @@ class LimitsPublisher:
             self._timer.cancel()
             self._timer = None
 
-    def _is_due(self) -> bool:
-        store = self._kv.store
-        return store.limits.current != self._configured and store.has_kv_limits and self._node.replica.term is not None
+    def _due(self) -> InternalCommand | None:
+        store, term = self._kv.store, self._node.replica.term
+        if term is None or not store.has_kv_limits:
+            return None
+        if store.awaits_beginning:
+            return store.beginning(self._node.applied)
+        if store.limits.current == self._configured:
+            return None
+        if store.is_unwritten and not store.has_safeguards:
+            return None  # the store may be new, and below this level a member that ignores a command cannot add it
+        return SetLimits(term.epoch, self._configured)
 
     def _check(self, delay_s: float = 0.0) -> None:
         # The driver may be applying an entry, so the command is submitted in a later reactor turn.
-        if self._is_due() and self._subscriptions and self._timer is None and not self._is_submitting:
+        if self._due() and self._subscriptions and self._timer is None and not self._is_submitting:
             self._timer = self._clock.callLater(delay_s, self._submit)
 
     def _submit(self) -> None:
         self._timer = None
-        if not self._is_due():
+        command = self._due()
+        if command is None:
             return
-        limits = self._configured
-        payload = encode_internal(SetLimits(self._node.replica.term.epoch, limits))
+        payload = encode_internal(command)
 
         def finished(result: Committed | Failure) -> None:
             self._is_submitting = False
             if isinstance(result, Failure) and not result.check(SubmissionError):
                 log.failure("cannot set the limits of store {name}; retrying", result, name=self._kv.name)
-            self._check(0.0 if self._kv.store.limits.current == limits else RETRY_S)
+            self._check(0.0 if isinstance(result, Committed) and result.result == APPLIED else RETRY_S)
 
         self._is_submitting = True
         submitted = maybeDeferred(self._node.submit, INTERNAL_PREFIX + self._kv.name, payload, Mode.BROADCAST, RETRY_S)

@@ -42,7 +42,7 @@ from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
-from txvbcast.wire.kv_limits import APPLIED, IGNORED, SetAlarm, SetLimits, decode_internal
+from txvbcast.wire.kv_limits import APPLIED, IGNORED, BeginStore, SetAlarm, SetLimits, decode_internal
 from txvbcast.wire.kv_operations import (
     NO_SPACE_RESULT,
     Command,
@@ -346,6 +346,9 @@ class KeyValueManager:
         command = decode_internal(payload) if self.store.has_kv_limits else None
         if isinstance(command, SetLimits) and command.epoch == epoch:
             self.store.set_limits(command.limits)
+        elif isinstance(command, BeginStore):
+            if not self.store.begin(command):
+                return IGNORED
         elif not isinstance(command, SetAlarm) or not self.store.set_alarm(command.alarm, command.is_raised):
             return IGNORED
         finish(self.store.on_applied(seq, 0))
@@ -377,6 +380,11 @@ class KeyValueManager:
         return self.store.tables
 
     @property
+    def is_provisional(self) -> bool:
+        """Whether the store is empty, and its revision may depend on where this node began to replay the log."""
+        return self.store.awaits_beginning or not (self.store.revision or self.store.values)
+
+    @property
     def all_rows_changed(self) -> bool:
         """Whether every key has changed since the last snapshot."""
         return self.store.changes.are_all
@@ -397,6 +405,10 @@ class KeyValueManager:
 
     def on_level(self, level: int, seq: int) -> None:
         """Enable the features of the store that the cluster's feature level supports."""
+        if level >= SAFEGUARDS_LEVEL and seq > 1 and self.store.is_unwritten:
+            # The store may be new, and have missed the earlier entries. They usually leave the revision at 1.
+            self.store.begin_revisions(1)
+            self.store.expect_beginning()
         if level >= MEMBERS_LEVEL:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:

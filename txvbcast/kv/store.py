@@ -21,7 +21,7 @@ from txvbcast.kv.sorted_keys import SortedKeys
 from txvbcast.kv.table import Table
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
-from txvbcast.wire.kv_limits import Alarm, AlarmKind, StoreLimits
+from txvbcast.wire.kv_limits import Alarm, AlarmKind, BeginStore, StoreLimits
 from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.kv_values import StoredValue
 
@@ -33,6 +33,8 @@ SMALL_REVISION_LIMIT: Final = 10**14
 SMALL_JUMP_EPOCH_US: Final = 1_767_225_600 * 10**6
 #: A scan of all keys merges this many keys of each sorted run at a time, which keeps its steps short.
 SCAN_AHEAD_KEYS: Final = 16
+#: The counters that feature levels and revision jumps set in an unwritten store.
+_BEGINNING: Final = ("revision", "compacted", "history_origin", "jump_seq", "jump_us", "jump_revision")
 
 
 @attrs.define(eq=False)
@@ -115,6 +117,38 @@ class KvStore:
         for name, value in rows.items() if self.held else ():
             if value.lease:
                 self.held[value.lease].add(name)
+
+    # --- the first revision -------------------------------------------------------------------
+
+    @property
+    def is_unwritten(self) -> bool:
+        """Whether the store has neither keys nor a key history."""
+        return not self.values and self.history.end == self.history.origin
+
+    @property
+    def awaits_beginning(self) -> bool:
+        """Whether the master has yet to submit this store's :meth:`beginning`."""
+        return "provisional" in self._counters.now and self.is_unwritten
+
+    def expect_beginning(self) -> None:
+        """Mark the revision of an unwritten store as provisional."""
+        self._counters.put("provisional", 1)
+
+    def beginning(self, applied: int) -> BeginStore:
+        """Return the command that gives all nodes this store's revision as of entry ``applied``."""
+        return BeginStore(applied, {name: value for name, value in self._counters.now.items() if name in _BEGINNING})
+
+    def begin(self, command: BeginStore) -> bool:
+        """Adopt the master's revision. Return False if the command is outdated."""
+        if not self.awaits_beginning or self.jump_seq > command.applied:
+            return False
+        for name in (*_BEGINNING, "provisional"):
+            self._counters.remove(name)
+        for name, value in command.counters.items():
+            self._counters.put(name, value)
+        self.revision = command.counters.get("revision", 1)
+        self.history.restart(command.counters.get("history_origin", 0))
+        return True
 
     # --- limits and alarms --------------------------------------------------------------------
 

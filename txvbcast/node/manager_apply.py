@@ -18,8 +18,10 @@ from txvbcast.interfaces import (
     Run,
     Tx,
 )
-from txvbcast.runtime.steps import Steps
+from txvbcast.node.manager_calls import Call, CallRecord, InternalCall, JumpCall, LevelCall
+from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
+from txvbcast.wire.messages import Label, Mode
 
 log = Logger()
 
@@ -35,10 +37,12 @@ class Applier:
     :param managers: the resource managers, by name.
     :param held_at_start: the seq that each manager had already applied at startup. Entries up to it are skipped.
     :ivar missing: the managers that the log has transactions for, but that this node does not have.
+    :ivar calls: the calls that a manager must receive if it is added later.
     """
 
     def __init__(self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int]) -> None:
         self.missing: set[str] = set()
+        self.calls = CallRecord(managers.keys())
         self._managers = managers
         self._held_at_start = held_at_start
         self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
@@ -49,18 +53,33 @@ class Applier:
 
     def on_level(self, level: int, seq: int) -> None:
         """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
-        for name, manager in self._managers.items():
-            if ILevelManager.providedBy(manager) and self._held_at_start[name] < seq:
-                cast(Any, manager).on_level(level, seq)
+        self._call_all(LevelCall(seq, level))
 
     def jump_revisions(self, min_revision: int, seq: int, is_small: bool) -> None:
         """Advance the revision of every resource manager that keeps one."""
-        for name, manager in self._managers.items():
-            if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
-                if is_small and ISmallJumpResourceManager.providedBy(manager):
-                    cast(Any, manager).jump_revision_small(min_revision, seq)
-                else:
-                    cast(Any, manager).jump_revision(min_revision, seq)
+        self._call_all(JumpCall(seq, min_revision, is_small))
+
+    def _call_all(self, call: Call) -> None:
+        self.calls.add(call)
+        for name in self._managers:
+            self.deliver(name, call)
+
+    def deliver(self, name: str, call: Call) -> None:
+        """Pass a call to one manager, unless the call does not concern it or its own data already reflects it."""
+        manager: Any = self._managers[name]
+        if call.seq <= self._held_at_start[name]:
+            return
+        match call:
+            case LevelCall(seq, level) if ILevelManager.providedBy(manager):
+                manager.on_level(level, seq)
+            case JumpCall(seq, unix_us, True) if ISmallJumpResourceManager.providedBy(manager):
+                manager.jump_revision_small(unix_us, seq)
+            case JumpCall(seq, min_revision) if IRevisionedResourceManager.providedBy(manager):
+                manager.jump_revision(min_revision, seq)
+            case InternalCall(seq, rm, epoch, payloads) if rm == name:
+                label = Label(len(payloads), INTERNAL_PREFIX + name)
+                run = Run(label.rm, Mode.BROADCAST, "", seq, range(label.count), payloads, (label,), epoch)
+                finish(self.apply_run(run))
 
     def defer_notifications(self, runs: Iterable[Run]) -> list[Any]:
         """Make the sliced managers of ``runs`` wait for ``publish`` before they notify readers, and return them."""
@@ -88,10 +107,7 @@ class Applier:
         """Apply a batch of transactions to its resource manager, and return one result for each transaction."""
         name = run.rm.removeprefix(INTERNAL_PREFIX)
         if name not in self._managers:
-            if name != NOBODY and name not in self.missing:
-                self.missing.add(name)
-                text = "no resource manager named {rm}: ignoring its transactions on this node"
-                log.warn(text, rm=name, flight=run.flight)
+            self._skip(name, run)
             return [b""] * len(run)
         if run.seq <= self._held_at_start[name]:
             return [b""] * len(run)
@@ -106,6 +122,15 @@ class Applier:
         if len(results) != len(run):
             raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
         return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)
+
+    def _skip(self, name: str, run: Run) -> None:
+        """Handle transactions for a manager that this node does not have. Internal ones are kept for it."""
+        if name == NOBODY or name in self.missing:
+            return
+        if name == run.rm or not self.calls.add(InternalCall(run.seq, name, run.epoch, tuple(run.payloads))):
+            self.missing.add(name)
+            text = "no resource manager named {rm}: ignoring its transactions on this node"
+            log.warn(text, rm=name, flight=run.flight)
 
     def _as_bytes(self, run: Run, results: Sequence[object]) -> list[bytes]:
         """Convert a resource manager's results to bytes. A result of any other type becomes empty."""

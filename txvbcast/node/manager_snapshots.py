@@ -18,6 +18,8 @@ from txvbcast.interfaces import (
     IScannableRows,
 )
 from txvbcast.node.dedup import DedupTable
+from txvbcast.node.manager_apply import Applier
+from txvbcast.node.manager_calls import CALLS_PART, CallsRow
 from txvbcast.node.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
 from txvbcast.node.snapshot_format import DEDUP_PART, FRAME_ROWS, Loaded, chunks, joined
 from txvbcast.wire.messages import SnapshotChecksum
@@ -77,11 +79,17 @@ class ManagerSnapshots:
     """
 
     def __init__(
-        self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int], dedup: DedupTable
+        self,
+        managers: Mapping[str, IResourceManager],
+        held_at_start: Mapping[str, int],
+        dedup: DedupTable,
+        applier: Applier,
     ) -> None:
         self._managers = managers
         self._held_at_start = held_at_start
         self._dedup = dedup
+        self._applier = applier
+        self._caught_up: set[str] = set()  # managers whose next delta has rows that other nodes saved earlier
         incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
         self.incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
         self._tables_of = {name: _tables_of(self._managers[name]) for name in incremental}
@@ -91,9 +99,11 @@ class ManagerSnapshots:
         self._disabled_reason = ""  # why a manager cannot provide a snapshot, once that has been logged
 
     def empty(self) -> Loaded:
-        """Return an empty snapshot that decodes rows into these managers' row types."""
+        """Return an empty snapshot that decodes rows into these managers' row types, and skips other managers."""
         types = {name: rows.row_type for name, rows in (self.incremental | self._tables).items()}
-        return Loaded({name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()})  # type: ignore[valid-type]
+        types[CALLS_PART] = CallsRow
+        decoders = {name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()}  # type: ignore[valid-type]
+        return Loaded(decoders, wanted={*decoders, *self._managers, DEDUP_PART})
 
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
         """Capture the resource managers' changes since the previous snapshot, as one part per manager or table.
@@ -104,6 +114,9 @@ class ManagerSnapshots:
         names = sorted(self._managers.keys() - self._unused)
         parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
         tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
+        self._caught_up.clear()
+        if calls := self._applier.calls.rows():
+            parts.append(SnapshotPart(CALLS_PART, True, calls.items()))
         dedup = SnapshotPart(DEDUP_PART, True, self._dedup.rows(), most=1)
         return () if self._disabled_reason else (*tables, *filter(None, parts), dedup)
 
@@ -122,7 +135,11 @@ class ManagerSnapshots:
         return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
 
     def with_all_rows(self, parts: Iterable[SnapshotPart]) -> tuple[SnapshotPart, ...]:
-        """Convert the result of :meth:`capture_changes` to a full snapshot, which has every row."""
+        """Convert the result of :meth:`capture_changes` to a full snapshot, which has every row.
+
+        It lacks the data that earlier snapshots held for managers that this node does not have.
+        """
+        self._applier.missing.update(self._applier.calls.foreign)
         tables = self.incremental | self._tables
         return tuple(
             SnapshotPart(part.name, True, tables[part.name].all_rows()) if part.name in tables else part
@@ -135,7 +152,7 @@ class ManagerSnapshots:
             self._disable_snapshots(
                 name, f"it started with its own data as of seq {held}, whose rows this node has not seen"
             )
-        return _changed_rows(name, self.incremental[name], is_compared=True)
+        return _changed_rows(name, self.incremental[name], is_compared=name not in self._caught_up)
 
     def _snapshot(self, name: str) -> SnapshotPart | None:
         if self._disabled_reason:
@@ -162,9 +179,13 @@ class ManagerSnapshots:
     def restore(self, loaded: Loaded) -> None:
         """Replace the managers' data and the deduplication table with those of a snapshot.
 
+        A manager that was missing when the snapshot was taken then receives the calls that it has missed.
+
         :raises StoreError: a manager rejects it.
         """
-        seq = loaded.prefix.seq
+        seq, received = loaded.prefix.seq, self._applier.calls.last_seq
+        missed = self._applier.calls.restore_rows(loaded.parts.get(CALLS_PART, {}), seq)
+        self._caught_up = {name for name, calls in missed.items() if calls}
         for name, table in self._tables.items():
             with _restore_errors(name, seq):
                 table.restore_rows(loaded.parts.get(name, {}), seq)
@@ -177,13 +198,18 @@ class ManagerSnapshots:
                     self.incremental[name].restore_rows(rows, seq)
                 elif rows:
                     manager.restore(joined(rows), seq)
+                else:  # it keeps its state
+                    missed[name] = [call for call in missed[name] if call.seq > received]
+                for call in missed[name]:
+                    self._applier.deliver(name, call)
         self._dedup.restore_rows(loaded.parts.get(DEDUP_PART, {}))
 
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Return an iterator that checksums all incremental managers' data as of entry ``seq``, in short steps.
 
         A manager that started with data of its own is left out, because this node has not seen all of its rows. A table
-        can stop a node only if it provides IScannableRows, because version 0.1.0 allowed tables to differ.
+        can stop a node only if it provides IScannableRows, because version 0.1.0 allowed tables to differ. Neither can
+        the tables of a manager whose ``is_provisional`` is true, because its initial state is not agreed yet.
         """
         compared, unenforced = {}, []
         for name, rows in self.incremental.items():
@@ -194,6 +220,6 @@ class ManagerSnapshots:
             for part, table in self._tables_of[name].items():
                 if getattr(table, "is_compared", True):
                     compared[part] = self._tables[part]
-                    if not IScannableRows.providedBy(table):
+                    if not IScannableRows.providedBy(table) or getattr(self._managers[name], "is_provisional", False):
                         unenforced.append(part)
         return checksum_steps(compared, seq, unenforced)

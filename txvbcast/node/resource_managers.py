@@ -95,7 +95,7 @@ class ResourceManagers:
         self._dedup = DedupTable(self.digest)
         self._votes = VoteCollector(self._managers)
         self._applier = Applier(self._managers, held_at_start)
-        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup)
+        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup, self._applier)
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Encode and decode the commands that set a key-value store's limits and alarms.
+"""Encode and decode the commands that set a key-value store's limits, alarms and first revision.
 
 Only nodes submit these commands. They are addressed to the store's internal name (see
 :data:`txvbcast.wire.labels.INTERNAL_PREFIX`), and are malformed if they are addressed to its ordinary name.
@@ -61,7 +61,21 @@ class SetAlarm(msgspec.Struct, frozen=True, array_like=True, tag="alarm"):
     is_raised: bool
 
 
-InternalCommand = Union[SetLimits, SetAlarm]
+class BeginStore(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
+    """Gives an unwritten store the master's revision. It changes nothing in a store that all nodes have always had.
+
+    A store that is added later learns of the entries before feature level 11 only on nodes that replay them, so its
+    revision can differ between nodes.
+
+    :ivar applied: the seq as of which the master read its store. A later revision jump makes the command outdated.
+    :ivar counters: the rows of the store's counter table that depend on those entries.
+    """
+
+    applied: _Count
+    counters: dict[str, int]
+
+
+InternalCommand = Union[SetLimits, SetAlarm, BeginStore]
 
 #: The results of an internal command. A command is ignored if it is invalid, outdated or has nothing to clear.
 APPLIED, IGNORED = b"\1", b""
