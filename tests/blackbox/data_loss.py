@@ -104,6 +104,11 @@ class RollBackDisk(_DiskFault):
 class Diverge(_DiskFault):
     """A wiped node bootstraps a second cluster with the same ID. It must stop when it meets the first, and is wiped."""
 
+    @classmethod
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Choose the lowest node, which the others dial. A cluster of one node dials nobody."""
+        return cls((min(node_ids),))
+
     def damage(self, lab: Lab, node: LabNode) -> None:
         k, usual = node.node_id, node.settings()
         _empty(node.data_dir)

@@ -34,7 +34,7 @@ class NemesisTests(unittest.TestCase):
             self.assertFalse(one.alone or other.alone, f"{one} + {other}")
 
     def test_faults_affect_only_members_of_the_cluster(self) -> None:
-        for kind in KINDS:
+        for kind in (*KINDS, *nemesis.SOLE_KINDS):
             for seed in range(50):
                 drawn = kind.draw(random.Random(seed), (1, 2, 3))
                 self.assertTrue(set(drawn.nodes) <= {1, 2, 3}, str(drawn))

@@ -16,6 +16,7 @@ from tests.blackbox import machine, nemesis
 from tests.blackbox.__main__ import REPORT
 from tests.blackbox.calibration import ANOMALIES
 from tests.blackbox.lab import ROOT
+from tests.blackbox.whole import WORKLOADS, WholeSession
 from tests.tiers import THOROUGH, extended
 
 #: The timeout for a session: several times its duration on a busy machine.
@@ -44,7 +45,7 @@ class SessionCase(unittest.TestCase):
             raise unittest.SkipTest(f"namespaces: {why}")
         self.assertEqual(why, "", "namespaces are required on this machine")
 
-    def session(self, *arguments: str) -> dict[str, Any]:
+    def run_session(self, *arguments: str) -> dict[str, Any]:
         """Run a session that must pass, and return its report."""
         directory = Path(self.mktemp()).absolute()
         command = [sys.executable, "-m", "tests.blackbox", *arguments, "--directory", str(directory)]
@@ -54,6 +55,11 @@ class SessionCase(unittest.TestCase):
         self.assertEqual(done.returncode, 0, f"{' '.join(command[1:])}\n{done.stdout}")
         report: dict[str, Any] = json.loads((directory / REPORT).read_text())
         self.assertEqual(report["complaints"], [])
+        return report
+
+    def session(self, *arguments: str) -> dict[str, Any]:
+        """Run a session that must pass and detect the injected anomalies, and return its report."""
+        report = self.run_session(*arguments)
         self.assertEqual(set(report["lies"]), {"a stale read", *ANOMALIES}, "the anomalies injected for calibration")
         return report
 
@@ -115,6 +121,21 @@ class RandomFaultTests(SessionCase):
         each = 7 if THOROUGH else 2
         report = self.session("--only", "Depose", "--only", "CutMaster", "--seed", "5", "--episodes", str(2 * each))
         self.assertEqual(report["kinds"], {"Depose": each, "CutMaster": each})
+
+
+@extended
+class WholeProductTests(SessionCase):
+    def test_guarantees_hold_while_all_features_are_in_use(self) -> None:
+        kinds = ["QueuedAbsences", "SimultaneousAbsences", "FailMaster", "FreezeLockWaiter", "CorruptDisk", "Join"]
+        options = ["--story=whole", "--heartbeat-timeout=3"]
+        if THOROUGH:
+            kinds = [kind.__name__ for kind in nemesis.available(WholeSession.kinds)]
+            options.append("--upgrade-from=c62ac7f")
+        report = self.run_session(*options, f"--episodes={len(kinds)}", *(f"--only={kind}" for kind in kinds))
+        self.assertEqual(set(report["kinds"]), set(kinds))
+        for workload in WORKLOADS:
+            for work in workload.required:
+                self.assertGreater(report["work"][workload.__name__][work], 0, f"{workload.__name__}: {work}")
 
 
 @extended

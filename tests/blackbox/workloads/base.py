@@ -9,11 +9,13 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.lab import RECOVERY_S, Lab
 from tests.blackbox.ports import Ports, is_transient
+
+_REST_MAX_S: Final = 20.0
 
 Step = Callable[[], object]
 
@@ -83,7 +85,7 @@ class Workload:
             began_s = time.monotonic()
             try:
                 step()
-                pause_s = max(self.pause_s, self.rest * (time.monotonic() - began_s))
+                pause_s = max(self.pause_s, min(_REST_MAX_S, self.rest * (time.monotonic() - began_s)))
             except Exception as error:  # noqa: BLE001 - the session reports it
                 if not is_transient(error):
                     detail = str(error) if isinstance(error, Violation) else traceback.format_exc()

@@ -96,7 +96,7 @@ class Managers(Workload):
     def _slice(self) -> None:
         began_s = time.monotonic()
         asyncio.run(self._submit_around_large_delete())
-        self.stopping.wait(max(_BULK_PAUSE_S, 10 * (time.monotonic() - began_s)))
+        self.stopping.wait(_BULK_PAUSE_S + min(30.0, 5 * (time.monotonic() - began_s)))
 
     async def _submit_around_large_delete(self) -> None:
         """Submit to both ledgers before and after a large delete, in one message, so that they share a log entry."""
