@@ -12,6 +12,7 @@ from typing import ClassVar, Final, Self
 
 from tests.blackbox.disturbance import SoleFault, Violation
 from tests.blackbox.lab import Lab
+from tests.blackbox.ports import eventually
 from tests.blackbox.workloads.progress import await_commits
 
 #: The announced duration, and the time for which a request may be queued. A passing session reaches neither.
@@ -48,7 +49,8 @@ class _Absences(SoleFault):
         node, goes_first = lab[k], self.is_queued and k == self.nodes[0]
         body = {"kind": "snapshot", "expected_ms": _LONG_S * 1000, "wait_ms": _LONG_S * 1000}
         with node.api.persistent() as api:
-            api.get("/healthz", wait_s=_LONG_S)  # a TLS handshake would spread the requests out
+            # Connect first, because TLS handshakes would spread the requests out.
+            eventually(lab, f"node {k} responds", partial(api.get, "/healthz"))
             if not goes_first:
                 together.wait()
             change = api.send("POST", "/v1/inactive", body=body, wait_s=_LONG_S).to_json()

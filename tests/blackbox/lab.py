@@ -14,6 +14,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ from tests import ROOT
 from tests.blackbox import machine
 from tests.cluster.running import common_master
 from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
+from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.cli.init_files import CERTS, write_cluster
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.config import Address
@@ -99,6 +100,19 @@ def address(node_id: int) -> str:
     return f"{_NETWORK}.{node_id}"
 
 
+class PatientApi(Api):
+    """An HTTP client for faults and checks, which must get through to a node that a burst of clients keeps busy."""
+
+    def connect(self, timeout_s: float) -> HTTPConnection:
+        return super().connect(RECOVERY_S)
+
+    def get(self, path: str, query: Any = None, wait_s: float | None = None) -> ApiResponse:
+        return super().get(path, query, RECOVERY_S + (wait_s or 0.0))
+
+    def send(self, *request: Any, wait_s: float | None = None, **options: Any) -> ApiResponse:
+        return super().send(*request, wait_s=RECOVERY_S + (wait_s or 0.0), **options)
+
+
 @attrs.define(eq=False)
 class LabNode(LocalNode):
     """A node in its own network namespace.
@@ -155,7 +169,7 @@ class LabNode(LocalNode):
 
     def await_status(self) -> dict[str, Any]:
         """Return the status of a node that is listening, however busy it is."""
-        return self.api.get("/v1/status", wait_s=RECOVERY_S).to_json()
+        return self.api.get("/v1/status").to_json()
 
     def status(self) -> dict[str, Any] | None:
         """Return the node's status or None, without a TLS handshake for each poll."""
@@ -214,7 +228,7 @@ class Lab(LocalCluster):
             config,
             self.directory / f"node{k}",
             self.directory / f"node{k}.log",
-            api,
+            PatientApi(api.url, self.credentials),
             before=() if machine.lack("own monotonic clock") else own_clock,
             diaries=self.directory / f"node{k}.diaries",
             status_api=self._kept.enter_context(api.persistent()),

@@ -115,7 +115,7 @@ class Ports(ExitStack):
 
     def http(self, node_id: int) -> Api:
         """Return an HTTP client of one node."""
-        return self._kept(f"http {node_id}", self._lab[node_id].api.persistent)
+        return self._kept(f"http {node_id}", Api(self._lab[node_id].api.url, self._lab.credentials).persistent)
 
     def etcd(self, *node_ids: int) -> Etcd:
         """Return a gRPC client of these nodes."""

@@ -48,7 +48,7 @@ class Backups(Workload):
     def _back_up(self) -> None:
         written = self.ports.http(self.any_node()).send("PUT", "/v1/kv/backup", body=b"due", wait_s=CALL_S)
         node = self.lab[self.any_node()]
-        backup = node.api.get("/v1/backup", wait_s=2 * CALL_S)
+        backup = self.ports.http(node.node_id).get("/v1/backup", wait_s=2 * CALL_S)
         seq = backup.header_number("Vbcast-Applied")
         if backup.headers["vbcast-quorum"] == "true" and seq < written.field("seq", int):
             raise Violation(f"node {node.node_id} confirmed a backup at seq {seq} after the write {written.to_json()}")

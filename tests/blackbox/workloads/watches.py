@@ -66,7 +66,7 @@ class Watches(Workload):
             yield entry.seq, [key.value.decode() for key in entry.keys]
 
     def _http(self, k: int, seq: int) -> Iterator[tuple[int, list[str]]]:
-        for _, event in self.lab[k].api.messages("/v1/kv", {"watch": 1, "prefix": _PREFIX, "from": seq}, _STAY_S):
+        for _, event in self.ports.http(k).messages("/v1/kv", {"watch": 1, "prefix": _PREFIX, "from": seq}, _STAY_S):
             if event is not None:
                 if event["kind"] != "change":
                     raise Violation(f"an HTTP watch on node {k} got {event}")
