@@ -305,7 +305,7 @@ class Client:
         Returns when another thread closes the client. The nodes must configure the resource manager with ``plugin:
         program`` (see ``docs/development/resource-managers.md``).
 
-        The node that was given to ``connect`` first becomes the client's home. The manager votes only there. While
+        The node that was given to ``connect`` first becomes the client's home. By default it votes only there. While
         that node is absent, the client follows the log through another, and then it returns.
 
         :raises BadRequest: the nodes have no such resource manager or do not enforce its ``required_mode``, or the
