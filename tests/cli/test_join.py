@@ -40,7 +40,7 @@ from txvbcast.security.identity import NodeIdentity, principal_of
 from txvbcast.security.join_token import parse_token
 from txvbcast.security.signing_requests import signing_request
 from txvbcast.service.components import load_credentials
-from txvbcast.wire.messages import LEVEL
+from txvbcast.wire.messages import OPERATIONS_LEVEL
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
@@ -241,7 +241,9 @@ class SignerTests(JoinCase):
         self.assertEqual(await self.states(), {2: "open"})
 
     async def test_invitations_need_feature_level_10(self) -> None:
-        self.patch(self.signer.driver, "behind", lambda level: "node 2 runs an older version" * (level == LEVEL))
+        self.patch(
+            self.signer.driver, "behind", lambda level: "node 2 runs an older version" * (level == OPERATIONS_LEVEL)
+        )
         result = await self.vbcast("members", "invite", code=ExitCode.REFUSED)
         self.assertIn("node 2 runs an older version", str(result.exception))
 
