@@ -100,15 +100,16 @@ class DaemonTests(RepairCase):
 
 @extended
 class RunTimeTests(RepairCase):
-    def test_master_that_reads_a_corrupt_entry_repairs_itself_without_exiting(self) -> None:
+    def test_master_that_reads_a_corrupt_entry_replaces_it_without_a_repair(self) -> None:
         cluster = self.start(5)
         cluster[5].kill()
         for number in range(10):
             self.put(str(number), b"value %d " % number * 1000)
         flip_payload(cluster[1].data_dir, b"value 3 ")
         cluster[5].start()
-        cluster.wait("node 1 has set its files aside", lambda: bool(list_set_aside(cluster[1].data_dir)))
         self.assert_same_keys(10)
+        cluster.wait("node 1 has a snapshot", lambda: cluster[1].status()["state_on_disk"]["seq"] > 10)
+        self.assertEqual(list_set_aside(cluster[1].data_dir), ())
 
 
 @extended

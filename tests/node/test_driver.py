@@ -82,7 +82,9 @@ class FakeEnvironment:
         else:
             self._clock.callLater(0, done, write.token)
 
-    def read(self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None]) -> None:
+    def read(
+        self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None], on_corrupt: object
+    ) -> None:
         self.done.append(("read", first, last, bytes_max))
         done(tuple(self.entries[seq] for seq in range(first, last + 1)))
 
@@ -275,7 +277,8 @@ class SubmissionTests(ScriptedCase):
 
     def test_submitter_is_recorded_only_from_feature_level_10(self) -> None:
         for level, user in ((OPERATIONS_LEVEL - 1, UNSET), (OPERATIONS_LEVEL, "eve")):
-            self.patch(self.core, "journal", SimpleNamespace(applied_table=SimpleNamespace(level=level)))
+            journal = SimpleNamespace(applied_table=SimpleNamespace(level=level), has_applied_admission=True)
+            self.patch(self.core, "journal", journal)
             self.driver.submit("ledger", b"a", request_id="r", user="eve")
             (submitted,) = self.take_inputs()
             self.assertEqual(submitted.labels, (Label(1, "ledger", "r", user=user),))

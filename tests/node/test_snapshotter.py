@@ -18,7 +18,7 @@ from tests.core.samples import E1_1, E2_2, examples, flight
 from tests.properties import given
 from txvbcast.core.compacted_prefix import CompactedPrefix, OriginFlights
 from txvbcast.core.effects import Persist, ReadSnapshot
-from txvbcast.core.inputs import Input, SnapshotChunkStored, SnapshotRead, SnapshotRetained
+from txvbcast.core.inputs import Input, SnapshotChunkStored, SnapshotImpossible, SnapshotRead, SnapshotRetained
 from txvbcast.core.membership_table import Member
 from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
@@ -295,7 +295,9 @@ class TakingTests(SnapshotCase):
                 node.snapshotter.take_snapshot(prefix(1))
                 node.snapshotter.take_snapshot(prefix(2))
                 node.settle()
-            self.assertEqual((node.inputs, node.files, node.failures, len(events)), ([], {}, [], 1))
+            self.assertEqual(
+                (node.inputs, node.files, node.failures, len(events)), ([SnapshotImpossible()] * 2, {}, [], 1)
+            )
             self.assertEqual(events[0]["rm"], "sum")
 
     def test_slow_snapshots_are_logged_and_taken_less_often(self) -> None:

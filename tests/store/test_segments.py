@@ -95,6 +95,20 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         await store.close()
         self.assertEqual((self.acked, len(self.files()), await self.log()), ([1, 2, 3], 1, entries(2, 3)))
 
+    async def test_dropped_entry_with_corrupt_header_hides_no_later_entry_after_a_crash(self) -> None:
+        store, _ = self.open()
+        for seq in (1, 2, 3):
+            await self.written(store, seq, entries=entries(seq, seq), committed=seq)
+        with self.files()[0].open("r+b") as file:
+            file.seek(self.ends()[0])
+            file.write(b"corrupt")
+        await self.written(store, 4, begin=2, is_recovery=True)
+        await self.until(lambda: not store.work)
+        self.data_dir = shutil.copytree(self.data_dir, self.data_dir.with_name("crashed"))
+        await store.close()
+        segments._recent_headers.cache_clear()
+        self.assertEqual(await self.log(), entries(3, 3))
+
     async def test_log_is_written_without_direct_io_support(self) -> None:
         with mock.patch.object(direct_io, "fcntl") as module:
             module.fcntl.side_effect = OSError(22, "Invalid argument")

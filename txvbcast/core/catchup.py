@@ -25,7 +25,7 @@ from txvbcast.core.effects import ReadLog, ReadSnapshot, ReceiveSnapshotChunk, S
 from txvbcast.core.inputs import SnapshotChunkStored, SnapshotRead
 from txvbcast.core.journal import Journal
 from txvbcast.core.signals import Advanced
-from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
+from txvbcast.wire.messages import Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
 
 #: Limits on the payload bytes and entries in one Entries message, and in one write of a lagging node. They are small
 #: because the serving node cannot respond to clients while it handles a window.
@@ -217,10 +217,7 @@ class FetchServer:
             self.context.out.append(ReadSnapshot(self._token, "", 0))
         else:
             last = min(fetch.last, self.journal.tail, fetch.first + self.window - 1)
-            is_covered = (
-                fetch.first <= self.journal.snapshot_seq and self.journal.committed_table.level >= SNAPSHOTS_LEVEL
-            )
-            self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES, is_covered))
+            self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES))
 
     def on_read(self, token: int, entries: tuple[Entry, ...]) -> None:
         """Send the entries that the store has read."""
@@ -234,6 +231,21 @@ class FetchServer:
             self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
         else:
             self.on_fetch(peer, fetch)  # the entries were compacted after the request arrived
+
+    def on_entries_unreadable(self, token: int) -> None:
+        """Answer a fetch whose entries are corrupt on disk: from the snapshot, from memory, or else with a refusal."""
+        asked = self._take(token)
+        if asked is None:
+            return
+        peer, fetch = asked
+        assert isinstance(fetch, Fetch)
+        if fetch.first <= self.journal.begin:
+            self.on_fetch(peer, fetch)
+        elif fetch.first > self.journal.applied:
+            self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, (self.journal.unapplied(fetch.first),)))
+        else:
+            reason = f"the log of node {self.context.me} is corrupt"
+            self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
     def on_snapshot_read(self, event: SnapshotRead) -> None:
         """Send the snapshot chunk that was read from disk."""

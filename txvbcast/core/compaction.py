@@ -69,12 +69,6 @@ class Compaction:
         else:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
-    def on_entries_corrupt(self, token: int) -> None:
-        """Recover from corrupt log entries: compact the log up to the snapshot, and send the snapshot instead."""
-        if self.journal.snapshot_seq > self.journal.begin:
-            self.journal.drop(self.journal.snapshot_seq)
-        self.server.on_read(token, ())
-
     @property
     def _times(self) -> int:
         size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.applied
@@ -105,7 +99,7 @@ class Compaction:
         """Return whether all members have the log up to ``mark``, or the retention limits are exceeded."""
         table = self.journal.committed_table
         owed = [member for member in table.members if member.standing is not Standing.NORMAL and member.has_joined]
-        if not owed and mark.seq <= self._everywhere:
+        if not owed and mark.seq <= self.everywhere:
             return True
         queue = self.context.config.queue
         size = self.journal.bytes_above(mark.seq) + ROW_BYTES * (self.journal.tail - mark.seq)
@@ -117,6 +111,7 @@ class Compaction:
         return True
 
     @property
-    def _everywhere(self) -> int:
+    def everywhere(self) -> int:
+        """The fully replicated watermark, as far as this node knows it."""
         term = self.mastership.core.term
         return term.everywhere if term is not None else self.following.everywhere

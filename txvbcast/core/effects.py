@@ -31,6 +31,7 @@ class Persist(msgspec.Struct, frozen=True):
     :ivar begin: entries up to this seq are covered by a snapshot and may be deleted or missing.
     :ivar state: the names of the snapshot's files, in order, separated by spaces.
     :ivar level: the feature level needed to read the log after this write.
+    :ivar is_recovery: whether the entries up to ``begin`` may be corrupt, so that the store must never read them again.
     """
 
     token: int
@@ -45,6 +46,7 @@ class Persist(msgspec.Struct, frozen=True):
     begin: int | None = None
     state: str | None = None
     level: int = 1
+    is_recovery: bool = False
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -85,17 +87,16 @@ class MembersKnown(msgspec.Struct, frozen=True):
 
 
 class ReadLog(msgspec.Struct, frozen=True):
-    """Read entries ``first`` to ``last`` from the store; answered by LogRead(token, ...).
-
-    :ivar is_covered: whether the snapshot covers the first entry. If so, the driver responds to corrupt entries with
-        ``CoveredEntriesCorrupt``, and the snapshot is sent instead.
-    """
+    """Read entries ``first`` to ``last`` from the store; answered by ``LogRead`` or ``EntriesCorrupt``."""
 
     token: int
     first: int
     last: int
     bytes_max: int
-    is_covered: bool = False
+
+
+class StopForRepair(msgspec.Struct, frozen=True):
+    """Halt, because the log has corrupt entries that no snapshot can replace, and the other members hold them."""
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True):
@@ -339,7 +340,7 @@ class Notify(msgspec.Struct, frozen=True):
 
 Effect = Union[
     Persist, Send, SendDatagram, SetTimer, DropDatagrams, ResetLinks, MembersKnown, ReadLog, TakeSnapshot,
-    ReadSnapshot, ReceiveSnapshotChunk,
+    StopForRepair, ReadSnapshot, ReceiveSnapshotChunk,
     RetainSnapshot, Install, Prepare, Release, Apply, LevelReached, LeaseMessageReceived,
     ReplyCommitted, ReplyForwarded, ReplyAborted, ReplyUnknown, ReplyOverloaded, SubmitForwarded, ForgetResults,
     ReadReady, ReadFailed, ChangeOpened, ChangeEstimated, ChangeAnswered, ChangeClosed, MoveAnswered, StopAllowed,

@@ -310,7 +310,7 @@ class Election:
     def on_fetch_refused(self, refused: FetchRefused) -> None:
         """Handle a voter's rejection of this candidate's request for log entries.
 
-        The candidate starts a new election, unless that voter's snapshot is corrupt, in which case it steps down.
+        The candidate starts a new election, unless that voter's data is corrupt, in which case it steps down.
         """
         candidacy = self.mastership.core.candidacy
         if candidacy is None or candidacy.transfer is None:

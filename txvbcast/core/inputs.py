@@ -179,10 +179,15 @@ class SnapshotUnreadable(msgspec.Struct, frozen=True):
     token: int
 
 
-class CoveredEntriesCorrupt(msgspec.Struct, frozen=True):
-    """A log read found corrupt entries. The snapshot covers the first requested entry, so it can be sent instead."""
+class SnapshotImpossible(msgspec.Struct, frozen=True):
+    """The response to a ``TakeSnapshot`` effect if a resource manager cannot provide its data."""
+
+
+class EntriesCorrupt(msgspec.Struct, frozen=True):
+    """A read of log entries up to ``last`` has failed. ``token`` is that of the ``ReadLog``, or 0 for a backup."""
 
     token: int
+    last: int
 
 
 class Submitted(msgspec.Struct, frozen=True):
@@ -314,7 +319,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
-    SnapshotCorrupt, SnapshotUnreadable, CoveredEntriesCorrupt,
+    SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip

@@ -263,6 +263,10 @@ class Journal:
         if value and self.chain.at(seq) not in (None, value):
             raise LogDiverged(peer, f"they differ at or before entry {seq}")
 
+    def unapplied(self, seq: int) -> Entry:
+        """Return the entry at ``seq``, which must be in the log but not applied yet."""
+        return self._entries[seq]
+
     def where(self, flight: FlightId) -> int | None:
         """Return the seq of a flight among the unapplied entries, or None."""
         return self._flights.get(flight)
@@ -461,12 +465,12 @@ class Journal:
             self._first = before
         self.marks.append(CompactionPoint(self.applied, self.payload_bytes, self._context.now_s))
 
-    def drop(self, upto: int) -> None:
+    def drop(self, upto: int, is_recovery: bool = False) -> None:
         """Compact the log by dropping the entries up to ``upto``, which a snapshot on disk must cover."""
         self.begin = upto
         while self.marks and self.marks[0].seq < upto:
             self.marks.popleft()
-        self._persist(begin=upto)
+        self._persist(begin=upto, is_recovery=is_recovery)
 
     def commit(self, upto: int) -> bool:
         """Advance the commit watermark to ``upto``, but not past the end of the log. Return whether it advanced."""
@@ -545,6 +549,7 @@ class Journal:
         was: str | None = None,
         begin: int | None = None,
         snapshot: SnapshotInfo | None = None,
+        is_recovery: bool = False,
     ) -> None:
         self._token += 1
         self._writes.append(_Write(self._token, self.tail, self.log_epoch))
@@ -554,7 +559,7 @@ class Journal:
         files = None if snapshot is None else snapshot.files
         level = self.table.level
         self._context.out.append(
-            Persist(self._token, truncate_from, entries, *numbers, disk_id, was, begin, files, level)
+            Persist(self._token, truncate_from, entries, *numbers, disk_id, was, begin, files, level, is_recovery)
         )
 
     @property

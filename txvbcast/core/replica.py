@@ -38,6 +38,7 @@ from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT, Liveness
+from txvbcast.core.log_recovery import LogRecovery
 from txvbcast.core.master_term import ALL_MEMBERS, MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
@@ -98,6 +99,7 @@ class Replica:
         self.server = FetchServer(context, journal)
         self.copies = WitnessSnapshots(context, journal, self.following)
         self.compaction = Compaction(context, journal, self.following, self.mastership, self.server, self.copies)
+        self.recovery = LogRecovery(context, journal, self.server, self.compaction)
         self.proxy = ProxyAnnouncements(context, journal, self.peers)
         self.operator_requests = OperatorRequests(context, self.submissions, self.election)
         self.membership = Reconfiguration(context, journal, self.disks, self.election)
@@ -171,7 +173,8 @@ class Replica:
             inputs.SnapshotChunkStored: self._on_snapshot_chunk_stored,
             inputs.SnapshotCorrupt: lambda event: self.compaction.on_snapshot_corrupt(),
             inputs.SnapshotUnreadable: lambda event: self.server.on_snapshot_unreadable(event.token),
-            inputs.CoveredEntriesCorrupt: lambda event: self.compaction.on_entries_corrupt(event.token),
+            inputs.SnapshotImpossible: lambda event: self.recovery.on_snapshot_impossible(),
+            inputs.EntriesCorrupt: self.recovery.on_corrupt,
             inputs.Submitted: self.submissions.submit,
             inputs.Prepared: lambda event: self.proposals.on_prepared(event.flight, event.refused),
             inputs.ReadRequested: self.reads.on_request,
@@ -473,6 +476,7 @@ class Replica:
         self.reads.on_tick(self.election.hears_master())
         self.following.on_tick(self.liveness.timeout_s)
         self.compaction.on_tick()
+        self.recovery.on_tick()
         self.copies.on_tick()
         self.operator_requests.on_tick()
         self.membership.on_tick(self.master)

@@ -26,6 +26,7 @@ from txvbcast.node.apply_backlog import HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.node.event_log import EventLog
+from txvbcast.node.log_reader import LogReader
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.pacer import PAUSE_S
 from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
@@ -72,7 +73,7 @@ class LogStore(Protocol):
         last: int,
         bytes_max: int,
         done: Callable[[tuple[Entry, ...]], None],
-        on_corrupt: Callable[[errors.CorruptStore], None] | None = None,
+        on_corrupt: Callable[[errors.StoreError], None] | None = None,
     ) -> None:
         """Read a range of the log.  The read sees every earlier ``persist``, and possibly later ones."""
 
@@ -167,6 +168,7 @@ class Driver:
             self._stop_with,
             stored.start,
         )
+        self.log_reader = LogReader(self.replica.journal, store.read, self._step, self.emit_event, self._stop_with)
         self._check = CorruptionCheck(self, clock, self._step, self._stop_with)
         self.absence_history = AbsenceHistory(stored.absences, store.remember)
         self.absences = Absences(self.replica, self._step, clock, wall_s, self.events, self.absence_history.add)
@@ -209,7 +211,8 @@ class Driver:
             effects.DropDatagrams: lambda e: self._network.drop_datagrams(),
             effects.ResetLinks: lambda e: self._network.reset_links(e.reason),
             effects.MembersKnown: lambda e: self._network.know(e.members),
-            effects.ReadLog: self._read_log,
+            effects.ReadLog: self.log_reader.read,
+            effects.StopForRepair: self.log_reader.stop_for_repair,
             effects.TakeSnapshot: lambda e: self.snapshotter.take_snapshot(e.prefix),
             effects.ReadSnapshot: self.snapshotter.sender.read,
             effects.ReceiveSnapshotChunk: lambda e: self.snapshotter.receiver.take(e.chunk),
@@ -438,21 +441,6 @@ class Driver:
         if not self.halted:
             self._check.abandon()
             self.snapshotter.install()
-
-    def _read_log(self, effect: effects.ReadLog) -> None:
-        def done(entries: tuple[Entry, ...]) -> None:
-            self._step(inputs.LogRead(effect.token, entries))
-
-        def on_corrupt(error: errors.CorruptStore) -> None:
-            reason = f"dropping corrupt log entries that the snapshot covers: {str(error).partition(';')[0]}"
-            log.warn("{reason}", reason=reason)
-            self.emit_event("disk_corrupt", reason, {})
-            self._step(inputs.CoveredEntriesCorrupt(effect.token))
-
-        if effect.is_covered:
-            self._store.read(effect.first, effect.last, effect.bytes_max, done, on_corrupt)
-        else:
-            self._store.read(effect.first, effect.last, effect.bytes_max, done)
 
     # --- the log -----------------------------------------------------------------------
 

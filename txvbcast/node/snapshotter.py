@@ -20,6 +20,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import (
     Input,
     SnapshotCorrupt,
+    SnapshotImpossible,
     SnapshotLoaded,
     SnapshotRetained,
 )
@@ -229,6 +230,8 @@ class Snapshotter:
             header = DeltaHeader(VERSION, prefix, since, whole, self._resource_managers.lacking, self._wall_s())
             self._last_seq = prefix.seq
             self._writing = self._pacer.start(self._write_delta(header, parts))
+        else:
+            self._step(SnapshotImpossible())
 
     def _throttle_if_slow(self, took_s: float) -> None:
         if took_s > SLOW_S:

@@ -103,10 +103,17 @@ class Backups:
         level = self._driver.replica.journal.table.level
         header = BackupHeader(seq, *origin, time.time(), snapshot.size, without_quorum, level, config.generation)
         snapshot_chunks = read_verified(config.data_dir / DIRECTORY_NAME, snapshot, CHUNK_BYTES)
-        parts = pack(header, snapshot_chunks, _log(config.data_dir, after, seq))
+        parts = pack(header, snapshot_chunks, self._entries(after, seq))
         backup = Backup(_split(parts), self._reactor)
         backup.over.addCallback(lambda _: self._unpin(snapshot, after))
         return backup
+
+    def _entries(self, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:
+        try:
+            yield from _log(self._config.data_dir, after, upto)
+        except StoreError as error:
+            self._reactor.callFromThread(self._driver.log_reader.on_unreadable, error, upto)
+            raise
 
     def _unpin(self, snapshot: StoredSnapshot, after: int) -> None:
         self._driver.snapshotter.unpin_snapshot(snapshot)

@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
-from txvbcast.errors import CorruptStore, LocalProtocolError
+from txvbcast.errors import LocalProtocolError, StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.messages import Entry
@@ -50,7 +50,7 @@ class QueuedRead(msgspec.Struct, frozen=True):
     last: int
     bytes_max: int
     done: Callable[[tuple[Entry, ...]], None]
-    on_corrupt: Callable[[CorruptStore], None] | None = None
+    on_corrupt: Callable[[StoreError], None] | None = None
 
 
 class QueuedAbsence(msgspec.Struct, frozen=True):
@@ -148,14 +148,14 @@ class BaseStore(abc.ABC):
         last: int,
         bytes_max: int,
         done: Callable[[tuple[Entry, ...]], None],
-        on_corrupt: Callable[[CorruptStore], None] | None = None,
+        on_corrupt: Callable[[StoreError], None] | None = None,
     ) -> None:
         """Read entries ``first`` to ``last``. The read sees every earlier :meth:`persist`, and possibly later ones.
 
         :param bytes_max: the limit on the total encoded size. The first entry is returned even if it is larger.
         :param done: called with consecutive entries that begin at ``first``, or with none if the log ends before
             ``first``.
-        :param on_corrupt: called instead of ``done`` if the entries are corrupt. Without it, the store fails.
+        :param on_corrupt: called instead of ``done`` if the entries cannot be read. Without it, the store fails.
         """
         if self._accepting:
             self._queue(QueuedRead(first, last, bytes_max, done, on_corrupt))

@@ -51,12 +51,14 @@ class WriteBatch(msgspec.Struct):
 
     :ivar truncate_from: the first seq to remove from the log on disk before ``entries`` are appended.
     :ivar values: the changed values of the ``meta`` table.
+    :ivar closes_segment: whether the open segment may hold corrupt entries. A start reads all of an open segment.
     """
 
     truncate_from: int | None = None
     entries: list[Entry] = []
     values: dict[str, int | str] = {}
     absences: list[PastAbsence] = []
+    closes_segment: bool = False
 
 
 class StoreMutator:
@@ -119,6 +121,7 @@ class StoreMutator:
         self._committed = write.committed or self._committed
         if (values := _binding(write)) != _NONE_BINDING:
             self._set_values(batch, zip(_BINDING, values, strict=True))
+            batch.closes_segment |= write.is_recovery
         if self._meta.format < database.FORMAT:
             self._set_values(batch, [("format", max(self._meta.format, database.needed_format(write)))])
 
@@ -146,7 +149,7 @@ class StoreMutator:
             return self._transact(batch) if batch.absences else 0
         if self._meta.format < database.FORMAT_WITH_SEGMENTS:
             return self._transact(batch, rows=batch.entries)
-        if batch.entries or batch.truncate_from is not None or "format" in batch.values:
+        if batch.entries or batch.truncate_from is not None or "format" in batch.values or batch.closes_segment:
             self._close_segment()
         if batch.entries:
             spare = self._spares.pop() if self._spares else None

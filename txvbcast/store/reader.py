@@ -10,7 +10,7 @@ from pathlib import Path
 
 import apsw
 
-from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.errors import StoreError
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.base import Completion, QueuedRead
 from txvbcast.store.database import store_errors
@@ -55,7 +55,7 @@ class Reader:
                 with store_errors(self._path):
                     entries = read_log(self._connection, self._path, request.first, request.last, request.bytes_max)
             except StoreError as error:
-                if isinstance(error, CorruptStore) and request.on_corrupt is not None:
+                if request.on_corrupt is not None:
                     self._deliver([partial(request.on_corrupt, error)])
                 else:
                     self._fail(error)

@@ -270,6 +270,9 @@ class _SegmentReader:
                 high = middle
         while seq < wanted and (header := self._header(low)) is not None:
             low, seq = header.end, seq + 1
+        if seq < wanted:  # a corrupt header of an earlier entry must not hide this one
+            later = (header for header in self._headers(low, self.file.size) if header.seq == wanted)
+            return next(((header.offset, wanted) for header in later), (low, seq))
         return low, seq
 
     def _record(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
