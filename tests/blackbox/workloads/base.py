@@ -80,16 +80,17 @@ class Workload:
                 raise Violation(f"a request of {self.name} never ended")
 
     def _repeat(self, step: Step) -> None:
-        pause_s = self.pause_s / 2
+        pause_s, retry_s = self.pause_s / 2, min(self.pause_s, 3.0)
         while not self.stopping.wait(self.rng.uniform(0.5, 1.5) * pause_s):
             began_s = time.monotonic()
             try:
                 step()
-                pause_s = max(self.pause_s, min(_REST_MAX_S, self.rest * (time.monotonic() - began_s)))
+                rest_s = min(_REST_MAX_S, self.rest * (time.monotonic() - began_s))
+                pause_s = retry_s if self.missing() else max(self.pause_s, rest_s)
             except Exception as error:  # noqa: BLE001 - the session reports it
                 if not is_transient(error):
                     detail = str(error) if isinstance(error, Violation) else traceback.format_exc()
                     self.complaints.append(f"{self.name}: {detail}")
                     return
                 self.done["interrupted"] += 1
-                pause_s = min(self.pause_s, 3.0)
+                pause_s = retry_s
