@@ -41,8 +41,14 @@ class _WaitingStream:
         self._waiting_bytes = 0
         self._is_half_closed = self._is_lost = False
         self._barrier = Deferred.fromCoroutine(node.read_barrier())
-        self._barrier.addCallback(lambda _: self._open(method, stream))
-        self._barrier.addErrback(lambda failure: stream.end(as_call_error(method, failure.value)))
+        Deferred.fromCoroutine(self._open_after_barrier(method, stream))
+
+    async def _open_after_barrier(self, method: Method, stream: CallStream) -> None:
+        try:
+            await self._barrier
+            self._open(method, stream)
+        except Exception as error:  # noqa: BLE001 - as_call_error logs an unexpected one
+            stream.end(as_call_error(method, error))
 
     def _open(self, method: Method, stream: CallStream) -> None:
         assert method.open is not None
@@ -72,7 +78,6 @@ class _WaitingStream:
 
     def lost(self) -> None:
         self._is_lost = True
-        if self._receiver is None:
-            self._barrier.cancel()
-        else:
+        if self._receiver is not None:
             self._receiver.lost()
+        self._barrier.cancel()
