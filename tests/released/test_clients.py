@@ -54,8 +54,6 @@ class ReleasedClientTests(ClusterCase):
     def test_command_of_version_0_2_uses_and_operates_the_cluster(self):
         self.check_command(VERSION_0_2)
         self.assertEqual(self.result("check-corruption")["result"], "ok")
-        backup = self.mktemp()
-        self.assertEqual(self.result("backup", backup)["seq"], self.result("verify", backup)["seq"])
 
     def check_command(self, commit):
         self.tree = tree_of(commit)
@@ -91,3 +89,5 @@ class ReleasedClientTests(ClusterCase):
         self.wait_home()
         self.assertIn("freeze", self.vbcast("inactive", "history"))
         self.assertIn("node_inactive", self.vbcast("--json", "events"))
+        backup = self.mktemp()
+        self.assertEqual(self.result("backup", backup)["seq"], self.result("verify", backup)["seq"])
