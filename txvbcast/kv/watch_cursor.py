@@ -15,7 +15,8 @@ from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
 
 #: A batch ends at the first unit boundary after it has examined this many key events, or collected this many bytes of
-#: values. A unit that exceeds either limit by itself is split across batches.
+#: keys and values. A unit that exceeds either limit by itself is split across batches. The end of a split revision
+#: also ends the batch, so that a watch that collects a revision's batches never holds two large ones.
 CHANGES_AT_ONCE: Final = 2000
 BYTES_AT_ONCE: Final = 1 << 20
 
@@ -104,7 +105,7 @@ class Cursor:
             number = unit.number_of(event)
             if number != self.next:
                 self.next, self.skip, unit_begin, unit_begin_bytes = number, 0, examined, size_bytes
-                if examined >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE:
+                if examined >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE or continued and unit is REVISION:
                     return Batch(events, continued, 0, examined, is_last=False)
             elif examined - unit_begin >= CHANGES_AT_ONCE or size_bytes - unit_begin_bytes >= BYTES_AT_ONCE:
                 return Batch(events, continued, number, examined, is_last=False)
@@ -112,7 +113,7 @@ class Cursor:
             self.skip += 1
             if key_range is None or key_range.has(key_of(event.name)):
                 events.append(event)
-                size_bytes += len(event.after.value)
+                size_bytes += len(event.name) + len(event.after.value)
                 if unit is REVISION and event.before is not None:  # only etcd's events can carry previous values
                     size_bytes += len(event.before.value)
         self.next, self.skip = max(self.next, unit.latest(store) + 1), 0

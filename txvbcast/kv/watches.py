@@ -47,6 +47,34 @@ class WatchSink(Protocol):
         """Report that the watch has ended, because the key history now starts at ``oldest``, after its cursor."""
 
 
+class WatchGate(Protocol):
+    """Decides when there is memory for a watch's next batch."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a batch was refused, and the watch has not been resumed yet."""
+
+    @property
+    def is_collecting(self) -> bool:
+        """Whether the watch holds memory for an incomplete response, which it must finish even for a slow client."""
+
+    def admits(self, batch: Batch, resume: Callable[[], None], /) -> bool:
+        """Return whether the watch may take ``batch`` now. If not, call ``resume`` when it may."""
+
+    def release(self) -> None:
+        """Free the watch's memory, or stop waiting for it."""
+
+
+class _OpenGate:
+    is_waiting = is_collecting = False
+
+    def admits(self, batch: Batch, resume: Callable[[], None]) -> bool:
+        return True
+
+    def release(self) -> None:
+        pass
+
+
 @attrs.define(eq=False)
 class Watch:
     """A subscription to the events of a key range. :meth:`Watches.add` creates it.
@@ -60,6 +88,7 @@ class Watch:
     cursor: Cursor
     sink: WatchSink
     is_behind: bool
+    gate: WatchGate
 
     def resume(self) -> None:
         """Continue in a later reactor turn, if the watch is behind."""
@@ -112,13 +141,13 @@ class Watches:
         """
         return first > applied + 1 and self._kv.store.jump_seq > 0
 
-    def add(self, key_range: KeyRange, cursor: Cursor, sink: WatchSink) -> Watch:
+    def add(self, key_range: KeyRange, cursor: Cursor, sink: WatchSink, gate: WatchGate | None = None) -> Watch:
         """Add a watch that starts at ``cursor``. Past events are delivered once :meth:`start` is called."""
         if not self._watches:
             self._cursor, self._last_seq = Cursor(REVISION, self.upcoming(REVISION)), 0
             self._quiet_changes = 0
             self._unsubscribe = self._kv.subscribe(self._on_applied)
-        watch = Watch(self, key_range, cursor, sink, cursor.next < self.upcoming(cursor.unit))
+        watch = Watch(self, key_range, cursor, sink, cursor.next < self.upcoming(cursor.unit), gate or _OpenGate())
         self._watches.add(watch)
         self._index.add(key_range, watch)
         return watch
@@ -143,6 +172,7 @@ class Watches:
                 self._timer = None
             if not self._is_dispatching:
                 self._after_dispatch.clear()
+        watch.gate.release()
 
     def next_change(self, key_ranges: Iterable[KeyRange]) -> Deferred[None]:
         """Return a Deferred that fires when a key in one of the ranges changes, or may have changed."""
@@ -244,8 +274,11 @@ class Watches:
                 continue
             if first not in batches:
                 batches[first] = Batch([event for event in events if number_of(event) >= first])
-            cursor.next = last + 1
-            self._send(watch, batches[first])
+            if watch.gate.admits(batches[first], watch.resume):
+                cursor.next = last + 1
+                self._send(watch, batches[first])
+            else:
+                self._fall_behind(watch, first)
 
     # --- watches that are behind ---
 
@@ -283,17 +316,22 @@ class Watches:
             self._arm()
 
     def _catch_up(self, watch: Watch) -> Batch | None:
-        """Deliver and return the next batch of a watch that is behind, unless its client reads too slowly."""
+        """Read and return the next batch of a watch that is behind, and deliver it unless the watch has to wait."""
         self._due.pop(watch, None)
-        if not watch.is_behind or watch not in self._watches or watch.sink.is_full:
+        if not watch.is_behind or watch not in self._watches or watch.gate.is_waiting:
+            return None
+        if not watch.gate.is_collecting and watch.sink.is_full:
+            watch.gate.release()
             return None
         if watch.cursor.next < self.oldest(watch.cursor.unit):
             self._end_compacted(watch)
             return None
-        batch = watch.cursor.read(self._kv.store, watch.key_range)
-        watch.is_behind = not batch.is_last
-        self.schedule(watch)
-        self._send(watch, batch)
+        cursor = Cursor(watch.cursor.unit, watch.cursor.next, watch.cursor.skip)
+        batch = cursor.read(self._kv.store, watch.key_range)
+        if watch.gate.admits(batch, watch.resume):
+            watch.cursor, watch.is_behind = cursor, not batch.is_last
+            self.schedule(watch)
+            self._send(watch, batch)
         return batch
 
     def _send(self, watch: Watch, batch: Batch) -> None:
@@ -302,6 +340,8 @@ class Watches:
         except Exception:  # noqa: BLE001 - the other watches must not miss these events
             log.failure("unexpected error while sending events; ending the watch")
             self._end_compacted(watch)  # its client learns that it has missed events
+        if not watch.gate.is_collecting:
+            watch.gate.release()
 
     def _end_compacted(self, watch: Watch) -> None:
         if watch in self._watches:

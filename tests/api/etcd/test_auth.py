@@ -290,7 +290,8 @@ class PermissionTests(SynchronousTestCase):
     def stream(self, path: str, message: Any, auth: AuthContext) -> list[Any]:
         """Open a stream and send one message. Return the responses, and the error that ends the stream."""
         result: list[Any] = []
-        stream = SimpleNamespace(caller=CallInfo({}, "", auth), is_full=False, send=result.append, end=result.append)
+        stream = SimpleNamespace(caller=CallInfo({}, "", auth), is_full=False, end=result.append, encode=None)
+        stream.send, stream.charge_to = lambda message, chunks=(): result.append(message), lambda budget: None
         try:
             receiver = self.ours.methods[path].open(stream)
             self.addCleanup(receiver.lost)

@@ -16,6 +16,7 @@ from txvbcast.api.http import kv_watch
 from txvbcast.api.http.kv_watch import KeyWatch
 from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import NoQuorum
 from txvbcast.kv import history, watch_cursor
 from txvbcast.wire.key_range import with_prefix
@@ -222,7 +223,16 @@ class KeyWatchTests(unittest.TestCase):
         request = ApiRequest(self.channel, parsePOSTFormSubmission=False)
         request.clientproto = b"HTTP/1.1"
         watches = self.node.service(self.clock).watches
-        watch = KeyWatch(request, self.node, watches, with_prefix(prefix.encode()), first, 15.0, self.clock)
+        watch = KeyWatch(
+            request,
+            self.node,
+            watches,
+            with_prefix(prefix.encode()),
+            first,
+            15.0,
+            self.clock,
+            ResponseBudget(self.clock),
+        )
         watch.start(follow=True)
         return watch
 

@@ -216,7 +216,7 @@ class RangeAndLeaseTests(KeyCase):
         answer = await self.ask(client, m.ReadSpans(1, "kv", spans, 500))
         self.assertEqual([[key.key for key in span.keys] for span in answer.spans], [[b"a"], [b"b"], []])
         self.assertEqual(self.node.asked[-1], ("barrier", 0.5))
-        self.patch(kv, "SPANS_BYTES_MAX", 2)
+        self.patch(kv, "SPANS_BYTES_MAX", 4)  # two keys and their values
         answer = await self.ask(client, m.ReadSpans(2, "kv", spans, 500))
         self.assertEqual(len(answer.spans), 2, "the remaining ranges need another query")
         answer = await self.ask(client, m.ReadSpans(3, "kv", spans * 50, 500))

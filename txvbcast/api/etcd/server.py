@@ -36,7 +36,7 @@ def methods(
     leases = LeaseService(node, clock, responses)
     services = (
         KvService(node, clock, responses),
-        WatchService(node, clock, (settings or EtcdConfig()).progress_interval_s),
+        WatchService(node, clock, (settings or EtcdConfig()).progress_interval_s, responses),
         leases,
         LockService(node, clock, leases.new_id),
         ClusterService(node, clock),

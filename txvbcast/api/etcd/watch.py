@@ -19,6 +19,8 @@ from txvbcast.api.etcd.proto.messages import Event, KeyValue, WatchResponse
 from txvbcast.api.etcd.proto.services import streaming
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.grpc.dispatch import STOPPED
+from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.errors import Forbidden
 from txvbcast.kv.watch_cursor import REVISION, Batch, Cursor
 from txvbcast.kv.watches import Watch
@@ -63,9 +65,15 @@ class WatchOptions(msgspec.Struct, frozen=True):
 
 
 class _Responses:
-    """Builds the WatchResponse for a run of complete revisions, or its fragments if the watch accepts them."""
+    """Builds the WatchResponse for a run of complete revisions, or its fragments if the watch accepts them.
+
+    Fragments are sent together, because etcd's client drops other watches' responses that arrive between them.
+
+    :ivar chunks: the events that :meth:`spill` has encoded.
+    """
 
     def __init__(self, options: WatchOptions) -> None:
+        self.chunks: list[bytes] = []
         self._options = options
         self._responses = [WatchResponse()]
         self._size_bytes = 0  # of the last fragment
@@ -91,11 +99,17 @@ class _Responses:
                 self._size_bytes = event.ByteSize()
             self._responses[-1].events.append(event)
 
+    def spill(self, encode: Callable[[Any], bytes]) -> None:
+        """Move the events of an unfragmented response to :attr:`chunks`, so that no step has to serialize them all."""
+        if not self._options.is_fragmented and self._responses[0].events:
+            self.chunks.append(encode(self._responses[0]))
+            self._responses = [WatchResponse()]
+
     def finish(self, header: Any) -> Sequence[Any]:
         """Return the messages, without a watch ID. There are none if there were no events."""
         for response in self._responses:
             response.header.CopyFrom(header)
-        return self._responses if self._responses[0].events else ()
+        return self._responses if self._responses[0].events or self.chunks else ()
 
     def _previous_value(self, change: KeyEvent) -> StoredValue | None:
         """Return a changed key's value from before the whole transaction, or None if the change creates the key."""
@@ -123,8 +137,13 @@ class WatchService:
     :param progress_s: the interval between progress notifications for an idle watch with ``progress_notify``.
     """
 
-    def __init__(self, node: Backend, clock: IReactorTime, progress_s: float) -> None:
-        self._open = partial(WatchStream, node, clock, progress_s)
+    def __init__(self, node: Backend, clock: IReactorTime, progress_s: float, budget: ResponseBudget) -> None:
+        self._budget = budget
+        self._new_stream = partial(WatchStream, node, clock, progress_s, partial(MemoryGate, budget, {}, collects=True))
+
+    def _open(self, stream: CallStream) -> WatchStream:
+        stream.charge_to(self._budget)
+        return self._new_stream(stream)
 
     def methods(self) -> Sequence[Method]:
         """Return the service's only gRPC method."""
@@ -157,15 +176,23 @@ class EtcdWatch:
 
     def on_batch(self, batch: Batch) -> None:
         """Encode and send events. Watches that receive the same batch with the same options share the messages."""
-        responses = batch.encoded.get(self.options)
-        if responses is None:
+        encoded = batch.encoded.get(self.options)
+        if encoded is None:
             builder, self._unfinished = self._unfinished or _Responses(self.options), None
             builder.add(batch.events)
+            if batch.unfinished or builder.chunks:
+                builder.spill(self.stream.encode)
             if batch.unfinished:
                 self._unfinished = builder
                 return
-            responses = batch.encoded[self.options] = builder.finish(self.stream.node.header())
-        self.stream.send_events(self, responses)
+            encoded = batch.encoded[self.options] = builder.finish(self.stream.node.header()), builder.chunks
+        self.stream.send_events(self, *encoded)
+
+    def close(self) -> None:
+        """End the watch, and free its incomplete response without waiting for the garbage collector."""
+        self._unfinished = None
+        self.release_permission()
+        self.source.cancel()
 
     def on_compacted(self, oldest: int) -> None:
         """Cancel the watch because its next revision has been compacted."""
@@ -173,10 +200,22 @@ class EtcdWatch:
 
 
 class WatchStream:
-    """The server side of one Watch stream, which multiplexes a client's watches."""
+    """The server side of one Watch stream, which multiplexes a client's watches.
 
-    def __init__(self, node: Backend, clock: IReactorTime, progress_s: float, stream: CallStream) -> None:
+    :param new_gate: creates the gate of a watch, given whether its events include previous values.
+    """
+
+    def __init__(
+        self,
+        node: Backend,
+        clock: IReactorTime,
+        progress_s: float,
+        new_gate: Callable[[bool], MemoryGate],
+        stream: CallStream,
+    ) -> None:
         self.node = node
+        self.encode = stream.encode
+        self._new_gate = new_gate
         self._engine = node.kv.watches
         self._clock = clock
         self._stream = stream
@@ -244,7 +283,8 @@ class WatchStream:
             return
         now_s = self._clock.seconds()
         watch = EtcdWatch(watch_id, self, options, start, request.progress_notify, now_s, release_permission)
-        watch.source = self._engine.add(key_range, Cursor(REVISION, start or self._engine.upcoming(REVISION)), watch)
+        cursor = Cursor(REVISION, start or self._engine.upcoming(REVISION))
+        watch.source = self._engine.add(key_range, cursor, watch, self._new_gate(request.prev_kv))
         self._watches[watch_id] = watch
         self._engine.start(watch.source)
 
@@ -298,12 +338,12 @@ class WatchStream:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def send_events(self, watch: EtcdWatch, responses: Sequence[Any]) -> None:
+    def send_events(self, watch: EtcdWatch, responses: Sequence[Any], chunks: Sequence[bytes]) -> None:
         """Send event responses to a watch, after setting their watch ID."""
         for response in responses:
             watch.last_sent_s = self._clock.seconds()
             response.watch_id = watch.id
-            self._stream.send(response)
+            self._stream.send(response, chunks)
         if not watch.source.is_behind:
             self._send_progress()
 
@@ -339,8 +379,7 @@ class WatchStream:
 
     def _remove(self, watch: EtcdWatch) -> None:
         del self._watches[watch.id]
-        watch.release_permission()
-        watch.source.cancel()
+        watch.close()
 
     def half_closed(self) -> None:
         """Keep the stream open after the client has finished sending, because it still reads responses."""

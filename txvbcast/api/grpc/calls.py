@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import Any, Protocol
 
@@ -88,8 +88,17 @@ class CallStream(Protocol):
     def is_full(self) -> bool:
         """Whether the send buffer is full. If so, stop sending until :meth:`StreamReceiver.ready` is called."""
 
-    def send(self, message: Any, /) -> None:
-        """Serialize a message immediately and send it. Do nothing if the stream has ended."""
+    def charge_to(self, budget: ResponseBudget, /) -> None:
+        """Charge large messages to ``budget`` until the client has read them."""
+
+    def encode(self, chunk: Any, /) -> bytes:
+        """Encode a message that holds only items of one repeated field, for :meth:`send`."""
+
+    def send(self, message: Any, chunks: Sequence[bytes] = (), /) -> None:
+        """Serialize a message immediately and send it. Do nothing if the stream has ended.
+
+        :param chunks: the encoded items of a repeated field that ``message`` omits.
+        """
 
     def end(self, error: CallError | None = None, /) -> None:
         """End the stream with status OK or ``error``, after any pending messages. Calls :meth:`StreamReceiver.lost`."""

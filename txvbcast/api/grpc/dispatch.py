@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
-from txvbcast.api.listeners.response_budget import Share
+from txvbcast.api.listeners.response_budget import ResponseBudget, Share, UnreadMessages
 from txvbcast.errors import NoQuorum
 from txvbcast.runtime.steps import Steps, run
 
@@ -82,8 +82,18 @@ class StreamSink(Protocol):
     def is_full(self) -> bool:
         """Whether the send buffer is full."""
 
-    def send(self, message: Any, /) -> None:
-        """Send a message."""
+    @property
+    def unsent_bytes(self) -> int:
+        """The size of the send buffer, or 0 if it is unknown."""
+
+    def encode(self, message: Any, /) -> bytes:
+        """Encode a message, or one chunk of it, for the wire."""
+
+    def send(self, chunks: Sequence[bytes], /) -> None:
+        """Send a message, given as encoded chunks; see :class:`~.calls.ChunkedResponse`."""
+
+    def abort(self) -> None:
+        """Abandon the stream, and discard its unsent data."""
 
     def end(self, error: CallError | None, /) -> None:
         """End the stream with ``error``, or with status OK if it is None."""
@@ -177,13 +187,14 @@ def invoke(method: Method, request: Any, caller: CallInfo, to: Responder) -> Def
 class ServedStream:
     """A streaming call that connects a service to ``sink``. Implements :class:`txvbcast.api.grpc.calls.CallStream`."""
 
-    __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_was_full", "caller", "on_drain")
+    __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_unread", "_was_full", "caller", "on_drain")
 
     def __init__(self, method: Method, caller: CallInfo, sink: StreamSink) -> None:
         self.caller = caller
         self.on_drain: Callable[[], None] | None = None
         self._method = method
         self._sink = sink
+        self._unread: UnreadMessages | None = None
         self._receiver: Any = None  # a StreamReceiver, once the service has opened the stream
         self._is_over = False
         self._was_full = False  # the service has seen a full stream and waits for ready()
@@ -197,16 +208,34 @@ class ServedStream:
         self._was_full |= is_full
         return is_full
 
-    def send(self, message: Any) -> None:
-        """Send a message, unless the stream has ended."""
-        if not self._is_over:
-            self._sink.send(message)
+    def charge_to(self, budget: ResponseBudget) -> None:
+        """Charge large messages to ``budget`` until the client has read them."""
+        self._unread = UnreadMessages(budget, self._abort, lambda: self._sink.unsent_bytes)
+
+    def encode(self, chunk: Any) -> bytes:
+        """Encode a chunk of a message."""
+        return self._sink.encode(chunk)
+
+    def send(self, message: Any, chunks: Sequence[bytes] = ()) -> None:
+        """Send a message together with its encoded ``chunks``, unless the stream has ended."""
+        if self._is_over:
+            return
+        chunks = (*chunks, self._sink.encode(message))
+        self._sink.send(chunks)
+        if self._unread is not None and self._sink.is_full and not self._is_over:
+            self._unread.add(sum(map(len, chunks)))
 
     def end(self, error: CallError | None = None) -> None:
         """End the stream after any pending messages."""
-        if not self._is_over:
+        if self._unread is not None and self._unread.is_charged and error not in (None, STOPPED):
+            self._abort()  # otherwise a client could make streams fail to keep messages that nothing accounts for
+        elif not self._is_over:
             self._sink.end(error)
             self.lost()
+
+    def _abort(self) -> None:
+        self._sink.abort()
+        self.lost()
 
     # --- for the transport ---
 
@@ -233,6 +262,8 @@ class ServedStream:
 
     def ready(self) -> None:
         """Notify the service that the send buffer has drained, if the service is waiting to send."""
+        if self._unread is not None:
+            self._unread.release()
         if self._was_full and not self._is_over:
             self._was_full = False
             self._notify(self._receiver.ready)
@@ -247,6 +278,8 @@ class ServedStream:
         if self._is_over:
             return
         self._is_over = True
+        if self._unread is not None:
+            self._unread.release()
         if self._receiver is not None:
             self._notify(self._receiver.lost)
 

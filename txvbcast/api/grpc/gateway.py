@@ -394,9 +394,22 @@ class StreamResponse:
         """Whether the send buffer is full."""
         return self._to.is_full
 
-    def send(self, message: Any) -> None:
+    @property
+    def unsent_bytes(self) -> int:
+        """0, because Twisted does not reveal the size of its send buffer."""
+        return 0
+
+    def encode(self, message: Any) -> bytes:
+        """Encode a response message, or one chunk of it, as JSON."""
+        return json_codec.encode(message)
+
+    def abort(self) -> None:
+        """Abandon the response."""
+        self._to.abort()
+
+    def send(self, chunks: Sequence[bytes]) -> None:
         """Send a message as one line of JSON."""
-        line = b'{"result":%b}\n' % json_codec.encode(message)
+        line = b'{"result":%b}\n' % json_codec.merged(chunks)
         self._begin()
         self._to.send(line)
 

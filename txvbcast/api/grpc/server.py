@@ -14,7 +14,7 @@ from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
 from txvbcast.api.grpc.framing import MessageReader, prefix, with_prefix
-from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, frame
+from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, ErrorCode, frame
 from txvbcast.api.http2.headers import RequestHeaders, block_of
 from txvbcast.api.http2.streams import Http2Stream, RequestHandler
 from txvbcast.api.listeners.caller import CallInfo
@@ -314,11 +314,24 @@ class StreamCall:
         """Whether the send buffer is full."""
         return self._stream.is_full
 
-    def send(self, message: Any) -> None:
+    @property
+    def unsent_bytes(self) -> int:
+        """The size of the send buffer."""
+        return self._stream.unsent_bytes
+
+    def encode(self, message: Any) -> bytes:
+        """Serialize a response message, or one chunk of it."""
+        data: bytes = message.SerializeToString()
+        return data
+
+    def send(self, chunks: Sequence[bytes]) -> None:
         """Send a response message, preceded by the response headers if it is the first."""
-        data = with_prefix(message.SerializeToString())
         self._begin()
-        self._stream.send(data)
+        self._stream.send(b"".join([prefix(sum(map(len, chunks))), *chunks]))
+
+    def abort(self) -> None:
+        """Reset the stream, with an error code after which etcd's client resumes its watches."""
+        self._stream.reset(ErrorCode.INTERNAL_ERROR)
 
     def end(self, error: CallError | None) -> None:
         """End the stream with trailers that carry ``error``, or status OK if it is None."""

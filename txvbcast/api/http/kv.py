@@ -13,7 +13,7 @@ from txvbcast.api.http.kv_json import results_json, size_of_results
 from txvbcast.api.http.kv_list import chunks
 from txvbcast.api.http.kv_txn import TransactionBody, transaction
 from txvbcast.api.http.kv_watch import KeyWatch
-from txvbcast.api.http.large_responses import ChunkProducer, in_pieces, within_budget
+from txvbcast.api.http.large_responses import ChunkProducer, budget_of, in_pieces, within_budget
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, respond, respond_bytes
@@ -135,7 +135,16 @@ class KeyRequests:
         if request.method == b"HEAD":
             request.setHeader(b"Content-Type", CONTENT_TYPE)
             return b""
-        watch = KeyWatch(request, self._node, kv.watches, key_range, first, self._limits.keep_alive_s, self._clock)
+        watch = KeyWatch(
+            request,
+            self._node,
+            kv.watches,
+            key_range,
+            first,
+            self._limits.keep_alive_s,
+            self._clock,
+            budget_of(request),
+        )
         release = self._access.hold(auth_of(request), Action.READ, key_range, lambda error: watch.close())
         self._watches.add(watch)
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -13,8 +14,11 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.kv_json import key_event_json
 from txvbcast.api.http.problems import problem_from
+from txvbcast.api.http.site import abort_connection
 from txvbcast.api.http.sse import ServerSentEvents, gap
 from txvbcast.api.interfaces import ApiHost, Event
+from txvbcast.api.listeners.response_budget import ResponseBudget, UnreadMessages
+from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
 from txvbcast.kv.watches import Watch, Watches
@@ -57,9 +61,12 @@ class KeyWatch(ServerSentEvents):
         first: int | None,
         keep_alive_s: float,
         clock: IReactorTime,
+        budget: ResponseBudget,
     ) -> None:
         super().__init__(request, keep_alive_s, clock)
         self._node = node
+        self._budget = budget
+        self._unread = UnreadMessages(budget, partial(abort_connection, request))
         self._watches = watches
         self._key_range = key_range
         self._clock = clock
@@ -79,7 +86,7 @@ class KeyWatch(ServerSentEvents):
     def _watch_from(self, first: int) -> None:
         """Start at the entry ``first``. The position is sent, so that the client can resume before any change."""
         self._begun = False
-        self._watch = self._watches.add(self._key_range, Cursor(ENTRY, first), self)
+        self._watch = self._watches.add(self._key_range, Cursor(ENTRY, first), self, MemoryGate(self._budget))
         self._send_position()
         self._watches.start(self._watch)
 
@@ -112,10 +119,15 @@ class KeyWatch(ServerSentEvents):
 
     def on_batch(self, batch: Batch) -> None:
         """Send one event for each log entry, or part of an entry, that changed a watched key."""
+        size_bytes = 0
         for seq, changes in batch.entries():
             if changes or self._begun:
                 self._begun = seq == batch.unfinished
-                self._request.write(frame(seq, changes, not self._begun))
+                data = frame(seq, changes, not self._begun)
+                self._request.write(data)
+                size_bytes += len(data)
+        if self.is_full:
+            self._unread.add(size_bytes)
         self._close_if_done()
 
     def on_compacted(self, oldest: int) -> None:
@@ -125,6 +137,8 @@ class KeyWatch(ServerSentEvents):
         self._close_if_done()
 
     def _pump(self) -> None:
+        if not self.is_full:
+            self._unread.release()
         self._watch.resume()
         self._close_if_done()
 
@@ -153,6 +167,7 @@ class KeyWatch(ServerSentEvents):
 
     def _stop(self) -> None:
         super()._stop()
+        self._unread.release()
         self._watch.cancel()
         if self._check is not None and self._is_checking:
             self._check.cancel()

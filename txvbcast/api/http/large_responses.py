@@ -15,6 +15,12 @@ from txvbcast.api.http.site import abort_connection
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget, Share
 
 
+def budget_of(request: Any) -> ResponseBudget:
+    """Return the response budget of the node that has received ``request``."""
+    budget: ResponseBudget = request.site.responses
+    return budget
+
+
 async def within_budget(request: Any, size_bytes: int, build: Callable[[], Awaitable[bytes]]) -> bytes | None:
     """Build a response once there is memory for it, and keep that memory charged until the client has read it.
 
@@ -22,7 +28,7 @@ async def within_budget(request: Any, size_bytes: int, build: Callable[[], Await
     :param build: sets the status and the headers, and returns the body.
     :returns: the body if it has not been written yet, for the route to return.
     """
-    budget: ResponseBudget = request.site.responses
+    budget = budget_of(request)
     if size_bytes <= SMALL_BYTES:
         return await build()
     share = Share(partial(abort_connection, request))

@@ -110,6 +110,10 @@ class Http2Stream(OutStream):
         else:
             self.handler.ready()
 
+    def reset(self, code: ErrorCode) -> None:
+        """Abort the stream, and discard its unsent data."""
+        self._owner.reset(self, code)
+
     def begin_call(self, call: Callable[[], None]) -> None:
         """Start ``call`` now, or queue it until the client has read more of its earlier responses."""
         self._owner.writer.begin(call)

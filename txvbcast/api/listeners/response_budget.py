@@ -38,12 +38,14 @@ class Share:
     :ivar abort: ends the response, because its client does not read it.
     :ivar has_progressed: set when the client reads a part of the response, and cleared by the check for stalls.
     :ivar progressed_s: when that check last found progress.
+    :ivar poll: called before that check, for a response whose progress is not reported as it happens.
     """
 
     abort: Callable[[], None]
     size_bytes: int = 0
     has_progressed: bool = True
     progressed_s: float = 0.0
+    poll: Callable[[], None] | None = None
 
 
 class ResponseBudget:
@@ -58,6 +60,11 @@ class ResponseBudget:
         self._next_check: Timer | None = None
         self._waking = WakeLoop()
         self.used_bytes = 0
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether a new large response may have to wait."""
+        return self.used_bytes >= BUDGET_BYTES
 
     def admit(self, share: Share) -> Deferred[None]:
         """Return a Deferred that fires when a response may build its next chunk."""
@@ -122,6 +129,9 @@ class ResponseBudget:
 
     def _abort_stalled(self) -> None:
         self._next_check = None
+        for share in self._sending:
+            if share.poll is not None:
+                share.poll()
         since_s = self._clock.seconds() - STALL_S
         for share in [share for share in self._sending if not share.has_progressed and share.progressed_s <= since_s]:
             if self._waiting and share in self._sending:
@@ -129,3 +139,41 @@ class ResponseBudget:
                     share.abort()
                 self.release(share)
         self._watch()
+
+
+@attrs.define(eq=False)
+class UnreadMessages:
+    """The large messages in a stream's full send buffer, which are charged to the budget until it has drained.
+
+    :param abort: ends the stream, because its client does not read it.
+    :param unsent_bytes: returns the size of the send buffer, if the transport reveals it.
+    """
+
+    _budget: ResponseBudget
+    _abort: Callable[[], None]
+    _unsent_bytes: Callable[[], int] = int
+    _share: Share | None = attrs.field(default=None, init=False)
+    _last_bytes: int = attrs.field(default=0, init=False)
+
+    @property
+    def is_charged(self) -> bool:
+        """Whether a large message is unread."""
+        return self._share is not None
+
+    def add(self, size_bytes: int) -> None:
+        """Record a message after which the send buffer is full."""
+        if size_bytes > SMALL_BYTES:
+            self._share = self._share or Share(self._abort, poll=self._poll)
+            self._last_bytes = self._unsent_bytes()
+            self._budget.hold(self._share, size_bytes)
+
+    def release(self) -> None:
+        """Record that the send buffer has drained, or that the stream has ended."""
+        share, self._share = self._share, None
+        if share is not None:
+            self._budget.release(share)
+
+    def _poll(self) -> None:
+        before, self._last_bytes = self._last_bytes, self._unsent_bytes()
+        if self._share is not None and self._last_bytes < before:
+            self._share.has_progressed = True

@@ -7,6 +7,8 @@ from typing import Final
 
 import attrs
 
+from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.api.listeners.watch_memory import MemoryGate
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
 from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
@@ -20,7 +22,7 @@ from txvbcast.wire.kv import decode_operation
 from txvbcast.wire.kv_operations import OPERATIONS_MAX, TxnCommand, encode_outcome
 from txvbcast.wire.kv_values import StoredValue
 
-#: Approximate limit on the values in one response.  The client must request the remaining key ranges again.
+#: Approximate limit on the keys and values in one response.  The client must request the remaining key ranges again.
 SPANS_BYTES_MAX: Final = 8 * 1024 * 1024
 #: Maximum number of waiting watches per connection.
 WATCHES_MAX: Final = 1024
@@ -64,17 +66,21 @@ class KeyQueries:
         self.is_paused = is_paused
         self._send = send
         self._watches: dict[int, Watch] = {}
+        self._gates: dict[MemoryGate, Callable[[], None]] = {}
 
     @property
     def waiting(self) -> Collection[int]:
         """The numbers of the unanswered queries."""
         return tuple(self._watches)
 
-    def ask_changes(self, store: KeyValueService, query: m.AskChanges, applied: int) -> ToClient | None:
+    def ask_changes(
+        self, store: KeyValueService, query: m.AskChanges, applied: int, budget: ResponseBudget | None
+    ) -> ToClient | None:
         """Return the response to a watch query, or None if it is sent separately, now or later.
 
         :param applied: the seq of the last entry that this node has applied. A query that starts after this entry is
             treated as starting beyond the end of the cluster's log, so the caller must complete a read barrier first.
+        :param budget: the budget for which a large response waits, if any.
         """
         store.require_revisions("watches")
         watches = store.watches
@@ -86,7 +92,8 @@ class KeyQueries:
             reason = f"too many watches on this connection; the limit is {WATCHES_MAX}"
             return m.QueryFailed(query.query, FailureKind.OVERLOADED, reason)
         poll, cursor = _Poll(query.query, self), Cursor(ENTRY, query.first or watches.oldest(ENTRY), query.told)
-        poll.watch = self._watches[query.query] = watches.add(with_prefix(query.prefix.encode()), cursor, poll)
+        gate = None if budget is None else MemoryGate(budget, self._gates)
+        poll.watch = self._watches[query.query] = watches.add(with_prefix(query.prefix.encode()), cursor, poll, gate)
         poll.has_waited = not poll.watch.is_behind
         watches.start(poll.watch)
         return None
@@ -144,7 +151,7 @@ def read_spans(reader: KvReader, query: m.ReadSpans, applied: int) -> Steps[ToCl
         if remaining_bytes <= 0:
             break
         found.append((yield from _read(reader, key_range, now)))
-        remaining_bytes -= sum(len(key.value) for key in found[-1].keys)
+        remaining_bytes -= sum(len(key.key) + len(key.value) for key in found[-1].keys)
     return m.Spans(query.query, applied, tuple(found), result)
 
 

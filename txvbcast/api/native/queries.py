@@ -166,7 +166,9 @@ class QueryHandler:
             m.AskStatus: self._ask_status,
             m.Follow: self._follow,
             m.Unfollow: self._unfollow,
-            m.AskChanges: lambda query: self._keys.ask_changes(self._store(query.rm), query, self._node.applied),
+            m.AskChanges: lambda query: self._keys.ask_changes(
+                self._store(query.rm), query, self._node.applied, self.large.budget
+            ),
             m.AskLease: self._ask_lease,
             m.AskWork: self._ask_work,
             m.CastVotes: self._cast_votes,
