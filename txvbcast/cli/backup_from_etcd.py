@@ -90,6 +90,8 @@ class EtcdImport:
             found.append("authentication was disabled in etcd, but its users' passwords are valid in the new cluster")
         if snapshot.has_alarms:
             found.append("etcd had raised an alarm, which is not carried over")
+        if snapshot.has_lease_0:
+            found.append("a lease with ID 0 is not carried over; that ID is invalid, and no key is attached to it")
         if counts["orphans"]:
             found.append(f"keys whose lease does not exist are kept without a lease: {counts['orphans']}")
         if counts["large"]:

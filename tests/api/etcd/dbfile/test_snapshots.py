@@ -105,6 +105,13 @@ class ReadingTests(SynchronousTestCase):
         self.assertIn("alarm", alarm)
         self.assertIn("kept without a lease: 1", orphans)
 
+    def test_lease_0_is_skipped_with_a_warning_and_is_never_written(self) -> None:
+        found = load({buckets.KEYS: [put(2, b"a")], buckets.LEASES: [lease(0, 60), lease(7, 60)]})
+        self.assertEqual((list(found.store.values), found.store.held), (["a"], {7: set()}))
+        self.assertIn("lease with ID 0", found.report["warnings"][0])
+        found = restored(encoded(Contents(1, (), [(0, 60), (7, 60)])))
+        self.assertEqual((found.store.held, found.report["warnings"]), ({7: set()}, []))
+
     def test_invalid_records_are_rejected(self) -> None:
         for contents, reason in (
             ({buckets.KEYS: [(b"short", b"")]}, "invalid revision"),

@@ -65,11 +65,12 @@ class EtcdSnapshot:
     :ivar is_key_list: whether txvbcast 0.1 wrote the file, which then has only keys.
     :ivar has_auth: whether authentication was enabled.
     :ivar has_alarms: whether an alarm was raised.
+    :ivar has_lease_0: whether a lease with the invalid ID 0 was skipped. txvbcast 0.2 could write one.
     """
 
     def __init__(self, file: IO[bytes], index: apsw.Connection, checks_hash: bool) -> None:
         self.revision = 1
-        self.has_auth = self.has_alarms = False
+        self.has_auth = self.has_alarms = self.has_lease_0 = False
         self._file = file
         self._index = index
         file.seek(0)
@@ -158,7 +159,10 @@ class EtcdSnapshot:
                 self._reach(read_extent(self._file, extent), extent)
         for _, extent in database.items(buckets.LEASES):
             lease = self._message(Lease, extent)
-            if not lease.ID or not 0 < lease.TTL <= buckets.TTL_S_MAX:
+            if not lease.ID:
+                self.has_lease_0 = True
+                continue
+            if not 0 < lease.TTL <= buckets.TTL_S_MAX:
                 raise corrupt(extent.offset, f"invalid lease with ID {lease.ID} and TTL {lease.TTL}")
             self._index.execute("INSERT OR REPLACE INTO leases VALUES (?, ?)", (lease.ID, lease.TTL))
         for key, extent in database.items(buckets.AUTH):

@@ -114,7 +114,8 @@ def _noting_leases(rows: Iterable[Row], attached: set[int]) -> Iterator[Row]:
 def _all_leases(leases: Iterable[tuple[int, int]], attached: set[int]) -> Iterator[tuple[bytes, int]]:
     for lease, ttl_s in leases:
         attached.discard(lease)
-        yield buckets.LEASE_ID.pack(lease), ttl_s
+        if lease:  # earlier releases could grant lease 0, which can have no keys
+            yield buckets.LEASE_ID.pack(lease), ttl_s
     # A partly applied log entry may have ended a lease whose keys are still visible. etcd would keep them forever.
     for lease in attached:
         yield buckets.LEASE_ID.pack(lease), 1
