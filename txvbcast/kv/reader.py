@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 import attrs
 
 from txvbcast.errors import Aborted, OutcomeUnknown
 from txvbcast.kv import past
+from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
 from txvbcast.runtime.steps import Steps
@@ -77,6 +78,12 @@ class KvReader:
     def position(self) -> int:
         """The history position after the latest key event."""
         return self._store.history.end
+
+    def size_since(self, position: int) -> int:
+        """Estimate the size of all keys, with values and metadata, that have existed since a history position."""
+        store = self._store
+        parts = takewhile(lambda part: part.end > position, reversed(store.history.parts))
+        return store.size_bytes + CHANGE_BYTES * len(store.values) + sum([part.size_bytes for part in parts])
 
     def get(self, key: str) -> tuple[bytes, int] | None:
         """Return the value and version of a text key, or None if it does not exist."""

@@ -25,6 +25,9 @@ def rejections(store: KvStore, payloads: Sequence[bytes], origin: int) -> dict[i
 
     :param origin: the node that created or forwarded the payloads, or 0 for a client of this node.
     """
+    first = min(payloads, default=b"")[:5]
+    if first in _PUTS and max(payloads).startswith(first):  # then all payloads between them start the same way
+        return {}
     return {
         offset: reason
         for offset, payload in enumerate(payloads)

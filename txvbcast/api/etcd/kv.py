@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
+import attrs
+
 from txvbcast.api.etcd.backend import Backend, etcd_errors
 from txvbcast.api.etcd.convert import end_of, key_value
 from txvbcast.api.etcd.proto.messages import (
@@ -25,13 +27,37 @@ from txvbcast.api.etcd.validation import (
     put_command,
     txn_command,
 )
-from txvbcast.api.grpc.calls import ChunkedResponse, Method
+from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
+from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
+
+
+@attrs.define
+class _ReadLimit:
+    """Limits the range responses of one transaction, which are all in memory at once, however often they repeat."""
+
+    bytes_max: int
+    _read_bytes: int = 0
+
+    def counted(self, steps: Iterator[int | None]) -> Iterator[int | None]:
+        """Pass on the steps that build a range response.
+
+        :raises CallError: if the responses exceed the limit.
+        """
+        for size_bytes in steps:
+            self._read_bytes += size_bytes or 0
+            if self._read_bytes > self.bytes_max:
+                raise CallError(
+                    Code.RESOURCE_EXHAUSTED,
+                    f"etcdserver: the transaction was executed, but its response exceeds {self.bytes_max} bytes, "
+                    "because it reads the same keys too often; read them in separate requests",
+                )
+            yield size_bytes
 
 
 class KvService:
@@ -104,7 +130,9 @@ class KvService:
         response = TxnResponse(header=self._node.header(result.revision))
         with etcd_errors():
             step = (checked(result).done or OpResponse(0, 0)).steps[0]
-        chunks = _txn_chunks(response, _fill_txn(response, reader, request, step))
+        position = 0 if any(each.revision > 0 for each in ranges) else step.place
+        limit = _ReadLimit(response_budget.BUDGET_BYTES + 2 * reader.size_since(position))
+        chunks = _txn_chunks(response, _fill_txn(response, reader, request, step, limit))
         first = next(chunks)
         return first if first is response else ChunkedResponse(chain((first,), chunks), self._clock, self._budget)
 
@@ -142,7 +170,9 @@ def _txn_chunks(response: Any, steps: Iterator[int | None]) -> Iterator[Any]:
     yield response
 
 
-def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -> Iterator[int | None]:
+def _fill_txn(
+    response: Any, reader: KvReader, request: Any, step: OpResponse, limit: _ReadLimit
+) -> Iterator[int | None]:
     """Add the responses of all operations in the branch that ran to a TxnResponse.
 
     They are built in place, because protobuf copies a message that is put into another. Yield the number of bytes
@@ -151,14 +181,16 @@ def _fill_txn(response: Any, reader: KvReader, request: Any, step: OpResponse) -
     response.succeeded = step.succeeded
     for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
         kind = operation.WhichOneof("request")
-        yield from _fill_op(response.responses.add(), kind, reader, getattr(operation, kind), done)
+        yield from _fill_op(response.responses.add(), kind, reader, getattr(operation, kind), done, limit)
 
 
-def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpResponse) -> Iterator[int | None]:
+def _fill_op(
+    response: Any, kind: str, reader: KvReader, request: Any, step: OpResponse, limit: _ReadLimit
+) -> Iterator[int | None]:
     revision = ResponseHeader(revision=step.revision)
     if kind == "request_range":
         found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
-        yield from _merge(response.response_range, range_chunks(request, found, revision))
+        yield from limit.counted(_merge(response.response_range, range_chunks(request, found, revision)))
     elif kind == "request_put":
         response.response_put.MergeFrom(_put_response(reader, request, step))
         response.response_put.header.CopyFrom(revision)
@@ -168,7 +200,7 @@ def _fill_op(response: Any, kind: str, reader: KvReader, request: Any, step: OpR
         yield from _merge(response.response_delete_range, _delete_chunks(reader, request, step, revision))
     else:
         response.response_txn.header.SetInParent()
-        yield from _fill_txn(response.response_txn, reader, request, step)
+        yield from _fill_txn(response.response_txn, reader, request, step, limit)
 
 
 def _merge(response: Any, chunks: Iterator[Any]) -> Iterator[int | None]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.proto.enums import CompareResult, CompareTarget, SortOrder, SortTarget
-from txvbcast.api.grpc.calls import invalid
+from txvbcast.api.grpc.calls import ITEMS_MAX, TOO_MANY_OPERATIONS, invalid
 from txvbcast.wire.kv_operations import (
     OPERATIONS_MAX,
     Compare,
@@ -27,7 +28,6 @@ VALUE_GIVEN: Final = invalid("value is provided")
 LEASE_GIVEN: Final = invalid("lease is provided")
 BAD_COMPARE: Final = invalid("invalid target or result of a compare")
 BAD_ORDER: Final = invalid("invalid sort option")
-TOO_MANY_OPERATIONS: Final = invalid("too many operations in txn request")
 DUPLICATE_KEY: Final = invalid("duplicate key given in txn request")
 
 _ORDERS: Final = frozenset(map(int, SortOrder))
@@ -85,7 +85,7 @@ def check_txn(request: Any) -> None:
 
     :raises CallError: if it has too many operations, an invalid operation, or conflicting writes.
     """
-    _check_operations(request, OPERATIONS_MAX)
+    _check_operations(request, OPERATIONS_MAX, ITEMS_MAX)
     for operations in (request.success, request.failure):
         _writes(operations)
 
@@ -93,9 +93,11 @@ def check_txn(request: Any) -> None:
 _CHECKS: Final = {"request_range": check_range, "request_put": check_put, "request_delete_range": check_delete}
 
 
-def _check_operations(request: Any, allowed: int) -> None:
-    count = max(len(request.compare), len(request.success), len(request.failure))
-    if count > allowed:
+def _check_operations(request: Any, allowed: int, items_left: int) -> int:
+    """Validate a Txn whose lists may have ``allowed`` items each. Return ``items_left`` less all of its items."""
+    lengths = len(request.compare), len(request.success), len(request.failure)
+    count, items_left = max(lengths), items_left - sum(lengths)
+    if count > allowed or items_left < 0:
         raise TOO_MANY_OPERATIONS
     if not all(compare.key for compare in request.compare):
         raise NO_KEY
@@ -106,9 +108,10 @@ def _check_operations(request: Any, allowed: int) -> None:
         if kind is None:
             raise NO_SUCH_KEY
         if kind == "request_txn":
-            _check_operations(operation.request_txn, allowed - count)
+            items_left = _check_operations(operation.request_txn, allowed - count, items_left)
         else:
             _CHECKS[kind](getattr(operation, kind))
+    return items_left
 
 
 def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
@@ -130,11 +133,11 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, by
         _check_new(then | otherwise, written, deleted)
         written |= then | otherwise
         deleted += deleted_then + deleted_else
-    for kind, operation in kinds:
-        if kind == "request_put":
-            _check_new({operation.request_put.key}, written, deleted)
-            written.add(operation.request_put.key)
-    return written, deleted
+    puts = [operation.request_put.key for kind, operation in kinds if kind == "request_put"]
+    if len(keys := set(puts)) < len(puts):
+        raise DUPLICATE_KEY
+    _check_new(keys, written, deleted)
+    return written | keys, deleted
 
 
 def _key_range(request: Any) -> tuple[bytes, bytes]:
@@ -142,7 +145,8 @@ def _key_range(request: Any) -> tuple[bytes, bytes]:
 
 
 def _check_new(keys: set[bytes], written: set[bytes], deleted: Sequence[tuple[bytes, bytes]]) -> None:
-    if keys & written or any(begin <= key < end for key in keys for begin, end in deleted):
+    ordered = sorted(keys)
+    if keys & written or keys and any(bisect_left(ordered, low) < bisect_left(ordered, end) for low, end in deleted):
         raise DUPLICATE_KEY
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import attrs
 
@@ -43,10 +43,23 @@ class CallError(Exception):
         self.code = code
         self.message = message
 
+    def drop_traceback(self) -> None:
+        """Free the frames of a handled error.
+
+        Many errors are constants. Each ``raise`` extends their traceback, which would keep every failed request alive.
+        """
+        self.__traceback__ = self.__context__ = self.__cause__ = None
+
 
 def invalid(message: str) -> CallError:
     """Return an INVALID_ARGUMENT error with etcd's ``etcdserver:`` prefix."""
     return CallError(Code.INVALID_ARGUMENT, f"etcdserver: {message}")
+
+
+#: The maximum number of list items in a request, at all depths together, because a request is converted in one step. It
+#: admits every transaction that etcd accepts with one level of nesting.
+ITEMS_MAX: Final = 25_000
+TOO_MANY_OPERATIONS: Final = invalid("too many operations in txn request")
 
 
 @attrs.frozen

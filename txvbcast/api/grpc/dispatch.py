@@ -102,6 +102,7 @@ class StreamSink(Protocol):
 def as_call_error(method: Method, error: BaseException) -> CallError:
     """Convert an exception to the error that the client receives. Unexpected exceptions are logged."""
     if isinstance(error, CallError):
+        error.drop_traceback()
         return error
     if isinstance(error, NoQuorum):
         return CallError(Code.UNAVAILABLE, f"etcdserver: {error}")
@@ -227,7 +228,7 @@ class ServedStream:
 
     def end(self, error: CallError | None = None) -> None:
         """End the stream after any pending messages."""
-        if self._unread is not None and self._unread.is_charged and error not in (None, STOPPED):
+        if self._unread is not None and self._unread.is_charged and error and error.code is not Code.UNAVAILABLE:
             self._abort()  # otherwise a client could make streams fail to keep messages that nothing accounts for
         elif not self._is_over:
             self._sink.end(error)

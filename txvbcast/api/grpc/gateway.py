@@ -249,7 +249,7 @@ def _timeout_s(request: WebRequest) -> float | None:
 def _messages(method: Method, body: bytes) -> list[Any]:
     """Decode the first message in ``body`` or, for a streaming method, all messages before the first invalid one.
 
-    :raises CallError: if the first message is invalid.
+    :raises CallError: if the first message is invalid, or if there are too many.
     """
     messages = json_codec.decode_all(method.request, body)
     if method.call is not None:
@@ -258,6 +258,8 @@ def _messages(method: Method, body: bytes) -> list[Any]:
     try:
         found.extend(messages)
     except CallError as error:
+        if error.code is Code.RESOURCE_EXHAUSTED:
+            raise
         if not found:
             raise CallError(Code.UNKNOWN, error.message) from None
     return found
@@ -464,6 +466,7 @@ def _status(error: CallError) -> HTTPStatus:
 
 def _failure(error: CallError) -> Page:
     """Return the status, content type and body of an error response."""
+    error.drop_traceback()
     document = {"error": error.message, "message": error.message, "code": int(error.code)}
     return _status(error), JSON, msgspec.json.encode(document)
 

@@ -34,20 +34,17 @@ class WebStream:
         """Buffer request data, and start the call once the request is complete."""
         self._body += data
         if len(self._body) > self._body_bytes_max:
-            self.respond(*too_long(len(self._body), self._body_bytes_max))
+            self.respond(*too_long(max(len(self._body), self._declared_bytes()), self._body_bytes_max))
         elif has_ended:
             self._stream.begin_call(self._begin)
         else:
-            self._stream.expect(self._expected_bytes() - len(self._body))
+            self._stream.expect(min(self._declared_bytes(), self._body_bytes_max + 1) - len(self._body))
 
-    def _expected_bytes(self) -> int:
-        """Return the expected size of the request body, from its Content-Length header.
-
-        If the header is missing or exceeds the size limit, return the limit plus one.
-        """
+    def _declared_bytes(self) -> int:
+        """Return the request's Content-Length, or the size limit plus one if it has none."""
         length = self._headers.fields.get("content-length", "")
         is_number = length.isdecimal() and len(length) <= 20  # int() raises an error for thousands of digits
-        return min(int(length), self._body_bytes_max + 1) if is_number else self._body_bytes_max + 1
+        return int(length) if is_number else self._body_bytes_max + 1
 
     def _begin(self) -> None:
         self._stream.release_budget()

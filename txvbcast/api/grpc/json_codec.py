@@ -12,8 +12,9 @@ from typing import Any, Final
 import msgspec
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from txvbcast.api.grpc.calls import CallError, Code
+from txvbcast.api.grpc.calls import ITEMS_MAX, TOO_MANY_OPERATIONS, CallError, Code
 from txvbcast.runtime.steps import Steps
+from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
 #: The maximum nesting depth of messages, the same as for protobuf's binary encoding.
 DEPTH_MAX: Final = 100
@@ -27,7 +28,7 @@ _INTEGERS: Final = (*_LONG_INTEGERS, FieldDescriptor.TYPE_UINT32)
 STEP_ITEMS: Final = 500
 
 _INTEGER: Final = re.compile("-?[0-9]+")
-_decoder = json.JSONDecoder()
+_NOT_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 
 
 def encode(message: Any) -> bytes:
@@ -77,20 +78,46 @@ def merged(chunks: Sequence[bytes]) -> bytes:
     return b"".join([*output[:-1], b"],", rest[1:]])
 
 
+class _ItemCount:
+    """Limits the objects of a body while it is parsed, and its messages and list items before they are converted."""
+
+    def __init__(self, kind: Descriptor) -> None:
+        self._is_txn = kind.name == "TxnRequest"
+        self._items = self._objects = 0
+
+    def on_object(self, document: dict[str, Any]) -> dict[str, Any]:
+        self._objects += 1
+        if self._objects > 2 * ITEMS_MAX:  # an item is an object that wraps another
+            raise self._error()
+        return document
+
+    def add(self, count: int) -> None:
+        self._items += count
+        if self._items > ITEMS_MAX or self._is_txn and count > OPERATIONS_MAX:
+            raise self._error()
+
+    def _error(self) -> CallError:
+        if self._is_txn:
+            return TOO_MANY_OPERATIONS
+        reason = f"the body has more than {ITEMS_MAX} messages and list items; send several requests"
+        return CallError(Code.RESOURCE_EXHAUSTED, reason)
+
+
 def decode_all(message_type: Any, body: bytes) -> Iterator[Any]:
     """Lazily decode the concatenated JSON values in ``body`` into messages.
 
     An empty body yields nothing, and ``null`` yields an empty message. Input after the last message that the caller
     consumes is not parsed.
 
-    :raises CallError: if the next value is invalid.
+    :raises CallError: if the next value is invalid, or if there are too many messages or list items.
     """
     try:
-        text = body.decode()
+        text, items = body.decode(), _ItemCount(message_type.DESCRIPTOR)
+        decoder = json.JSONDecoder(object_hook=items.on_object)
         at = _skip_whitespace(text, 0)
         while at < len(text):
-            document, end = _decoder.raw_decode(text, at)
-            yield _message(message_type, {} if document is None else document)
+            document, end = decoder.raw_decode(text, at)
+            yield _message(message_type, {} if document is None else document, items)
             at = _skip_whitespace(text, end)
     except RecursionError:
         raise _invalid("the JSON document is nested too deeply") from None
@@ -98,8 +125,9 @@ def decode_all(message_type: Any, body: bytes) -> Iterator[Any]:
         raise _invalid(f"the body is not JSON: {error}") from None
 
 
-def _message(message_type: Any, document: Any) -> Any:
-    arguments = _arguments(message_type.DESCRIPTOR, document, 0)
+def _message(message_type: Any, document: Any, items: _ItemCount) -> Any:
+    items.add(1)
+    arguments = _arguments(message_type.DESCRIPTOR, document, 0, items)
     try:
         return message_type(**arguments)
     except ValueError as error:  # an integer out of range, or an unknown enum name
@@ -108,9 +136,8 @@ def _message(message_type: Any, document: Any) -> Any:
 
 def _skip_whitespace(text: str, at: int) -> int:
     """Skip whitespace, and return the offset of the next JSON value."""
-    while at < len(text) and text[at] in " \t\r\n":
-        at += 1
-    return at
+    found = _NOT_WHITESPACE.search(text, at)
+    return found.start() if found else len(text)
 
 
 def _invalid(message: str) -> CallError:
@@ -151,7 +178,7 @@ def _writer_of_one(field: FieldDescriptor) -> Callable[[Any], Any]:
 # --- decoding -----------------------------------------------------------------------------
 
 
-def _arguments(kind: Descriptor, document: Any, depth: int) -> dict[str, Any]:
+def _arguments(kind: Descriptor, document: Any, depth: int, items: _ItemCount) -> dict[str, Any]:
     """Convert a JSON object to constructor arguments for the message type ``kind``.
 
     :raises CallError: if the value does not match the message type.
@@ -162,7 +189,7 @@ def _arguments(kind: Descriptor, document: Any, depth: int) -> dict[str, Any]:
         raise _invalid(f"messages are nested more than {DEPTH_MAX} levels deep")
     fields = _fields(kind)
     return {
-        fields[name].name: _value(fields[name], value, depth)
+        fields[name].name: _value(fields[name], value, depth, items)
         for name, value in document.items()
         if name in fields and value is not None
     }
@@ -174,17 +201,18 @@ def _fields(kind: Descriptor) -> dict[str, FieldDescriptor]:
     return {name: field for field in kind.fields for name in (field.name, field.camelcase_name)}
 
 
-def _value(field: FieldDescriptor, value: Any, depth: int) -> Any:
+def _value(field: FieldDescriptor, value: Any, depth: int, items: _ItemCount) -> Any:
     if not field.is_repeated:
-        return _one_value(field, value, depth)
+        return _one_value(field, value, depth, items)
     if not isinstance(value, list):
         raise _invalid(f"{field.name}: expected a JSON array, got {_excerpt(value)}")
-    return [_one_value(field, each, depth) for each in value]
+    items.add(len(value))
+    return [_one_value(field, each, depth, items) for each in value]
 
 
-def _one_value(field: FieldDescriptor, value: Any, depth: int) -> Any:
+def _one_value(field: FieldDescriptor, value: Any, depth: int, items: _ItemCount) -> Any:
     if field.message_type is not None:
-        return _arguments(field.message_type, value, depth + 1)
+        return _arguments(field.message_type, value, depth + 1, items)
     wanted, types, read = _READERS[field.type]
     if type(value) in types:
         try:

@@ -9,11 +9,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
-from txvbcast.api.http.kv_json import results_json, size_of_results
+from txvbcast.api.http.kv_json import RESULTS_BYTES_MAX, encode_results, results_json, size_of_results
 from txvbcast.api.http.kv_list import chunks
 from txvbcast.api.http.kv_txn import TransactionBody, transaction
 from txvbcast.api.http.kv_watch import KeyWatch
-from txvbcast.api.http.large_responses import ChunkProducer, budget_of, in_pieces, within_budget
+from txvbcast.api.http.large_responses import ChunkProducer, budget_of, in_pieces, stream_within_budget, within_budget
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import auth_of, body_of, respond, respond_bytes
@@ -182,7 +182,12 @@ class KeyRequests:
         async def build() -> bytes:
             return respond(request, {**document, "results": await kv.run(results_json(results, seq))})
 
-        return await within_budget(request, size_of_results(results), build)
+        sizes = [size_of_results((each,)) for each in results]
+        if sum(sizes) <= RESULTS_BYTES_MAX:
+            return await within_budget(request, sum(sizes), build)
+        request.setHeader(b"Content-Type", b"application/json")
+        await stream_within_budget(request, max(sizes), encode_results(document, results, seq))
+        return None
 
     # --- one key ---
 

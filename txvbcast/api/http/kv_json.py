@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
+
+import msgspec
 
 from txvbcast.api.http.parsing import bytes_field
 from txvbcast.kv.reader import OpResult
@@ -15,6 +17,8 @@ from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
 #: The approximate size of a key's JSON object, without the key and the value.
 KEY_BYTES: Final = 100
+#: The results of a transaction are encoded one at a time if they are larger than this together.
+RESULTS_BYTES_MAX: Final = 16 << 20
 
 
 def key_json(name: str, value: StoredValue) -> dict[str, Any]:
@@ -50,6 +54,14 @@ def results_json(results: Iterable[OpResult], seq: int) -> Steps[list[dict[str, 
         if len(result.keys or ()) >= KEYS_AT_ONCE:
             yield
     return found
+
+
+def encode_results(document: dict[str, Any], results: Iterable[OpResult], seq: int) -> Iterator[bytes]:
+    """Yield the JSON text of ``document`` with the added field ``results``, one result at a time."""
+    yield msgspec.json.encode(document)[:-1] + b',"results":['
+    for number, result in enumerate(results):
+        yield (b"," if number else b"") + msgspec.json.encode(op_result_json(result, seq))
+    yield b"]}\n"
 
 
 def op_result_json(result: OpResult, seq: int) -> dict[str, Any]:

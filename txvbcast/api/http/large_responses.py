@@ -44,6 +44,20 @@ async def within_budget(request: Any, size_bytes: int, build: Callable[[], Await
         budget.release(share)
 
 
+async def stream_within_budget(request: Any, part_bytes: int, parts: Iterator[bytes]) -> None:
+    """Write a response whose parts are built one at a time, as fast as the client reads.
+
+    :param part_bytes: an estimate of the largest part's size, which is charged to the budget throughout.
+    """
+    budget, share = budget_of(request), Share(partial(abort_connection, request))
+    try:
+        await budget.admit(share)
+        budget.hold(share, part_bytes)
+        await ChunkProducer(request, (piece for part in parts for piece in _pieces(part, share))).done
+    finally:
+        budget.release(share)
+
+
 def in_pieces(request: Request, body: bytes, share: Share | None = None) -> Deferred[bytes | None]:
     """Write a large body piece by piece, so that the transport does not buffer a copy of it.
 

@@ -54,7 +54,7 @@ def _is_address(name: str) -> bool:
 class BoundedRequest(Request):
     """A request whose body is limited to its site's ``body_bytes_max``.
 
-    :ivar received_bytes: the number of body bytes received so far.
+    :ivar received_bytes: the number of body bytes received so far, or the declared size of a body that is not read.
     :ivar is_cut_off: whether the request was already rejected as far too large, and must not be processed.
     """
 
@@ -88,6 +88,7 @@ class BoundedRequest(Request):
         """
         self.content = BytesIO()
         if length is not None and length > self.bytes_max + EXCESS_BYTES_MAX:
+            self.received_bytes = length
             self._cut_off_client()
         elif length != 0:
             channel: Any = self.channel

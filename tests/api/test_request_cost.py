@@ -1,0 +1,102 @@
+"""A request to the etcd or HTTP port does not cost far more time or memory than its size suggests."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from typing import Any
+
+from tests.api.etcd.test_services import ServicesCase
+from tests.api.grpc.in_memory_port import PUT, TXN
+from tests.api.grpc.test_gateway import Http1Case, parse_responses
+from tests.api.http.test_app import HttpCase, until
+from tests.api.native.test_protocol import ClientCase, submit
+from tests.api.test_response_budget import LARGE, stored_node
+from txvbcast.api.etcd import validation
+from txvbcast.api.grpc import json_codec
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.listeners import response_budget
+from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.wire.client_messages import FailureKind
+from txvbcast.wire.kv_operations import PutOp, TxnCommand, encode_command
+from txvbcast.wire.messages import LEVEL
+
+TOO_MANY = "etcdserver: too many operations in txn request"
+COSTLY = encode_command(TxnCommand((PutOp(b"large", None),) * 100))
+
+
+def nested(operation: Any, *widths: int) -> dict[str, Any]:
+    """Return a Txn request with ``widths[n]`` operations at depth ``n``."""
+    for width in reversed(widths):
+        operation = {"request_txn": {"success": [operation] * width}}
+    return operation["request_txn"]
+
+
+class JsonTests(Http1Case):
+    def error(self, path: str, body: bytes) -> str:
+        return json.loads(self.fetch(path, body)[2]).get("message", "")
+
+    def test_long_list_is_rejected_before_its_items_are_converted(self) -> None:
+        for name in ("compare", "success", "failure"):
+            self.assertIn("must be a JSON object", self.error("/v3/kv/txn", json.dumps({name: [0] * 128}).encode()))
+            self.assertEqual(self.error("/v3/kv/txn", json.dumps({name: [0] * 129}).encode()), TOO_MANY)
+
+    def test_items_of_all_lists_and_messages_are_limited_together(self) -> None:
+        self.patch(json_codec, "ITEMS_MAX", 100)
+        self.assertEqual(self.error("/v3/kv/txn", json.dumps(nested({}, 10, 10)).encode()), TOO_MANY)
+        self.assertEqual(self.error("/v3/kv/txn", b'{"success": [' + b"{}," * 201 + b"never parsed"), TOO_MANY)
+        for body in (b"{}" * 101, json.dumps({"create_request": {"filters": [0] * 60}}).encode() * 2):
+            self.assertIn("more than 100 messages and list items", self.error("/v3/watch", body))
+
+    def test_body_that_is_rejected_unread_is_reported_with_its_declared_size(self) -> None:
+        head = b"POST /v3/kv/put HTTP/1.1\r\nHost: node\r\nContent-Length: 10000000\r\n\r\n"
+        [(_, _, body)] = parse_responses(self.side.feed(head))
+        self.assertIn(b"(10000000 vs. 6000)", body)
+
+
+class EtcdTests(ServicesCase):
+    def test_nested_operations_are_limited_together(self) -> None:
+        read = {"request_range": {"key": b"k"}}
+        self.assertEqual(len(self.ask(TXN, **nested(read, 20, 20)).responses), 20)
+        self.assertTrue(self.ask(TXN, **nested(read, 30, 30, 30)) == (3, TOO_MANY))
+
+    def test_shared_error_does_not_keep_rejected_requests_in_memory(self) -> None:
+        self.assertEqual(self.ask(PUT, value=b"v"), (3, validation.NO_KEY.message))
+        self.assertIsNone(validation.NO_KEY.__traceback__)
+
+    def test_transaction_may_read_the_whole_store_twice_but_not_many_times(self) -> None:
+        self.patch(response_budget, "BUDGET_BYTES", 1000)
+        self.ask(PUT, key=b"k", value=bytes(5000))
+        read, count = ({"request_range": {"key": b"k", "count_only": only}} for only in (False, True))
+        self.assertEqual(len(self.ask(TXN, success=[read, read] + [count] * 100).responses), 102)
+        code, message = self.ask(TXN, **nested(read, 2, 2))
+        self.assertEqual((code, "reads the same keys too often" in message), (8, True))
+
+
+class NativeTests(ClientCase):
+    async def test_command_above_the_limit_of_its_entry_is_reported_as_aborted(self) -> None:
+        self.node.kv.on_level(LEVEL, 1)
+        self.node.submit("kv", encode_command(PutOp(b"large", LARGE)))
+        failed = await self.ask(await self.welcomed(), submit(1, COSTLY, rm="kv"))
+        self.assertEqual((failed.kind, "too often" in failed.reason), (FailureKind.ABORTED, True))
+
+
+class HttpTests(HttpCase):
+    def make(self) -> HttpApi:
+        self.node, self.budget = stored_node(), ResponseBudget(self.clock)
+        self.node.kv.on_level(LEVEL, 1)
+        return HttpApi(self.node, 1, self.clock, self.node.service(self.clock), responses=self.budget)
+
+    async def test_command_above_the_limit_of_its_entry_is_reported_as_aborted(self) -> None:
+        code, problem, _ = await self.ask("POST", "/v1/tx", {"rm": "kv", "payload_b64": b64encode(COSTLY).decode()})
+        self.assertEqual((code, "too often" in problem["detail"]), (409, True))
+
+    async def test_many_large_results_are_encoded_one_at_a_time(self) -> None:
+        used, charge = [], self.budget.charge
+        self.patch(self.budget, "charge", lambda *given: (charge(*given), used.append(self.budget.used_bytes)))
+        _, one, _ = await self.ask("POST", "/v1/kv", {"then": [{"get": "large"}]})
+        await until(lambda: not self.budget.used_bytes)
+        _, many, _ = await self.ask("POST", "/v1/kv", {"then": [{"get": "large"}] * 70})
+        self.assertTrue(many == {**one, "results": one["results"] * 70})
+        self.assertLess(max(used), 2 * len(LARGE))
+        await until(lambda: not self.budget.used_bytes)
