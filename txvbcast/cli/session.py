@@ -17,11 +17,10 @@ from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import DEFAULT_NODE, Failover, apis, first_ready, first_responsive
 from txvbcast.cli.http_client import Api
 from txvbcast.config.units import format_duration, parse_duration
-from txvbcast.wire.limits import FRAME_BYTES_MAX
 
 NODE_VARIABLE = "VBCAST_NODE"
-#: The largest request body that a node accepts with the highest possible ``limits.payload``.
-INPUT_BYTES_MAX = FRAME_BYTES_MAX + (64 << 10)
+#: More than the largest request body that a node accepts with the highest possible ``limits.payload``.
+INPUT_BYTES_MAX = 33 << 20
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
