@@ -10,10 +10,12 @@ from twisted.trial import unittest
 from tests.sim.mutants import QUIET
 from tests.tiers import extended
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.node.absence_records import ChangeReceipt
 from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.coverage import CoverageWatcher
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.swarm import Swarm
@@ -306,11 +308,17 @@ class ElectionTests(unittest.SynchronousTestCase):
 class LostDiskTests(unittest.SynchronousTestCase):
     """Nodes that restart with a different disk."""
 
+    def assert_reaches(self, seed: int, probe: CoverageProbe) -> None:
+        """Check that a run violates no invariant, and still gets into the situation for which its seed was chosen."""
+        watcher = CoverageWatcher()
+        Swarm(seed, LOSSES, (watcher,)).run()
+        self.assertIn(probe, watcher.reached, f"seed {seed} no longer hits {probe.name}; choose one that does")
+
     def test_flight_proposed_from_previous_disk_is_not_aborted_and_then_committed(self) -> None:
-        Swarm(30, LOSSES).run()
+        self.assert_reaches(30, CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK)
 
     def test_nodes_with_empty_disks_do_not_block_the_only_node_with_a_log(self) -> None:
-        Swarm(18, LOSSES).run()
+        self.assert_reaches(18, CoverageProbe.EMPTY_DISK_LEAVES_CLAIM_TO_OTHERS)
 
     def test_bootstrap_does_not_wait_for_a_rolled_back_disk(self) -> None:
         world = World(13, 3)

@@ -194,6 +194,8 @@ class CoverageProbe(Enum):
     DISK_UNTRUSTED = "A node learns that its own disk may have been copied or rolled back."
     INCARNATION_ASSIGNED = "A node switches to the incarnation that the log assigns to its disk."
     UNREGISTERED_DISK_IGNORED = "A message does not count towards a quorum because its disk is not the registered one."
+    ASKED_ABOUT_FLIGHT_OF_LOST_DISK = "A node is asked about a flight that it may have proposed from another disk."
+    EMPTY_DISK_LEAVES_CLAIM_TO_OTHERS = "A node with an empty log leaves an election to a peer that has a log."
     DISK_GIVEN_UP = "An operator gives up a disk, and the other members continue without the entries that only it held."
     LEVEL_RAISED = "The feature level rises after the last member is upgraded."
 

@@ -254,7 +254,11 @@ class Election:
         This requires that all connected peers have lost contact with the master, and that one of them has a newer log
         and reports no obstacle to an election.
         """
-        if not lost.issuperset(self.context.links) or not self.disks.is_registered(self.context.me):
+        if not lost.issuperset(self.context.links):
+            return False
+        if not self.disks.is_registered(self.context.me):
+            if not self.journal.tail and any(map(self.disks.is_ahead, lost)):
+                self.context.reach(CoverageProbe.EMPTY_DISK_LEAVES_CLAIM_TO_OTHERS)
             return False  # an unregistered disk cannot win, and its claim would delay a node that can
         return any(peer not in self.blocked_reasons and self.disks.is_ahead(peer) for peer in lost)
 

@@ -624,6 +624,8 @@ class Replica:
     def _on_ask_flight(self, peer: int, message: messages.AskFlight) -> None:
         if self.disks.is_self_registered:  # a new disk does not know what the previous one proposed
             self.submissions.on_ask(peer, message.flight)
+        else:
+            self.context.reach(CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK)
 
     def _on_withdraw(self, peer: int, message: messages.Withdraw) -> None:
         if message.flight.origin == peer:
