@@ -866,7 +866,7 @@ class FetchRefused(msgspec.Struct, frozen=True):
     :ivar epoch: the ``epoch`` of the Fetch.
     :ivar log_epoch: the ``log_epoch`` of the Fetch.
     :ivar reason: a human-readable explanation.
-    :ivar corrupt: whether the sender still has that log, but its snapshot is corrupt.
+    :ivar corrupt: whether the sender still has that log, but its snapshot or the entries are corrupt.
     """
 
     epoch: Positive
