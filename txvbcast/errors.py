@@ -92,6 +92,10 @@ class NodeRemoved(NodeFenced):
     """The node stopped itself because it was removed from the cluster. Restarting it does not help."""
 
 
+class NodeStalled(VbcastError):
+    """The node stopped itself because its own work stayed unserved. This indicates a bug, and a restart helps."""
+
+
 class ConfigError(VbcastError):
     """The configuration is invalid.
 
@@ -162,6 +166,7 @@ __all__ = [
     "NoSpace",
     "NodeFenced",
     "NodeRemoved",
+    "NodeStalled",
     "OutcomeUnknown",
     "Overloaded",
     "RemoteProtocolError",

@@ -115,7 +115,7 @@ class PauseCase(unittest.TestCase):
             del quiet["vmclock"]
             self.patch(pause, "VMCLOCK", str(self.folder / "vmclock0"))
         adapter = pause.make({**quiet, **options}, adapter_context(self.clock, self.data_dir))
-        adapter._clocks = Clocks(self.clock.seconds, lambda: self.clock.seconds() + 1000.0 + self.slept_s)
+        adapter._clocks = Clocks(self.clock.seconds, lambda: self.clock.seconds() + 1000.0 + self.slept_s, float)
         self.addCleanup(adapter.stop)
         return adapter
 
@@ -168,6 +168,14 @@ class PauseDetectionTests(PauseCase):
         (text,) = self.logged  # up to one interval (0.1 s) of the 2.6 s is not a delay
         self.assertRegex(text, r"^this node was paused for about 2\.[56] s: a timer fired 2\.[56] s late$")
         self.assertEqual(self.sink.of("paused"), [])
+
+    def test_own_work_is_not_logged_as_a_pause(self) -> None:
+        adapter = self.begin()
+        adapter._clocks = Clocks(self.clock.seconds, adapter._clocks.boottime_s, cpu_s=self.clock.seconds)
+        self.advance()
+        self.clock.advance(2.6)
+        (text,) = self.logged
+        self.assertRegex(text, r"^this node was busy: its own work delayed a timer by 2\.[56] s$")
 
     def test_slow_startup_is_not_logged_as_a_pause(self) -> None:
         self.begin()

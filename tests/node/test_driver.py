@@ -19,6 +19,7 @@ from txvbcast.core import effects, inputs
 from txvbcast.core.effects import Effect, SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.journal import Journal
+from txvbcast.core.liveness import Liveness
 from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.standing import Peers
 from txvbcast.core.vm_changes import VmChanges
@@ -49,6 +50,7 @@ class ScriptedReplica:
         self.peers = Peers(self.context)
         self.changes = VmChanges(self.context)
         self.journal = Journal(self.context, MembershipTable(()))
+        self.liveness = Liveness(self.context.config.heartbeat)
         self.election = SimpleNamespace(master_heard_s=0.0)
 
     def step(self, now_s: float, event: Input) -> list[Effect]:

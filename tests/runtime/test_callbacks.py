@@ -13,6 +13,7 @@ from txvbcast.api.grpc.deadlines import Deadlines
 from txvbcast.api.http2.writer import UNREAD_BYTES_MAX, FrameWriter, OutStream
 from txvbcast.runtime.callbacks import call_all, periodic
 from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.store.memory import Disk, MemoryStore
 
 MANY = sys.getrecursionlimit()
 
@@ -44,6 +45,13 @@ class FailingCallbackTests(unittest.SynchronousTestCase):
         deadlines.add(Call(), 2)
         for _ in range(2):
             self.assertRaises(ZeroDivisionError, self.clock.advance, 1)
+
+    def test_other_disk_operations_still_complete(self) -> None:
+        store, _ = MemoryStore.open(Disk(""), self.clock, float)
+        store.read(1, 1, 1, fail)
+        store.read(1, 1, 1, self.called.append)
+        self.assertRaises(ZeroDivisionError, self.clock.advance, 0)
+        self.assertEqual(self.called, [()])
 
 
 class Http2WaiterTests(unittest.SynchronousTestCase):

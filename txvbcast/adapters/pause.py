@@ -25,6 +25,7 @@ from txvbcast.adapters.uevents import Uevents
 from txvbcast.adapters.vmclock import VmclockPage
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime import machine_id
+from txvbcast.runtime.work_meter import WorkMeter
 
 log = Logger()
 
@@ -46,10 +47,12 @@ class Clocks:
 
     :ivar monotonic_s: a clock that stops while the machine is suspended.
     :ivar boottime_s: a clock that keeps running while the machine is suspended.
+    :ivar cpu_s: the CPU time of the calling thread.
     """
 
     monotonic_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_MONOTONIC)
     boottime_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME)
+    cpu_s: Callable[[], float] = time.thread_time
 
     def ahead_s(self) -> float:
         """Return how far CLOCK_BOOTTIME is ahead of CLOCK_MONOTONIC. This grows only while the machine is suspended."""
@@ -126,6 +129,7 @@ class PauseAdapter:
         self._settings = settings
         self._reactor: Any = context.reactor
         self._clocks = clocks
+        self._work = WorkMeter(lambda: self._clocks.cpu_s())
         self._steal = _Steal(settings.proc_stat)
         self._record = GenerationRecord(context.data_dir / RECORD)
         self._compared: set[str] = set()
@@ -173,7 +177,9 @@ class PauseAdapter:
     def _schedule_tick(self) -> None:
         if self._next is not None and self._next.active():
             self._next.cancel()
-        self._expected_s = self._clocks.monotonic_s() + self._settings.interval_s
+        now_s = self._clocks.monotonic_s()
+        self._expected_s = now_s + self._settings.interval_s
+        self._work.expect(now_s, self._settings.interval_s)
         self._next = self._reactor.callLater(self._settings.interval_s, self._tick)
 
     def _tick(self) -> None:
@@ -188,6 +194,7 @@ class PauseAdapter:
         before_s, self._ahead_s = self._ahead_s, self._clocks.ahead_s()
         slept_s = self._if_long(self._ahead_s - before_s)
         late_s = self._if_long(self._clocks.monotonic_s() - self._expected_s)
+        was_busy = late_s > 0 and self._work.was_busy(self._expected_s + late_s)
         self._schedule_tick()  # do this first, because the report may stop this adapter
         if slept_s:
             signs.append(
@@ -195,6 +202,8 @@ class PauseAdapter:
             )
         if signs:
             self._sink.paused(late_s + slept_s, "; ".join([*signs, *self._circumstances(late_s)]), loaded)
+        elif was_busy:
+            log.info("this node was busy: its own work delayed a timer by {late_s:.1f} s", late_s=late_s)
         elif late_s:
             # The core's ticks were just as late, so the node has already reacted. Only log the pause.
             why = "; ".join(self._circumstances(late_s))

@@ -279,6 +279,10 @@ class PauseSeen(msgspec.Struct, frozen=True):
     loaded: bool = False
 
 
+class WasBusy(msgspec.Struct, frozen=True):
+    """The tick is overdue because of this node's own work, and not because the node was paused."""
+
+
 class DiskUntrusted(msgspec.Struct, frozen=True):
     """This node's disk may have been copied or rolled back, as shown by ``evidence``."""
 
@@ -321,7 +325,7 @@ Input = Union[
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
-    MemberChangeRequested, MasterMoveRequested, StopRequested,
+    WasBusy, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 
 

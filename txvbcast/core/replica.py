@@ -182,6 +182,7 @@ class Replica:
             inputs.ChangeUpdated: self.absence.on_change_updated,
             inputs.ChangeEnded: self._on_change_ended,
             inputs.MemberAbsent: lambda event: self.proxy.begin(event, self.changes.next_id()),
+            inputs.WasBusy: self._on_was_busy,
             inputs.PauseSeen: lambda event: self._on_woke(event.pause_s, event.evidence, event.loaded),
             inputs.DiskUntrusted: lambda event: self._on_disk_untrusted(event.evidence),
             inputs.ReplaceRequested: self.operator_requests.on_replace_requested,
@@ -268,8 +269,8 @@ class Replica:
         """
         context = self.context
         context.now_s = now_s
-        if now_s > self.liveness.stopped_after_s and self._is_starting:
-            self.liveness.on_tick(now_s)  # the rest of the process's startup is not a pause
+        if now_s > self.liveness.stopped_after_s and (self._is_starting or isinstance(event, inputs.WasBusy)):
+            self.liveness.on_tick(now_s)  # neither the rest of the process's startup nor its own work is a pause
             self.mastership.core.quiet_since_s = now_s
         elif now_s > self.liveness.stopped_after_s:  # this input may have been queued during the whole pause
             self._on_woke(self.liveness.on_tick(now_s), "its timer fired late")
@@ -483,6 +484,9 @@ class Replica:
         self.watch.on_tick()
         if self._ticks % TICKS_PER_HEARTBEAT == 0:
             self.heartbeats.send()
+
+    def _on_was_busy(self, event: inputs.WasBusy) -> None:
+        self.election.on_master_heard()  # its heartbeats have not been read yet
 
     def _on_woke(self, late_s: float, evidence: str, loaded: bool = False) -> None:
         """Handle the end of a pause. This node's view may be stale, so it checks with the cluster before it acts.

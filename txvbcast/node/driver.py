@@ -17,7 +17,7 @@ from txvbcast import errors
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import effects, epochs, inputs
 from txvbcast.core import status as report
-from txvbcast.core.context import TURN
+from txvbcast.core.context import TICK, TURN
 from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.node.absences import Absences
@@ -36,6 +36,7 @@ from txvbcast.node.snapshotter import Snapshotter
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.runtime.steps import Steps
+from txvbcast.runtime.work_meter import WorkMeter
 from txvbcast.wire.messages import (
     Clients,
     Draining,
@@ -113,6 +114,7 @@ class Driver:
     :param on_step: called with each input and its effects before they are executed, for tracing.  May be reassigned.
     :param turn: the queue of calls for the end of a reactor turn, if it is shared.
     :param events: the event log to continue, or None to start a new one.
+    :param cpu_s: returns the CPU time of the reactor thread, to tell the node's own work from a pause.
     :ivar snapshotter: takes, loads and transfers snapshots.
     :ivar backlog: the log entry that is being applied in slices, and the effects that wait for it.
     :ivar slice_pause_s: the time between two slices.
@@ -133,6 +135,7 @@ class Driver:
         on_step: Callable[[Input, Sequence[effects.Effect]], None] | None = None,
         turn: EndOfTurnQueue | None = None,
         events: EventLog | None = None,
+        cpu_s: Callable[[], float] = float,
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored)
@@ -148,6 +151,8 @@ class Driver:
         self._network = network
         self._clock = clock
         self._turn = turn or EndOfTurnQueue(clock)
+        self._turns = 0
+        self._work = WorkMeter(cpu_s)
         self._wall_s = wall_s
         self._on_halt = on_halt
         self._inputs: deque[Input] = deque()
@@ -336,8 +341,10 @@ class Driver:
         self._stepping = True
         try:
             while self._inputs:
-                event = self._inputs.popleft()
-                produced = self.replica.step(self._clock.seconds(), event)
+                now_s = self._clock.seconds()
+                was_busy = now_s > self.replica.liveness.stopped_after_s and self._was_busy(now_s)
+                event = inputs.WasBusy() if was_busy else self._inputs.popleft()
+                produced = self.replica.step(now_s, event)
                 if self.on_step is not None:
                     self.on_step(event, produced)
                 if produced:
@@ -346,8 +353,26 @@ class Driver:
                     self._check_admission()
         except BaseException as error:  # noqa: BLE001
             self._on_error(error)
-        finally:
-            self._stepping = False
+        self._stepping = False  # not if halting failed too, as on a full stack: see unserved_work
+
+    def _was_busy(self, now_s: float) -> bool:
+        was_busy = self._work.was_busy(now_s)
+        self._work.expect(now_s, self.replica.liveness.tick_s)
+        return was_busy
+
+    @property
+    def awaited_turn(self) -> int | None:
+        """A number that identifies the reactor turn for whose end the replica waits, or None if it does not wait."""
+        return self._turns if self.replica.context.turn_armed and not self.halted else None
+
+    def unserved_work(self) -> str:
+        """Describe work that nothing is going to run, or return an empty string. Call this from a timer."""
+        if self._stepping:
+            return "a step of the protocol was interrupted"
+        for key in (TICK, _SLICE) if self.backlog.is_active else (TICK,):
+            if key in self._timers and not self._timers[key].active():
+                return f"the {key} timer is not running"
+        return ""
 
     def _on_error(self, error: BaseException) -> None:
         # This is a bug in the core, or a resource manager has diverged from the other
@@ -358,8 +383,10 @@ class Driver:
 
     def _stop_with(self, error: BaseException) -> None:
         if not self.halted:
-            self.halt()
-            self._on_halt(error)
+            try:
+                self.halt()
+            finally:
+                self._on_halt(error)
 
     def _execute(self, produced: Iterable[effects.Effect]) -> None:
         for effect in produced:
@@ -427,12 +454,15 @@ class Driver:
         if effect.key == TURN:
             self._turn.at_end(self._turn_over)
             return
+        if effect.key == TICK:
+            self._work.expect(self._clock.seconds(), effect.delay_s)
         earlier = self._timers.get(effect.key)
         if earlier is not None and earlier.active():
             earlier.cancel()
         self._timers[effect.key] = self._clock.callLater(effect.delay_s, self._step, inputs.TimerFired(effect.key))
 
     def _turn_over(self) -> None:
+        self._turns += 1
         self._step(inputs.TimerFired(TURN))
 
     def _install(self, effect: effects.Install) -> None:
@@ -536,8 +566,7 @@ class Driver:
             work()
         except BaseException as error:  # noqa: BLE001
             self._on_error(error)
-        finally:
-            self._stepping = False
+        self._stepping = False
         if self._inputs:
             self._step(self._inputs.pop())
 

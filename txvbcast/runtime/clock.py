@@ -74,6 +74,11 @@ class EndOfTurnQueue:
         self._urgent.append(call)
         self._arm()
 
+    def restart(self) -> None:
+        """Set a new timer, in case the queue has lost its own. A second timer does no harm."""
+        self._is_armed = False
+        self._arm()
+
     def _arm(self) -> None:
         if not self._is_armed:
             self._clock.callLater(0, self._end)

@@ -383,7 +383,10 @@ class Service(service.Service):
     def _halted(self, error: BaseException) -> None:
         log.critical("stopping node {node_id}: {reason}", node_id=self.config.node_id, reason=errors.reason_of(error))
         if self._running is not None:
-            self._running.node.driver.halt()
+            with log.failuresHandled("unexpected error while halting the node"):
+                self._running.node.driver.halt()
+            if isinstance(self._running.node, RunningNode):
+                self._running.node.progress.stop()
         if isinstance(error, errors.StateDiffers):
             quarantine(self.config.data_dir, errors.reason_of(error))
         self._on_halt(error)

@@ -255,6 +255,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         pages=node.viewer_tokens,
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),
         by_authorization=context.authenticator.by_header,
+        stalled=lambda: node.progress.problem,
         is_own_name=context.listeners.is_own_name,
         responses=context.responses,
     )
@@ -288,6 +289,7 @@ def _etcd_port(
         access=components.users,
         users=context.user_admin,
         by_password=context.authenticator.by_password,
+        stalled=lambda: node.progress.problem,
     )
     return EtcdPort(
         etcd.methods(etcd_node, components.reactor, config.etcd, context.responses),

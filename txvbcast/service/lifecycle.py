@@ -51,6 +51,7 @@ async def shut_down(components: Components, started: Started | None) -> None:
         for publisher in node.limits_publishers:
             publisher.stop()
         node.disk_monitor.stop()
+        node.progress.stop()
         await node.driver.stop()  # The handover needs the network and the store.
         if node.leases is not None:
             node.leases.stop()

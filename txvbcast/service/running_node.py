@@ -21,6 +21,7 @@ from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
 from txvbcast.node.command_process import node_variables
 from txvbcast.node.driver import Driver, LogStore
+from txvbcast.node.progress import ProgressMonitor
 from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.service.components import Components, protocol_config
@@ -68,6 +69,7 @@ class RunningNode:
     leases: Lessor | None
     limits_publishers: tuple[LimitsPublisher, ...]
     disk_monitor: DiskMonitor
+    progress: ProgressMonitor
     viewer_tokens: ViewerTokens
     actions: ActionService
 
@@ -93,6 +95,8 @@ class RunningNode:
         self.actions.start()
         warn_about_actions(config)
         self.disk_monitor.start()
+        if not self.driver.halted:
+            self.progress.start()
         log.info(
             "node {node_id} ({name}) of cluster {cluster} started: incarnation {incarnation}, last seq {last_seq}",
             node_id=config.node_id,
@@ -148,6 +152,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             leases=leases,
             limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
             disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
+            progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
             viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver)),
             actions=_action_service(components, driver),
         )
@@ -201,6 +206,7 @@ def make_driver(
         node_facts=callbacks.status_details,
         turn=components.turn,
         events=components.events,
+        cpu_s=time.thread_time,
     )
     return network, driver
 

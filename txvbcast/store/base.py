@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import abc
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Union
 
@@ -23,6 +23,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import LocalProtocolError, StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
+from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.messages import Entry
 
@@ -229,21 +230,22 @@ class BaseStore(abc.ABC):
             log.warn("cannot save the absence history: {problem}", problem=problem)
 
     def _complete(self, callbacks: Sequence[Completion]) -> None:
+        call_all(self._completing(callbacks))
+
+    def _completing(self, callbacks: Sequence[Completion]) -> Iterator[Completion]:
         for callback in callbacks:
             # Check before each callback, because the previous one may have made the store fail.
             if self._failed:
                 return
             self._outstanding -= 1
-            callback()
+            yield callback
 
     def _notify(self, callbacks: Sequence[Completion]) -> None:
         """Run completion callbacks, unless the store has failed.
 
         Use this for operations that do not count towards the queue limit OPERATIONS_MAX.
         """
-        for callback in callbacks:
-            if not self._failed:
-                callback()
+        call_all(callback for callback in callbacks if not self._failed)
 
     def _fail(self, error: Exception) -> None:
         if not self._failed:

@@ -30,7 +30,10 @@ class EndpointSide(Side):
         self.rendering: Deferred[tuple[bytes, str]] = Deferred()
         self.replica = SimpleNamespace(master=1, own=SimpleNamespace(state="normal"))
         node: Any = SimpleNamespace(
-            driver=SimpleNamespace(replica=self.replica), kv=SimpleNamespace(alarms=self.alarms), access=self
+            driver=SimpleNamespace(replica=self.replica),
+            kv=SimpleNamespace(alarms=self.alarms),
+            access=self,
+            stalled=str,
         )
         return documents(
             node, lambda: self.stopping, lambda accepted: self.rendering, self.by_header, self.strict_health

@@ -82,6 +82,7 @@ class Backend:
     :ivar users: changes users and roles. None if this node has no user management.
     :ivar by_password: authenticates a login, given the user name, password and client address. If None, ``users``
         authenticates it.
+    :ivar stalled: returns why the node makes no progress, or an empty string.
     """
 
     driver: BackendHost
@@ -93,6 +94,7 @@ class Backend:
     access: Access = attrs.field(factory=Open)
     users: UserAdmin | None = None
     by_password: Callable[[str, str, str], Awaitable[AuthContext]] | None = None
+    stalled: Callable[[], str] = str
 
     @property
     def epoch(self) -> int:

@@ -9,7 +9,6 @@ from typing import Final
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.grpc.gateway import JSON, TEXT, Document, Page, WebRequest
-from txvbcast.core.replica import Replica
 from txvbcast.wire.kv_limits import AlarmKind
 
 #: A health check, which returns the reason for its failure, or an empty string.
@@ -18,8 +17,11 @@ Check = Callable[[], str]
 _NO_LEADER: Final = "RAFT NO LEADER"  # the same text as etcd's
 
 
-def why_not_ready(replica: Replica) -> str:
+def why_not_ready(node: Backend) -> str:
     """Return why clients should prefer another node, or an empty string if this node is normal and has a master."""
+    replica = node.driver.replica
+    if stalled := node.stalled():
+        return stalled
     if not replica.master:
         return _NO_LEADER
     return "" if replica.own.state == "normal" else f"the node is {replica.own.state.replace('_', ' ')}"
@@ -62,14 +64,14 @@ class HealthEndpoints:
         return next((f"ALARM {kind}" for kind in kinds if kind not in excluded), "")
 
     def _why_no_master(self) -> str:
-        return "" if self._node.driver.replica.master else _NO_LEADER
+        return self._node.stalled() or ("" if self._node.driver.replica.master else _NO_LEADER)
 
     def _why_corrupt(self) -> str:
         is_corrupt = any(alarm.kind is AlarmKind.CORRUPT for alarm in self._node.kv.alarms)
         return "alarm activated: CORRUPT" if is_corrupt else ""
 
     def _why_not_ready(self) -> str:
-        return self._stopping() or why_not_ready(self._node.driver.replica)
+        return self._stopping() or why_not_ready(self._node)
 
 
 def _run_checks(checks: Mapping[str, Check], request: WebRequest) -> Page:

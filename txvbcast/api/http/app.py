@@ -96,6 +96,7 @@ class _Anything(BaseConverter):
 class HttpApi:
     """The HTTP API of one node.
 
+    :param stalled: returns why the node makes no progress, or an empty string.
     :ivar site: the protocol factory to listen with.
     """
 
@@ -122,6 +123,7 @@ class HttpApi:
         by_authorization: Authenticate | None = None,
         is_own_name: Callable[[str], bool] = lambda host: True,
         responses: ResponseBudget | None = None,
+        stalled: Callable[[], str] = str,
     ) -> None:
         self.access = access or Open()
         self._node = node
@@ -147,6 +149,7 @@ class HttpApi:
         self._streams: set[EventStream] = set()
         self._backup_streams: set[BackupStream] = set()
         self._leaving = ""
+        self._stalled = stalled
         self.site = ApiSite(
             self.app.resource(),
             self._limits.body_bytes_max,
@@ -241,7 +244,7 @@ class HttpApi:
         If it is not ready, respond with 503 and the reason.
         """
         read_query(request.uri)
-        reason = self._leaving or _why_not_ready(self._node.status())
+        reason = self._leaving or self._stalled() or _why_not_ready(self._node.status())
         return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
 
     # --- transactions ---
