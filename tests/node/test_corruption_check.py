@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import product
+from itertools import chain, product
 from random import Random
 from typing import Any
 
@@ -117,6 +117,15 @@ class OnDemandTests(CheckCase):
             self.assertEqual(self.results(report), ("outvoted", {1: "ok", 2: "ok", 3: "ok", bad: "outvoted"}))
             self.assertEqual((self.stopped, self.status(2)), ([bad], report))
             self.assertIn(2, self.reporters())
+
+    def test_node_that_finishes_last_reports_its_checksum_before_it_stops(self) -> None:
+        self.start(3)
+        self.corrupt(3)
+        managers = self.world.nodes[3].driver.resource_managers
+        checksum = managers.checksum
+        self.patch(managers, "checksum", lambda seq: chain([None] * 500, checksum(seq)))
+        self.assertEqual(self.results(self.check()), ("outvoted", {1: "ok", 2: "ok", 3: "outvoted"}))
+        self.assertEqual(self.stopped, [3])
 
     def test_two_nodes_continue_and_both_report_once(self) -> None:
         self.start(2)

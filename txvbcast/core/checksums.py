@@ -40,6 +40,7 @@ class CheckResults:
     The master collects them from heartbeat replies and publishes all of them, so every node can report the result.
 
     :ivar own: this node's latest checksum.
+    :ivar sent: the checksum in this node's latest heartbeat reply.
     :ivar collected: checksums that this master has not published yet, by member.
     :ivar published: the checksums of the latest check, by member.
     :ivar last: the latest check that finished or found a difference.
@@ -49,6 +50,7 @@ class CheckResults:
     context: ReplicaContext
     journal: Journal
     own: SnapshotChecksum | None = None
+    sent: SnapshotChecksum | None = None
     collected: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     published: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     last: CheckReport | None = None
@@ -87,11 +89,13 @@ class CheckResults:
     def on_published(self, groups: tuple[ChecksumGroup, ...] | UnsetType) -> None:
         """Record the checksums in the master's heartbeat.
 
-        :raises StateDiffers: this node's checksum differs from the majority's.
+        :raises StateDiffers: this node's checksum differs from the majority's. The node stops only after a heartbeat
+            reply has carried its checksum, so that the other nodes know why.
         """
         if groups:
             self._merge({node: group.state_sum for group in groups for node in group.members})
-            _stop_if_outvoted(self.own, self._agreed())
+            _stop_if_outvoted(self.sent, self._agreed())
+        self.sent = self.own
 
     def report(self, seq: int) -> CheckReport:
         """Return the results so far of the corruption check at entry ``seq``, or of a later one that replaced it."""
