@@ -291,7 +291,7 @@ class RestorableReplica:
             return self._encode_mutable
         if attrs.has(kind) and any(field.type in (float, "float") for field in attrs.fields(kind)):
             return self._encode_made
-        if attrs.has(kind) or issubclass(kind, (enum.Enum, msgspec.Struct)):
+        if attrs.has(kind) or issubclass(kind, (enum.Enum, msgspec.Struct, frozenset)):
             return lambda value, name: self._interned.number(value)
         raise TypeError(f"cannot encode a {kind.__name__} in a replica; add an encoder to RestorableReplica")
 
