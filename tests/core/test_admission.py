@@ -43,7 +43,7 @@ class AdmissionCase(unittest.SynchronousTestCase):
         flight = next(iter(self.submissions.in_progress.values())).core
         self.worst_s = max(self.worst_s, self.context.now_s - (flight.deadline_s - TIMEOUT_S))
         count = flight.waiting_clients
-        self.submissions.on_applied(flight.flight.id, 1)
+        self.submissions.on_applied(flight.flight, 1)
         self.submissions.dispatch()
         effects(self.context)
         return count

@@ -341,17 +341,20 @@ class Coordinator:
             if flight.core.phase in ("voting", "decided") and self.journal.where(flight.core.flight.id) is None
         ]
 
-    def on_applied(self, flight: FlightId, seq: int) -> None:
+    def on_applied(self, flight: Flight, seq: int) -> None:
         """Reply to the waiting clients after a flight (transaction batch) that this node proposed has been applied.
 
         The clients of a 3PC flight keep waiting until every normal member has stored the entry.
         """
-        mine = self._find(flight)
+        mine = self._find(flight.id)
         if mine is None:
-            if flight.origin == self.context.me:
-                self.context.out.append(ForgetResults(flight))
+            if flight.id.origin == self.context.me:
+                self.context.out.append(ForgetResults(flight.id))
             return
-        if mine.core.flight.mode is Mode.THREE_PHASE:
+        if flight.indices is None and flight.items != mine.core.flight.items:
+            self.context.out.append(ForgetResults(flight.id))
+            mine.machine.passed_over("the log has another flight with this ID, so this node's disk was rolled back")
+        elif mine.core.flight.mode is Mode.THREE_PHASE:
             mine.machine.applied_here(seq)
         else:
             mine.machine.applied(seq)

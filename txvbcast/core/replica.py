@@ -757,7 +757,7 @@ class Replica:
             if entry.flight is not None:
                 self.proposals.on_applied(entry.flight.id)
                 if not skipped:
-                    self.submissions.on_applied(entry.flight.id, entry.seq)
+                    self.submissions.on_applied(entry.flight, entry.seq)
                 self.compaction.on_applied()
             else:
                 standings_changed = True

@@ -1,0 +1,27 @@
+"""Tests of how a coordinator matches applied log entries to its own flights."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+from twisted.trial import unittest
+
+from tests.core.samples import context
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.effects import ForgetResults, ReplyUnknown
+from txvbcast.core.inputs import Submitted
+from txvbcast.core.journal import Journal
+from txvbcast.core.membership_table import initial
+from txvbcast.wire.messages import Label, Mode
+
+
+class AppliedFlightTests(unittest.SynchronousTestCase):
+    def test_other_flight_with_the_same_id_is_not_reported_as_a_commit(self) -> None:
+        """A node whose disk was rolled back unnoticed repeats an incarnation, and with it the IDs of its flights."""
+        shared = context()
+        coordinator = Coordinator(shared, Journal(shared, initial((1, 2, 3))), master=2)
+        labels = (Label(1, "kv"),)
+        coordinator.submit(Submitted(ticket=1, items=(b"new",), labels=labels, mode=Mode.BROADCAST, timeout_s=5.0))
+        coordinator.dispatch()
+        shared.take_effects()
+        coordinator.on_applied(replace(coordinator.in_progress[1].core.flight, items=(b"old",)), 1)
+        self.assertEqual(list(map(type, shared.take_effects())), [ForgetResults, ReplyUnknown])
