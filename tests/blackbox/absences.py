@@ -1,34 +1,80 @@
-"""Confirmed absences of all nodes, as when one backup schedule covers every host."""
+"""Confirmed absences that compete for one slot, as when one backup schedule covers every host."""
 
 from __future__ import annotations
 
+import contextlib
 import random
 import threading
 import time
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import ClassVar, Final, Self
+from typing import Final, Self
 
 from tests.blackbox.disturbance import SoleFault, Violation
-from tests.blackbox.lab import Lab
+from tests.blackbox.lab import RECOVERY_S, Lab
+from tests.blackbox.partitions import Filters
 from tests.blackbox.ports import eventually
+from tests.blackbox.processes import Freeze
 from tests.blackbox.workloads.progress import await_commits
+from txvbcast.cli.http_client import Api
 
 #: The announced duration, and the time for which a request may be queued. A passing session reaches neither.
-_LONG_S: Final = 120
+_LONG_S: Final = 180
 #: The time that the other nodes get to queue their requests.
 _QUEUE_S: Final = 0.5
 
 
-class _Absences(SoleFault):
-    """Each node asks for an absence, and is frozen from the confirmation until the others have committed writes.
+class Hypervisor:
+    """Asks nodes for absences, and freezes each from its confirmation until the others have committed writes."""
 
-    Only one absence may be confirmed at a time, and no member may be marked as failed.
-    """
+    def __init__(self, lab: Lab, apis: dict[int, Api], pool: ThreadPoolExecutor) -> None:
+        self._lab = lab
+        self._apis = apis
+        self._pool = pool
+        self._slot = threading.Lock()
+        self._pauses: list[Future[None]] = []
+
+    @classmethod
+    @contextlib.contextmanager
+    def of(cls, lab: Lab) -> Iterator[Self]:
+        """Connect to all nodes, so that no handshake delays a request. After the block, wait for all pauses."""
+        with contextlib.ExitStack() as stack:
+            apis = {k: stack.enter_context(node.api.persistent()) for k, node in lab.nodes.items()}
+            for k, api in apis.items():
+                eventually(lab, f"node {k} responds", partial(api.get, "/healthz"))
+            hypervisor = cls(lab, apis, stack.enter_context(ThreadPoolExecutor(len(apis))))
+            yield hypervisor
+            while hypervisor._pauses:
+                hypervisor._pauses.pop(0).result()
+
+    def pause(self, *node_ids: int, meanwhile: Callable[[], None] = lambda: None) -> None:
+        """Begin to pause these nodes, and call ``meanwhile`` whenever one has been frozen."""
+        self._pauses += [self._pool.submit(self._pause, k, meanwhile) for k in node_ids]
+
+    def _pause(self, k: int, meanwhile: Callable[[], None]) -> None:
+        node = self._lab[k]
+        body = {"kind": "snapshot", "expected_ms": _LONG_S * 1000, "wait_ms": _LONG_S * 1000}
+        change = self._apis[k].send("POST", "/v1/inactive", body=body, wait_s=_LONG_S).to_json()
+        if not change["confirmed"]:
+            raise Violation(f"a healthy cluster did not confirm the absence of node {k}: {change}")
+        if not self._slot.acquire(blocking=False):
+            raise Violation(f"the absence of node {k} was confirmed during that of another node")
+        node.freeze()
+        self._lab.lull.clear()
+        try:
+            meanwhile()
+            await_commits(self._lab, f"during the confirmed absence of node {k}")
+        finally:
+            node.thaw()
+            self._slot.release()
+            node.api.send("DELETE", f"/v1/inactive/{change['change_id']}")
+
+
+class _Absences(SoleFault):
+    """Several nodes ask for an absence. If that is all that happens, no member may be marked as failed."""
 
     is_planned = True
-    is_queued: ClassVar[bool]
 
     @classmethod
     def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
@@ -36,47 +82,62 @@ class _Absences(SoleFault):
 
     def begin(self, lab: Lab) -> None:
         before = lab[lab.wait_master()].await_status()
-        together = threading.Barrier(len(self.nodes), timeout=_LONG_S)
-        slot = threading.Lock()
-        with ThreadPoolExecutor(len(self.nodes)) as pool:
-            list(pool.map(partial(self._pause, lab, together, slot, before["heartbeat_timeout_ms"] / 1000), self.nodes))
+        with Hypervisor.of(lab) as hypervisor:
+            self.request(lab, hypervisor, before["heartbeat_timeout_ms"] / 1000)
         lab.wait_healthy()
-        for event in lab[self.nodes[0]].api.events({"from": 0, "follow": 0}):
-            if event["kind"] == "node_failed" and event["seq"] > before["committed"]:
-                raise Violation(f"a member was evicted although all pauses were confirmed: {event}")
+        for node in lab.nodes.values() if self.is_planned else ():
+            for event in node.api.events({"from": 0, "follow": 0}):
+                if event["kind"] == "node_failed" and event["seq"] > before["committed"]:
+                    raise Violation(f"a member was evicted although all pauses were confirmed: {event}")
 
-    def _pause(self, lab: Lab, together: threading.Barrier, slot: threading.Lock, timeout_s: float, k: int) -> None:
-        node, goes_first = lab[k], self.is_queued and k == self.nodes[0]
-        body = {"kind": "snapshot", "expected_ms": _LONG_S * 1000, "wait_ms": _LONG_S * 1000}
-        with node.api.persistent() as api:
-            # Connect first, because TLS handshakes would spread the requests out.
-            eventually(lab, f"node {k} responds", partial(api.get, "/healthz"))
-            if not goes_first:
-                together.wait()
-            change = api.send("POST", "/v1/inactive", body=body, wait_s=_LONG_S).to_json()
-        if not change["confirmed"]:
-            raise Violation(f"a healthy cluster did not confirm the absence of node {k}: {change}")
-        if not slot.acquire(blocking=False):
-            raise Violation(f"the absence of node {k} was confirmed during that of another node")
-        node.freeze()
-        try:
-            if goes_first:
-                together.wait()
-                time.sleep(timeout_s + _QUEUE_S)  # an unannounced pause of this length would be a failure
-            await_commits(lab, f"during the confirmed absence of node {k}")
-        finally:
-            node.thaw()
-            slot.release()
-            node.api.send("DELETE", f"/v1/inactive/{change['change_id']}", wait_s=_LONG_S)
+    def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
+        """Ask for the absences."""
+        raise NotImplementedError
 
 
 class QueuedAbsences(_Absences):
     """The other nodes ask while the first is absent, so that its return wakes them all."""
 
-    is_queued = True
+    def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
+        def queue() -> None:
+            hypervisor.pause(*self.nodes[1:])
+            time.sleep(heartbeat_timeout_s + _QUEUE_S)  # an unannounced pause of this length would be a failure
+
+        hypervisor.pause(self.nodes[0], meanwhile=queue)
 
 
 class SimultaneousAbsences(_Absences):
     """All nodes ask at the same moment."""
 
-    is_queued = False
+    def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
+        hypervisor.pause(*self.nodes)
+
+
+class CrossedAbsences(_Absences):
+    """The master hands over to a successor whose own announcement is still on its way.
+
+    To widen that race, the successor's packets to the master are dropped until both have asked, and the other nodes
+    stall briefly, so that they start no election. The clients rest until the first confirmation, because only a node
+    without outstanding transactions announces at once.
+    """
+
+    needs = ("packet filter",)
+    is_planned = False
+
+    def request(self, lab: Lab, hypervisor: Hypervisor, heartbeat_timeout_s: float) -> None:
+        def is_idle() -> bool:
+            return not any(node.await_status()["pending"] for node in lab.nodes.values())
+
+        lab.lull.set()
+        lab.wait("no transaction is pending", is_idle, RECOVERY_S)
+        master = lab.wait_master()
+        successor, *others = sorted(lab.nodes.keys() - {master})
+        filters, stall = Filters(), Freeze(tuple(others))
+        filters.block(lab, master, [successor], ("drop",))
+        stall.begin(lab)
+        for k in (successor, master):
+            hypervisor.pause(k)
+            time.sleep(heartbeat_timeout_s / 20)
+        filters.remove(lab)
+        time.sleep(heartbeat_timeout_s / 3)
+        stall.heal(lab)

@@ -69,20 +69,26 @@ class Clients:
     :param addresses: the HTTP address of each node.
     :param tls: the operator's TLS context.
     :param pause_s: the mean pause between two requests of a client.
+    :param lull: while it is set, the clients refrain from new requests.
     :ivar history: all operations, in the order in which they finished.
     :ivar era: the number that selects the current hot keys.
-    :ivar is_paused: whether the clients refrain from new requests.
     """
 
     def __init__(
-        self, addresses: Mapping[int, tuple[str, int]], tls: ssl.SSLContext, count: int, seed: int, pause_s: float
+        self,
+        addresses: Mapping[int, tuple[str, int]],
+        tls: ssl.SSLContext,
+        count: int,
+        seed: int,
+        pause_s: float,
+        lull: threading.Event,
     ) -> None:
         self.addresses = dict(addresses)
         self.tls = tls
         self.pause_s = pause_s
         self.history: list[ClientCall] = []
         self.era = 0
-        self.is_paused = False
+        self.lull = lull
         self.is_over = False
         self._count = count
         self._seed = seed
@@ -138,7 +144,7 @@ class Client:
         """Send requests until the group is stopped."""
         while not self._clients.is_over:
             await asyncio.sleep(self._chance.uniform(0.0, 2.0 * self._clients.pause_s))
-            if not self._clients.is_paused:
+            if not self._clients.lull.is_set():
                 await self._one()
         for connection in self._connections.values():
             connection.close()

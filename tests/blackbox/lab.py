@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -191,6 +192,7 @@ class Lab(LocalCluster):
     :param steps_clocks: whether any node needs a wall clock that can be stepped.
     :ivar extra_nodes: the nodes from :meth:`add_host`, which clients and random faults leave alone.
     :ivar commits: the number of acknowledged writes of each client that knows all nodes, by port.
+    :ivar lull: set while clients must start no new work.
     """
 
     nodes: dict[int, LabNode]  # type: ignore[assignment]
@@ -199,6 +201,7 @@ class Lab(LocalCluster):
         self.directory = directory
         self.extra_nodes: dict[int, LabNode] = {}
         self.commits: Counter[str] = Counter()
+        self.lull = threading.Event()
         self._kept = ExitStack()
         self._claim = None  # no ports need to be claimed in a private network
         _make_network(nodes)

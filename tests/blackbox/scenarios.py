@@ -54,9 +54,9 @@ def step_clocks(lab: Lab, clients: Clients) -> None:
         set_clock(lab, lowest, ahead_s)
         set_clock(lab, highest, -ahead_s)
         _await_answers(lab, clients)
-        clients.is_paused = True  # client traffic between nodes would also count as a sign of life
+        lab.lull.set()  # client traffic between nodes would also count as a sign of life
         time.sleep(_QUIET_S)
-        clients.is_paused = False
+        lab.lull.clear()
     _end_absence(lab, absent, change)
     lab.wait("every node is normal", lab.recovered, _STEP_TIMEOUT_S)
     changes = {

@@ -105,7 +105,12 @@ class Session:
         settings = scenario.settings if scenario is not None else ""
         lab = Lab(self._plan.directory, self._plan.nodes, settings, nemesis.StepClock in self.kinds)
         clients = Clients(
-            lab.http_addresses(), lab.credentials.context, self.client_count, self._plan.seed, self.client_pause_s
+            lab.http_addresses(),
+            lab.credentials.context,
+            self.client_count,
+            self._plan.seed,
+            self.client_pause_s,
+            lab.lull,
         )
         try:
             try:

@@ -127,10 +127,18 @@ class RandomFaultTests(SessionCase):
 @exclusive
 class WholeProductTests(SessionCase):
     def test_guarantees_hold_while_all_features_are_in_use(self) -> None:
-        kinds = ["QueuedAbsences", "SimultaneousAbsences", "FailMaster", "FreezeLockWaiter", "CorruptDisk", "Join"]
+        short = [
+            "QueuedAbsences",
+            "SimultaneousAbsences",
+            "CrossedAbsences",
+            "FailMaster",
+            "FreezeLockWaiter",
+            "CorruptDisk",
+            "Join",
+        ]
+        kinds = [kind.__name__ for kind in nemesis.available(WholeSession.kinds) if THOROUGH or kind.__name__ in short]
         options = ["--story=whole", "--heartbeat-timeout=3"]
         if THOROUGH:
-            kinds = [kind.__name__ for kind in nemesis.available(WholeSession.kinds)]
             options.append("--upgrade-from=c62ac7f")
         report = self.run_session(*options, f"--episodes={len(kinds)}", *(f"--only={kind}" for kind in kinds))
         self.assertEqual(set(report["kinds"]), set(kinds))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable
+from types import SimpleNamespace
 
 from twisted.trial import unittest
 
@@ -63,7 +65,7 @@ class Failing(Workload):
     pause_s = 0.0
 
     def __init__(self, *errors: Exception) -> None:
-        super().__init__(None, 1)
+        super().__init__(SimpleNamespace(lull=threading.Event()), 1)
         self._errors = iter(errors)
         self.start()
         self.join()

@@ -82,6 +82,9 @@ class Workload:
     def _repeat(self, step: Step) -> None:
         pause_s, retry_s = self.pause_s / 2, min(self.pause_s, 3.0)
         while not self.stopping.wait(self.rng.uniform(0.5, 1.5) * pause_s):
+            if self.lab.lull.is_set():
+                pause_s = retry_s
+                continue
             began_s = time.monotonic()
             try:
                 step()
