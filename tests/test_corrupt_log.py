@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -9,8 +10,8 @@ from twisted.internet.defer import Deferred
 
 from tests.test_repair import RepairCase, flip_payload
 from tests.test_service import RecordingObserver, reactor
-from txvbcast.errors import CorruptStore
-from txvbcast.store import database, database_open
+from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.store import backups, database, database_open
 from txvbcast.store.backups import Backups
 from txvbcast.store.verify import verify
 
@@ -59,6 +60,20 @@ class CorruptLogTests(RepairCase):
         await self.until(lambda: is_compacted(data_dir))
         self.assertIn(b"last payload", await self.back_up())
         self.assert_recovered(data_dir)
+
+    async def test_backup_that_times_out_on_a_stalled_disk_reports_no_corruption(self) -> None:
+        await self.write_without()
+        driver, thawed = self.services[0].driver, threading.Event()
+        mutator = driver._store._writer.mutator
+        commit = mutator.commit
+        self.patch(mutator, "commit", lambda batch: thawed.wait() and commit(batch))
+        self.patch(backups, "WRITTEN_S_MAX", 0.0)
+        try:
+            await self.services[0].submit("register", b"stored only on the other nodes")
+            await self.assertFailure(Deferred.fromCoroutine(self.back_up()), StoreError)
+        finally:
+            thawed.set()
+        self.assertNotIn(("disk_corrupt", 1), self.observer.events)
 
     async def back_up(self) -> bytes:
         driver = self.services[0].driver

@@ -17,7 +17,7 @@ from typing import Final
 from twisted.internet.defer import Deferred
 
 from txvbcast.config import Config
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.backup_format import BackupHeader, pack
 from txvbcast.node.driver import Driver
 from txvbcast.node.snapshot_storage import StoredSnapshot
@@ -112,8 +112,13 @@ class Backups:
         try:
             yield from _log(self._config.data_dir, after, upto)
         except StoreError as error:
-            self._reactor.callFromThread(self._driver.log_reader.on_unreadable, error, upto)
+            self._reactor.callFromThread(self._on_unreadable, error, upto)
             raise
+
+    def _on_unreadable(self, error: StoreError, upto: int) -> None:
+        is_written = self._driver.replica.journal.stored >= upto  # otherwise the disk may only be stalled
+        if is_written or isinstance(error, CorruptStore):
+            self._driver.log_reader.on_unreadable(error, upto)
 
     def _unpin(self, snapshot: StoredSnapshot, after: int) -> None:
         self._driver.snapshotter.unpin_snapshot(snapshot)
