@@ -7,6 +7,7 @@ from itertools import product
 from typing import Any
 
 import attrs
+from twisted.logger import capturedLogs
 from twisted.trial import unittest
 from zope.interface import implementer
 
@@ -153,6 +154,15 @@ class ReplayTests(unittest.SynchronousTestCase):
         node = Node().restore(with_store().apply(SAFEGUARDS_LEVEL, PUT))
         node.managers.full_snapshot()
         self.assertEqual(node.managers.lacking, ("second",))
+
+    def test_snapshot_data_of_a_missing_manager_is_reported_and_not_dropped_unnoticed(self) -> None:
+        for level in (OPERATIONS_LEVEL, SAFEGUARDS_LEVEL):
+            with capturedLogs() as events:
+                managers = Node().restore(with_store().apply(level, PUT)).managers
+            self.assertEqual([event["rm"] for event in events], ["second"])
+            self.assertEqual((managers.ignored, managers.lacking), (("second",), ()))
+            managers.full_snapshot()
+            self.assertEqual(managers.lacking, ("second",))
 
     def test_store_that_an_earlier_version_added_replays_without_revisions(self) -> None:
         node = with_store().restore(Node().apply(OPERATIONS_LEVEL, TRAFFIC)).apply(PUT)

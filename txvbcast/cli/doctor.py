@@ -258,7 +258,7 @@ def of_settings(status: dict[str, Any]) -> Iterator[Finding]:
         yield Finding(OK, "settings", f"no difference in the cluster-wide settings of {_nodes(compared)}")
     for name in status["missing_managers"]:
         may_be_used = unknown or any(each["key"] == f"resource_managers.{name}" for each in found)
-        detail = "the log has transactions for it, which this node ignores because it is not in resource_managers"
+        detail = "the log or snapshot has data for it, which this node ignores because it is not in resource_managers"
         advice = "unless it was removed on purpose, add it; see docs/development/resource-managers.md"
         yield Finding(PROBLEM if may_be_used else WARNING, f"resource manager {name}", detail, advice)
 

@@ -76,6 +76,7 @@ class ManagerSnapshots:
     :param managers: the resource managers, by name.
     :param held_at_start: the seq that each manager had already applied at startup.
     :ivar incremental: the managers that report their changed rows, by name.
+    :ivar skipped: the managers that have rows in the restored snapshot, but that this node does not have.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class ManagerSnapshots:
         self._held_at_start = held_at_start
         self._dedup = dedup
         self._applier = applier
+        self.skipped: set[str] = set()
         self._caught_up: set[str] = set()  # managers whose next delta has rows that other nodes saved earlier
         incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
         self.incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
@@ -139,7 +141,7 @@ class ManagerSnapshots:
 
         It lacks the data that earlier snapshots held for managers that this node does not have.
         """
-        self._applier.missing.update(self._applier.calls.foreign)
+        self._applier.missing.update(self.skipped, self._applier.calls.foreign)
         tables = self.incremental | self._tables
         return tuple(
             SnapshotPart(part.name, True, tables[part.name].all_rows()) if part.name in tables else part
@@ -203,6 +205,10 @@ class ManagerSnapshots:
                 for call in missed[name]:
                     self._applier.deliver(name, call)
         self._dedup.restore_rows(loaded.parts.get(DEDUP_PART, {}))
+        owners = {each.part.partition(OF_TABLE)[0] for delta in loaded.deltas for each in delta.frame_ranges}
+        self.skipped = {name for name in owners if name and name not in self._managers}
+        for name in sorted(self.skipped):
+            log.warn("no resource manager named {rm}: ignoring its data in the snapshot on this node", rm=name)
 
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Return an iterator that checksums all incremental managers' data as of entry ``seq``, in short steps.

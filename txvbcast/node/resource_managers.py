@@ -148,6 +148,11 @@ class ResourceManagers:
         """The names of the resource managers that appear in the log but are missing on this node."""
         return tuple(sorted(self._applier.missing))
 
+    @property
+    def ignored(self) -> tuple[str, ...]:
+        """Like :attr:`lacking`, but including the managers that appear only in the snapshot."""
+        return tuple(sorted(self._applier.missing | self._snapshots.skipped))
+
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
         """Capture the changes since the previous snapshot; see :meth:`ManagerSnapshots.capture_changes`."""
         return self._snapshots.capture_changes()

@@ -31,7 +31,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "disk": None if disk is None else disk.to_json(),
         "configuration_differs": network.difference,
         "settings": network.compared_settings(),
-        "missing_managers": list(node.driver.resource_managers.lacking),
+        "missing_managers": list(node.driver.resource_managers.ignored),
         "stopped": network.stopped(),
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
         "http": [{"node_id": peer, "address": address} for peer, (address, _) in pages.items() if address],
