@@ -311,6 +311,16 @@ class ConnectionTests(SessionCase):
         dial = self.of(Dial)[-1]
         self.assertEqual(len(self.of(Using, self.welcome(dial.link, int(dial.address[len("tcp:node")])))), 1)
 
+    def test_node_that_had_no_slot_for_a_standby_is_dialled_at_once_in_a_failover(self) -> None:
+        self.begin()
+        self.welcome(1, 1)
+        for link in (2, 3):
+            self.do(self.session.opened(self.now_s, link))
+            self.receive(link, wire.Refused("full", NODES))
+        self.wait(2.0)
+        self.assertEqual(len(self.dialled()), 3)
+        self.assertEqual([dial.address in SEEDS for dial in self.of(Dial, self.lose(1))], [False])
+
     def test_client_gives_up_when_all_nodes_stay_full(self) -> None:
         self.begin()
         self.refuse_dials(3.0)

@@ -130,6 +130,7 @@ class LinkPool:
         may_retry = self.in_use is None and len(refused.nodes) > 1
         if not (may_retry and link.target.retry_rejection(now_s, refused.reason)):
             link.target.rejected(now_s, refused.reason, is_temporary=bool(refused.nodes))
+        link.target.refused_standby = self.in_use not in (None, link) and bool(refused.nodes)
         if refused.nodes:
             self.targets.learn(refused.nodes)
         self.disconnect(link, refused.reason)
@@ -222,6 +223,8 @@ class LinkPool:
 
     def dial(self, now_s: float) -> None:
         """Start connection attempts until the client has enough connections, including a standby for failover."""
+        if self.in_use is None:
+            self.targets.forget_standby_rejections()
         while self._may_dial(now_s) and (target := self.targets.best(now_s, *self._taken())) is not None:
             self._dial(now_s, target)
         home = self._missing_home()

@@ -36,6 +36,7 @@ class DialTarget:
     :ivar not_before_s: the earliest time for the next attempt.
     :ivar problem: the error of the last attempt, or an empty string.
     :ivar refused: whether the node rejected the last attempt.
+    :ivar refused_standby: whether that attempt was for a standby connection, and the cause was temporary.
     :ivar is_home: whether the client returns to this node whenever it can.
     :ivar is_http: whether this is the address of a node's HTTP port, which responds with the address to use instead.
     """
@@ -49,6 +50,7 @@ class DialTarget:
     not_before_s: float = 0.0
     problem: str = ""
     refused: bool = False
+    refused_standby: bool = False
     is_home: bool = False
     is_http: bool = False
 
@@ -91,7 +93,7 @@ class DialTarget:
         self.node_id = node_id
         self.failures = self.retries = 0
         self.problem = ""
-        self.refused = False
+        self.refused = self.refused_standby = False
 
     def _back_off(self, until_s: float, problem: str) -> None:
         self.not_before_s = until_s
@@ -132,6 +134,13 @@ class DialTargets:
         first = self._first
         is_removed = first.node_id and self._members and first.node_id not in self._members
         return first if first.is_home and not is_removed else None
+
+    def forget_standby_rejections(self) -> None:
+        """End the backoff of nodes that had no slot for a standby, because they may have one for an active client."""
+        for target in self._all.values():
+            if target.refused_standby:
+                target.refused = target.refused_standby = False
+                target.not_before_s = 0.0
 
     def redirect(self, target: DialTarget, address: str) -> None:
         """Replace the address of an HTTP port with that of the same node's native port."""
