@@ -13,7 +13,7 @@ from twisted.internet.task import Clock, LoopingCall
 from twisted.trial import unittest
 
 from tests.cluster.embedded import reactor, until
-from txvbcast.api.listeners.scheduler import ACCEPTS_MAX, SLICE_S, ClientScheduler, ScheduledPort, Stage
+from txvbcast.api.listeners.scheduler import ACCEPTS_MAX, ClientScheduler, ScheduledPort, Stage
 
 
 class QueueTests(unittest.SynchronousTestCase):
@@ -22,7 +22,7 @@ class QueueTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.served: list[str] = []
-        self.scheduler = ClientScheduler(self.clock, lambda: len(self.served) * 2 * SLICE_S)
+        self.scheduler = ClientScheduler(self.clock, lambda: len(self.served))
 
     def test_established_clients_do_not_wait_for_new_ones(self) -> None:
         for stage, name in ((Stage.NEW, "a"), (Stage.NEW, "b"), (Stage.ESTABLISHED, "X"), (Stage.ESTABLISHED, "Y")):
@@ -67,7 +67,7 @@ class PortTests(unittest.TestCase):
             def connectionLost(self, reason: Any = None) -> None:
                 test.lost[reason.type] += 1
 
-        scheduler = ClientScheduler(reactor, lambda: (self.reads.total() + self.lost.total()) * 2 * SLICE_S)
+        scheduler = ClientScheduler(reactor, lambda: self.reads.total() + self.lost.total())
         self.port = ScheduledPort(scheduler, 0, Factory.forProtocol(Recorder), 128, "127.0.0.1", reactor)
         self.port.startListening()
         self.addCleanup(self.port.stopListening)

@@ -22,8 +22,9 @@ from txvbcast.runtime.clock import Clock, Timer
 
 log = Logger()
 
-#: The time per reactor turn for the sockets that have just become readable, and again for each queue.
-SLICE_S: Final = 0.005
+#: By :class:`Stage`, the time per reactor turn for sockets that have just become readable, and again for the queue.
+#: Established clients get more, because the requests of one turn share a flight.
+SLICES_S: Final = (0.005, 0.005, 0.025)
 #: The number of connections that a port accepts per reactor turn.
 ACCEPTS_MAX: Final = 16
 
@@ -47,16 +48,16 @@ class ClientScheduler:
         self.seconds = seconds
         self._queues: list[dict[Callable[[], None], None]] = [{} for _ in Stage]
         self._timer: Timer | None = None
-        self._until_s: float | None = None  # the end of this turn's slice, once it has begun
+        self._began_s: float | None = None  # when this turn first served a client
 
     def may_run(self, stage: Stage) -> bool:
         """Return whether work may run now. If not, pass it to :meth:`add`."""
         if self._queues[stage]:
             return False
-        if self._until_s is not None:
-            return self.seconds() < self._until_s
+        if self._began_s is not None:
+            return self.seconds() < self._began_s + SLICES_S[stage]
         self._arm()
-        self._until_s = self.seconds() + SLICE_S
+        self._began_s = self.seconds()
         return True
 
     def add(self, stage: Stage, call: Callable[[], None]) -> None:
@@ -80,13 +81,13 @@ class ClientScheduler:
             self._timer = self._clock.callLater(0, self._serve)
 
     def _serve(self) -> None:
-        self._timer = self._until_s = None
-        for queue in reversed(self._queues):
-            if queue:
-                self._serve_slice(queue)
+        self._timer = self._began_s = None
+        if any(self._queues):
+            for stage in reversed(Stage):
+                self._serve_slice(stage)
 
-    def _serve_slice(self, queue: dict[Callable[[], None], None]) -> None:
-        until_s = self.seconds() + SLICE_S
+    def _serve_slice(self, stage: Stage) -> None:
+        queue, until_s = self._queues[stage], self.seconds() + SLICES_S[stage]
         while queue:
             call = next(iter(queue))
             del queue[call]
@@ -131,18 +132,18 @@ class _ScheduledConnection(tcp.Server):
         if self.server.scheduler.may_run(self._stage):
             return self._read_now()
         self.server.scheduler.add(self._stage, self._read_queued)
-        super().stopReading()
+        super().stopReading()  # type: ignore[no-untyped-call]
         return None
 
     def startReading(self) -> None:
         self._wants_data = True
-        super().startReading()
+        super().startReading()  # type: ignore[no-untyped-call]
 
     def stopReading(self) -> None:
         """Stop reading, and leave the queue. Twisted calls this when a connection is paused, closed or lost."""
         self._wants_data = False
         self.server.scheduler.discard(self._stage, self._read_queued)
-        super().stopReading()
+        super().stopReading()  # type: ignore[no-untyped-call]
 
     def _read_now(self) -> Exception | None:
         if self._stage is not Stage.ESTABLISHED:
@@ -186,4 +187,4 @@ class ScheduledPort(tcp.Port):
     def _accept(self) -> None:
         if self.connected and not self.disconnecting:
             self.numberAccepts = ACCEPTS_MAX  # Twisted raises it without limit while connections are waiting
-            super().doRead()
+            super().doRead()  # type: ignore[no-untyped-call]
