@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import context
 from txvbcast.core.coordinator import Coordinator
-from txvbcast.core.effects import ForgetResults, ReplyUnknown
+from txvbcast.core.effects import ForgetResults, ReplyAborted, ReplyUnknown, Send
 from txvbcast.core.inputs import Submitted
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import initial
@@ -15,13 +15,22 @@ from txvbcast.wire.messages import Label, Mode
 
 
 class AppliedFlightTests(unittest.SynchronousTestCase):
-    def test_other_flight_with_the_same_id_is_not_reported_as_a_commit(self) -> None:
-        """A node whose disk was rolled back unnoticed repeats an incarnation, and with it the IDs of its flights."""
+    """A node whose disk was rolled back unnoticed repeats an incarnation, and with it the IDs of its flights."""
+
+    def replies_to_other_flight(self, mode: Mode, **changes: object) -> list[type]:
         shared = context()
         coordinator = Coordinator(shared, Journal(shared, initial((1, 2, 3))), master=2)
         labels = (Label(1, "kv"),)
-        coordinator.submit(Submitted(ticket=1, items=(b"new",), labels=labels, mode=Mode.BROADCAST, timeout_s=5.0))
+        coordinator.submit(Submitted(ticket=1, items=(b"new",), labels=labels, mode=mode, timeout_s=5.0))
         coordinator.dispatch()
         shared.take_effects()
-        coordinator.on_applied(replace(coordinator.in_progress[1].core.flight, items=(b"old",)), 1)
-        self.assertEqual(list(map(type, shared.take_effects())), [ForgetResults, ReplyUnknown])
+        coordinator.on_applied(replace(coordinator.in_progress[1].core.flight, **changes), 1)
+        return [type(effect) for effect in shared.take_effects() if not isinstance(effect, Send)]
+
+    def test_other_flight_with_the_same_id_is_not_reported_as_a_commit(self) -> None:
+        for indices in (None, (0,), (3,)):
+            replies = self.replies_to_other_flight(Mode.BROADCAST, items=(b"old",), indices=indices)
+            self.assertEqual(replies, [ForgetResults, ReplyUnknown], indices)
+
+    def test_undecided_flight_is_aborted_if_the_log_has_its_id(self) -> None:
+        self.assertEqual(self.replies_to_other_flight(Mode.TWO_PHASE), [ForgetResults, ReplyAborted])

@@ -351,9 +351,13 @@ class Coordinator:
             if flight.id.origin == self.context.me:
                 self.context.out.append(ForgetResults(flight.id))
             return
-        if flight.indices is None and flight.items != mine.core.flight.items:
+        is_voting, items = mine.core.phase == "voting", mine.core.flight.items
+        if flight.indices is not None:
+            items = tuple([items[index] for index in flight.indices if index < len(items)])
+        if is_voting or flight.items != items:
             self.context.out.append(ForgetResults(flight.id))
-            mine.machine.passed_over("the log has another flight with this ID, so this node's disk was rolled back")
+            fail = mine.machine.expired if is_voting else mine.machine.passed_over
+            fail("the log has another flight with this ID, so this node's disk was rolled back")
         elif mine.core.flight.mode is Mode.THREE_PHASE:
             mine.machine.applied_here(seq)
         else:
