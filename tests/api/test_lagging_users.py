@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 import msgspec
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
 from tests.api.etcd.test_auth import Ours
@@ -16,6 +16,7 @@ from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator, P
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.errors import Forbidden, NoQuorum
 from txvbcast.security.access import NOBODY, Action, AuthContext, Trust
+from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Token, User
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.key_range import EVERYTHING
@@ -77,6 +78,14 @@ class LaggingUsersTests(UsersCase):
         self.users.hold(EVE, Action.READ, EVERYTHING, lost.append)
         allow(self.node)
         self.assertEqual(list(map(type, lost)), [Forbidden])
+
+    def test_denial_is_not_final_if_the_node_caught_up_while_it_hashed_the_password(self):
+        verified = Deferred()
+        self.users.passwords = Passwords(lambda *work: verified)
+        login = ensureDeferred(self.users.by_password("new", "correct"))
+        self.node.is_catching_up = False
+        verified.callback(False)
+        self.failureResultOf(login, NoQuorum)
 
     async def test_guessing_passwords_is_still_limited(self):
         authenticator = Authenticator(self.users, Clock())

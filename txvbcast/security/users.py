@@ -284,8 +284,10 @@ class Users:
         :raises Unauthenticated: if the user does not exist or the password is wrong.
         :raises Overloaded: if too many password checks are queued.
         """
-        stored = self._password_of(name)
+        stored, was_behind = self._password_of(name), self._is_behind
         is_valid = await self.passwords.compare(password, stored) and self._password_of(name) == stored
+        if was_behind and not is_valid:  # the hash may have been outdated, even if the node has caught up since
+            raise NoQuorum(_BEHIND)
         return self._identity(name if is_valid else None, "invalid user name or password")
 
     def _identity(self, name: str | None, reason: str) -> AuthContext:
