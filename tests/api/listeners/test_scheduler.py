@@ -30,6 +30,14 @@ class QueueTests(unittest.SynchronousTestCase):
         self.clock.advance(0)
         self.assertEqual(self.served, ["X", "a", "Y", "b"])
 
+    def test_begun_handshakes_are_finished_before_new_ones_begin(self) -> None:
+        for name in "XYZ":
+            self.scheduler.add(Stage.GREETING, partial(self.served.append, name))
+        self.assertFalse(self.scheduler.may_run(Stage.NEW))
+        self.scheduler.add(Stage.NEW, partial(self.served.append, "a"))
+        self.clock.advance(0)
+        self.assertEqual(self.served, ["X", "Y", "Z", "a"])
+
     def test_expired_timer_is_cancelled_by_work_that_was_queued_before(self) -> None:
         timer = self.scheduler.callLater(0, self.served.append, "cancelled")
         self.scheduler.callLater(0, self.served.append, "expired")

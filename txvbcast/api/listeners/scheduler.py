@@ -52,7 +52,7 @@ class ClientScheduler:
 
     def may_run(self, stage: Stage) -> bool:
         """Return whether work may run now. If not, pass it to :meth:`add`."""
-        if self._queues[stage]:
+        if self._queues[stage] or self._is_held(stage):
             return False
         if self._began_s is not None:
             return self.seconds() < self._began_s + SLICES_S[stage]
@@ -84,7 +84,12 @@ class ClientScheduler:
         self._timer = self._began_s = None
         if any(self._queues):
             for stage in reversed(Stage):
-                self._serve_slice(stage)
+                if not self._is_held(stage):
+                    self._serve_slice(stage)
+
+    def _is_held(self, stage: Stage) -> bool:
+        """Return whether ``stage`` waits for the handshakes that have begun, which would otherwise time out."""
+        return stage is Stage.NEW and bool(self._queues[Stage.GREETING])
 
     def _serve_slice(self, stage: Stage) -> None:
         queue, until_s = self._queues[stage], self.seconds() + SLICES_S[stage]
