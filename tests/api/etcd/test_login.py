@@ -72,3 +72,7 @@ class LoginTests(SynchronousTestCase):
         self.assertEqual(self.log_in("old"), (14, "etcdserver: request timed out"))
         self.ours.driver.failure, self.ours.driver.replica.master = NoQuorum("no master"), 0
         self.assertEqual(self.log_in("old"), "eve")
+
+    def test_node_without_a_master_does_not_call_a_password_wrong_that_may_be_new(self) -> None:
+        self.ours.driver.replica.master = 0
+        self.assertEqual(self.log_in("new"), (14, "etcdserver: request timed out"))

@@ -170,13 +170,15 @@ class AuthService:
         except Overloaded as error:
             raise TOO_MANY from error
 
-    async def _catch_up(self) -> None:
-        """Wait for the changes that were made through other nodes.
+    async def _catch_up(self) -> bool:
+        """Wait for the changes that were made through other nodes, and return True.
 
-        Without a master, this returns at once, so that clients can still log in for serializable reads.
+        Without a master, this returns False at once, so that clients can still log in for serializable reads.
         """
-        if self._node.driver.replica.master:
-            await self._node.read_barrier()
+        if not self._node.driver.replica.master:
+            return False
+        await self._node.read_barrier()
+        return True
 
     # --- authentication ---------------------------------------------------------------------------
 
@@ -203,7 +205,7 @@ class AuthService:
         """Handle Authenticate: exchange a user name and password for a session token."""
         if caller.auth.trust is Trust.OPEN:
             raise NOT_ENABLED
-        await self._catch_up()
+        is_current = await self._catch_up()
         users, by_password = self._admin.users, self._node.by_password
         try:
             if by_password is None:
@@ -213,7 +215,7 @@ class AuthService:
         except Paused as error:  # clients give up on a wrong password, but retry after UNAVAILABLE
             raise CallError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
         except Unauthenticated as error:
-            raise AUTH_FAILED from error
+            raise (AUTH_FAILED if is_current else TIMED_OUT) from error
         except Overloaded as error:
             raise TOO_MANY from error
         return AuthenticateResponse(header=self._node.header(), token=users.begin_session(auth.user))
