@@ -8,7 +8,7 @@ from typing import Protocol
 
 from twisted.internet.defer import Deferred
 
-from txvbcast.errors import Committed
+from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
 from txvbcast.security.passwords import is_bcrypt
 from txvbcast.security.users import Token, Users
 from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL, Mode
@@ -44,6 +44,10 @@ class NotChanged(Exception):
 class UserAdminHost(Protocol):
     """The parts of the driver that :class:`UserAdmin` uses."""
 
+    @property
+    def applied(self) -> int:
+        """The seq of the last log entry that this node has applied."""
+
     def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = ..., /) -> Deferred[Committed]:
         """Submit a transaction."""
 
@@ -67,7 +71,7 @@ class UserAdmin:
         self._is_witness = is_witness
 
     async def execute(self, command: Command, timeout_s: float = CHANGE_S) -> None:
-        """Submit a command and wait until it is applied.
+        """Submit a command and wait until this node has applied it.
 
         :raises NotChanged: the command was rejected and changed nothing.
         :raises SubmissionError: the command was not committed, or its outcome is unknown.
@@ -88,6 +92,11 @@ class UserAdmin:
         outcome: UserOutcome = decode_outcome(committed.result)
         if outcome.failure:
             raise NotChanged(why(outcome), outcome.failure)
+        if self._node.applied < committed.seq:  # this node is not normal, and forwarded the command
+            try:
+                await self._node.read_barrier(timeout_s)
+            except NoQuorum as error:
+                raise OutcomeUnknown(f"the change has committed, but this node is behind: {error}") from error
 
     async def hash(self, password: str) -> bytes:
         """Return the hash of a password. An empty password gives an empty hash, which disables password login.
