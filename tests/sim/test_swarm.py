@@ -16,6 +16,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.sim.mutants import PROFILES, QUIET
+from tests.sim.test_regressions import LOSSES
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.errors import NoQuorum
@@ -55,6 +56,7 @@ RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
     CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
     CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 26),
+    CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK: (LOSSES, 30),
 }
 #: Maximum number of seeds to try for each of those probes. About one run in a few dozen hits it.
 RARE_MAX = 400
