@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 from click.testing import CliRunner
 from twisted.trial import unittest
@@ -24,6 +25,28 @@ from txvbcast.cli.main import root
 from txvbcast.store.corrupt_files import list_set_aside
 from txvbcast.store.sqlite import inspect
 from txvbcast.store.verify import verify
+
+#: A plugin whose resource manager provides no snapshot.
+NO_SNAPSHOTS = """
+from twisted.plugin import IPlugin
+from zope.interface import implementer, provider
+from txvbcast.interfaces import IResourceManager, IResourceManagerFactory
+
+@provider(IPlugin, IResourceManagerFactory)
+@implementer(IResourceManager)
+class Plain:
+    name = plugin = "plain"
+    applied_seq = 0
+
+    @classmethod
+    def make(cls, name, options):
+        return cls()
+
+    def snapshot(self, *arguments):
+        return b""
+
+    prepare = commit = abort = restore = snapshot
+"""
 
 
 class RepairCase(unittest.TestCase):
@@ -100,13 +123,27 @@ class DaemonTests(RepairCase):
 
 @extended
 class RunTimeTests(RepairCase):
-    def test_master_that_reads_a_corrupt_entry_replaces_it_without_a_repair(self) -> None:
-        cluster = self.start(5)
+    def fetch_corrupt_entry(self, settings: str = "") -> LocalCluster:
+        """Start a cluster in which a returning member needs an entry that is corrupt on the master's disk."""
+        cluster = self.start(5, settings)
         cluster[5].kill()
         for number in range(10):
             self.put(str(number), b"value %d " % number * 1000)
         flip_payload(cluster[1].data_dir, b"value 3 ")
         cluster[5].start()
+        return cluster
+
+    def test_master_that_cannot_take_snapshots_repairs_itself_without_exiting(self) -> None:
+        plugins = Path(self.mktemp()).absolute()
+        (plugins / "twisted/plugins").mkdir(parents=True)
+        (plugins / "twisted/plugins/no_snapshots.py").write_text(NO_SNAPSHOTS)
+        self.enterContext(mock.patch.dict(os.environ, PYTHONPATH=f"{plugins}:{ROOT}"))
+        cluster = self.fetch_corrupt_entry("resource_managers: [{name: kv, plugin: kv}, {name: plain, plugin: plain}]")
+        cluster.wait("node 1 has set its files aside", lambda: bool(list_set_aside(cluster[1].data_dir)))
+        self.assert_same_keys(10)
+
+    def test_master_that_reads_a_corrupt_entry_replaces_it_without_a_repair(self) -> None:
+        cluster = self.fetch_corrupt_entry()
         self.assert_same_keys(10)
         cluster.wait("node 1 has a snapshot", lambda: cluster[1].status()["state_on_disk"]["seq"] > 10)
         self.assertEqual(list_set_aside(cluster[1].data_dir), ())
