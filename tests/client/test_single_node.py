@@ -175,6 +175,14 @@ class DeferredTests(SingleNodeCase):
         self.failureResultOf(last, OutcomeUnknown)  # it was sent
         self.failureResultOf(read, ClientClosed)
 
+    async def test_writes_with_and_without_request_ids_keep_their_order(self) -> None:
+        await self.start()
+        client = await self.client()
+        calls = [client.put("k", "1"), client.txn(then=[steps.put("k", "2")], request_id="a"), client.put("k", "3")]
+        for call in calls:
+            await call
+        self.assertEqual((await client.get("k")).value, b"3")
+
     async def test_read_follows_earlier_writes_unless_it_is_awaited(self) -> None:
         vote: Deferred[bool] = Deferred()
         self.patch(self.registers[0], "prepare", lambda tx: vote)

@@ -156,7 +156,8 @@ class LoopClient(SessionDriver, AsyncKvCalls):
         self._links: dict[int, AsyncLink] = {}
         self._cancel_timer: Callable[[], None] = _nothing
         self._cancel_turn: Callable[[], None] | None = None
-        self._coalescing: dict[tuple[str, Mode, float, bool], CoalescedSubmits] = {}
+        self._coalescing: dict[tuple[str, Mode, float, bool, int], CoalescedSubmits] = {}
+        self._generation = 0  # a part of that key, so that transactions join no message of an earlier generation
         self._submissions: dict[int, CoalescedSubmits | BatchCall] = {}
         self._unanswered: dict[int, int] = {}
         self._queries: dict[int, Any] = {}
@@ -231,17 +232,31 @@ class LoopClient(SessionDriver, AsyncKvCalls):
 
     # --- transactions -----------------------------------------------------------------------------
 
-    def _submit_one(self, rm: str, payload: bytes, mode: Mode | str, timeout_s: float, request_id: str | None) -> Any:
-        """Queue a transaction to be sent at the end of this event loop turn, and return its Deferred or Future."""
+    def _submit_one(
+        self,
+        rm: str,
+        payload: bytes,
+        mode: Mode | str,
+        timeout_s: float,
+        request_id: str | None,
+        in_order: bool = False,
+    ) -> Any:
+        """Queue a transaction to be sent at the end of this event loop turn, and return its Deferred or Future.
+
+        :param in_order: keep the order of transactions with and without request IDs, which cannot share a message.
+        """
         self._check_thread()
         one, wait_s = arguments.data("payload", payload), arguments.seconds("the timeout", timeout_s)
         ids = () if request_id is None else (arguments.text("request_id", request_id),)
-        key = (arguments.text("rm", rm), arguments.mode(mode), wait_s, request_id is not None)
+        key = (arguments.text("rm", rm), arguments.mode(mode), wait_s, request_id is not None, self._generation)
         promise = self._promise()
         if self._closed:
             self._answer(promise, ClientClosed(CLOSED))
             return promise
         self._session.check_lengths(len(one), ids)
+        if in_order and (*key[:3], not ids, self._generation) in self._coalescing:
+            self._generation += 1
+            key = (*key[:4], self._generation)
         coalesced = self._coalescing.get(key)
         if coalesced is None:
             coalesced = self._coalescing[key] = CoalescedSubmits(*key[:3], self._answer)

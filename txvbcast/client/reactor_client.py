@@ -162,7 +162,7 @@ class Client(LoopClient):
     Calls return Deferreds, which fail with a subclass of :class:`~txvbcast.errors.SubmissionError`. Cancelling one
     stops waiting for it, but does not undo it.
 
-    A call starts when it is awaited, or else at the end of the reactor turn, and writes keep their order of creation.
+    A call starts when it is awaited, or else at the end of the reactor turn, and writes start in order of creation.
     A read that nobody awaits yet follows this client's earlier writes.
 
     :ivar tls: the credentials presented to the nodes, or None for plaintext connections.
@@ -238,7 +238,8 @@ class Client(LoopClient):
         :raises TypeError: an argument has the wrong type, such as a str payload.
         :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).
         """
-        committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id)
+        in_order = self._new_call is not None
+        committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id, in_order)
         if self._new_call is not None:
             self._new_call.on_closed = partial(self._withdraw, committed)
         return committed
