@@ -296,7 +296,7 @@ LOG_PARTS: Final[Mapping[str, tuple[str, ...]]] = {
     "daemon": ("daemon",),
     "etcd": ("api.etcd", "api.grpc", "api.http2"),
     "net": ("net",),
-    "node": ("node", "kv", "actions"),
+    "node": ("node", "kv", "actions", "runtime"),
     "ports": ("api.listeners",),
     "security": ("security",),
     "service": ("service",),

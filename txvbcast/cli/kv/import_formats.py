@@ -45,7 +45,8 @@ def etcd_entry(key: bytes, value: bytes, lease: object, is_certain: bool = True)
     if text.encode() != key or len(text) > KEY_CHARS_MAX:
         raise (UnsupportedKey if is_certain else ValueError)(
             f"etcd key {shown(text)} is binary or longer than {KEY_CHARS_MAX} characters; "
-            "move such keys with 'etcdctl snapshot save' and 'vbcast restore'"
+            "move such keys with 'etcdctl snapshot save' and 'vbcast restore', "
+            "or use --format vbcast if this is plain text"
         )
     return Entry(text, value, has_lease=lease not in (None, 0, "0"))
 
