@@ -24,7 +24,7 @@ class OversizedInputTests(CliCase):
 
     async def test_oversized_password_is_rejected_without_being_sent(self) -> None:
         await self.fails(
-            2, "user", "password", "eve", stdin=bytes(33 << 20), says="the password on stdin is longer than"
+            2, "user", "password", "eve", stdin=bytes(34 << 20), says="the password on stdin is longer than"
         )
 
 

@@ -96,7 +96,7 @@ def written(config: Config) -> str:
 
 
 def _logged(value: object) -> object:
-    return value if isinstance(value, dict) else str(value)
+    return value if isinstance(value, dict | bool) else str(value)
 
 
 def _security(files: SecurityConfig | None) -> dict[str, object]:

@@ -838,7 +838,7 @@ class DiskReplacementTests(HttpCase):
         self.node.wait_for("node 2 has a new disk")
         document = await self.refused(400, "bad-request", "POST", "/v1/members/2/replace", {"dry_run": True})
         self.assertEqual(document["field"], "dry_run")
-        self.assertIn("known fields: none", document["detail"])
+        self.assertIn("known fields: revision_jump", document["detail"])
         await self.refused(400, "bad-request", "POST", "/v1/members/2/replace", b"now")
         await self.refused(404, "not-found", "POST", "/v1/members/two/replace")
         await self.refused(405, "method-not-allowed", "GET", "/v1/members/2/replace")

@@ -21,7 +21,7 @@ WRONG = (
         name="hands_over_before_the_successor_has_the_log",
         case="test_master_records_its_absence_and_hands_over_once_the_successor_has_its_log",
         module="txvbcast.core.election",
-        old="held = min(term.stored.get(plan.to, -1), self.journal.stored)",
-        new="held = self.journal.stored",
+        old="min(term.stored.get(plan.to, -1), self.journal.stored)",
+        new="self.journal.stored",
     ),
 )
