@@ -19,6 +19,7 @@ from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.remote import RemoteClients, RemoteLoad
+from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -73,7 +74,8 @@ class Swarm:
         load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
-        progress = (WritesCommit(),) if options.must_commit else ()
+        is_slowed = any(isinstance(watcher, SlowApplies) for watcher in watchers)  # that is a second fault
+        progress = (WritesCommit(),) if options.must_commit and not is_slowed else ()
         self.world = World(
             seed,
             options.nodes,
