@@ -21,6 +21,13 @@ def extended(test: _T) -> _T:
     return test
 
 
+def thorough(test: _T) -> _T:
+    """Skip a test class unless ``scripts/test --thorough`` runs it. It is for slow tests of the project's own tools."""
+    if not THOROUGH:
+        test.skip = "runs only with --thorough"
+    return test
+
+
 def exclusive(test: _T) -> _T:
     """Run a test while no other test runs, because it measures time."""
     test.is_exclusive = True

@@ -32,7 +32,7 @@ from twisted.trial import unittest
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
 from tests.cluster.running import tolerate_stalls
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, extended, thorough
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
 from txvbcast.bench import absence, baselines, clusters, connections, failover, host_info, load_http, runner
@@ -1018,6 +1018,7 @@ class OurNodesTests(unittest.TestCase):
 
 @exclusive
 @extended
+@thorough
 class RealTests(CliCase):
     """The complete command, run as a subprocess with its own nodes."""
 

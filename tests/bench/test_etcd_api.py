@@ -14,7 +14,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, extended, thorough
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2.frames import frame
@@ -169,6 +169,7 @@ async def call_master(nodes: LocalNodes, path: str, request: Any) -> bytes:
 
 @exclusive
 @extended
+@thorough
 class CommandTests(CliCase):
     """The complete command, run as a subprocess with its own nodes."""
 

@@ -8,7 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, extended, thorough
 from txvbcast.bench.size import Phase, StoreSize, exit_code_of
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.config.settings import STATE_BYTES
@@ -29,6 +29,7 @@ class RulesTests(unittest.SynchronousTestCase):
 
 @exclusive
 @extended
+@thorough
 class CommandTests(CliCase):
     """The complete command, with real nodes."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, extended, thorough
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.runner import OURS, WITHOUT_SNAPSHOTS
 from txvbcast.bench.snapshots import NO_SNAPSHOTS
@@ -15,6 +15,7 @@ from txvbcast.config.file import load
 
 @exclusive
 @extended
+@thorough
 class CommandTests(CliCase):
     """The complete command, with real nodes."""
 

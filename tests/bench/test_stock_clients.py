@@ -7,7 +7,7 @@ import json
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, extended, thorough
 from tests.tools import tool
 from txvbcast.bench import tools
 from txvbcast.bench.kubernetes import ETCD, Round, targets_of
@@ -25,6 +25,7 @@ class TargetTests(unittest.SynchronousTestCase):
 
 @exclusive
 @extended
+@thorough
 class CommandTests(CliCase):
     timeout = 300
 

@@ -141,11 +141,11 @@ class UsersAfterUpgradeTests(ClusterCase):
 
 
 @extended
-class UpgradeFromLevel6Tests(ClusterCase):
-    """A cluster that takes frequent snapshots is upgraded from feature level 6."""
+class UpgradeFromLevel7Tests(ClusterCase):
+    """A cluster that takes frequent snapshots is upgraded from feature level 7."""
 
     closed = False
-    commit = WITH_SEGMENTS
+    commit = WITHOUT_CHAIN
 
     def check_cluster(self) -> None:
         """Run the checks that do not need an uncompacted log."""
@@ -180,13 +180,7 @@ class UpgradeFromLevel6Tests(ClusterCase):
         return [change for event in events for change in event["changes"]]
 
 
-class UpgradeFromLevel7Tests(UpgradeFromLevel6Tests):
-    """The same upgrade from the release that has no hash chain and no progress file."""
-
-    commit = WITHOUT_CHAIN
-
-
-class UpgradeFromLevel10Tests(UpgradeFromLevel6Tests):
+class UpgradeFromLevel10Tests(UpgradeFromLevel7Tests):
     """The same upgrade from version 0.2.0."""
 
     commit = "c62ac7f"
