@@ -29,8 +29,6 @@ from txvbcast.wire.messages import LEVEL, UNSET
 EARLIER = "639538e"
 #: A commit with feature level 4, at which members can change but users cannot.
 WITH_MEMBERS = "0688527"
-#: A commit with feature level 6, whose snapshots contain the full key history.
-WITH_SEGMENTS = "d898c36"
 #: The release that has feature level 7.
 WITHOUT_CHAIN = "af7ca40"
 
