@@ -38,6 +38,7 @@ from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.past import PartialEntry, view_at
 from txvbcast.kv.store import KvStore
 from txvbcast.kv.validation import rejections
+from txvbcast.runtime.sharded_set import KEYS_FREED_PER_STEP
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
@@ -86,6 +87,7 @@ class KeyValueManager:
         self.store = KvStore()
         self._reserved: dict[str, tuple[str, int]] = {}
         self._reservations: dict[tuple[str, int], str] = {}
+        self._garbage: dict[str, StoredValue | None] = {}  # the rows before the last sliced entry, freed in steps
         self._partial: PartialEntry | None = None
         self._defers_notifications = False
         self._listeners: list[Callable[[], None]] = []
@@ -231,10 +233,18 @@ class KeyValueManager:
 
     def publish(self) -> None:
         """Notify the listeners of the entry that was applied in slices or in several runs."""
+        rows = self._partial.before if self._partial else None
         self._partial, self._defers_notifications = None, False
+        if rows and all(listing.before is not rows for listing in self.store.listings or ()):  # no reader needs them
+            self._garbage = rows
         self._notify()
 
     def _commit(self, run: Run) -> Steps[list[bytes]]:
+        if len(self._garbage) > KEYS_FREED_PER_STEP:
+            for _ in range(KEYS_FREED_PER_STEP):
+                self._garbage.popitem()
+        elif self._garbage:
+            self._garbage = {}
         if run.rm.startswith(INTERNAL_PREFIX):
             return [self._apply_internal(payload, run.seq, run.epoch) for payload in run.payloads]
         if self._reservations:

@@ -153,8 +153,8 @@ class PartialEntry:
         self._store = store
         self._position = store.history.position_after_entry(seq - 1)
         self._other = cast(Any, finish(view_at(store, self._position)))
-        self._before: Mapping[str, StoredValue | None] = self._other.values.before
-        self._leases = self._other.held = _PastLeases(store.held, self._before)
+        self.before: dict[str, StoredValue | None] = self._other.values.before
+        self._leases = self._other.held = _PastLeases(store.held, self.before)
         self._other.last_applied = min(store.last_applied, seq - 1)
 
     def hide(self) -> None:
@@ -162,7 +162,7 @@ class PartialEntry:
         history, detached = self._store.history, self._leases.detached
         for part in history.newest_first(self._position) if self._store.held else ():
             for name, before in zip(part.names, part.before, strict=True):
-                if before is not None and before.lease and self._before[name] is before:
+                if before is not None and before.lease and self.before[name] is before:
                     detached.setdefault(before.lease, []).append(name)
         self._position = history.end
         self._exchange()

@@ -37,6 +37,16 @@ SCAN_AHEAD_KEYS: Final = 16
 _BEGINNING: Final = ("revision", "compacted", "history_origin", "jump_seq", "jump_us", "jump_revision")
 
 
+def _dict_with_hashes() -> dict[str, Any]:
+    """Return an empty dictionary that grows with shorter pauses.
+
+    CPython omits the hashes from a dictionary that has had only string keys, and then visits every key to resize it.
+    """
+    rows: dict[Any, Any] = {None: None}
+    del rows[None]
+    return rows
+
+
 @attrs.define(eq=False)
 class OpenListing:
     """A key listing that is still being read.
@@ -45,7 +55,7 @@ class OpenListing:
         did not exist.
     """
 
-    before: dict[str, StoredValue | None] = attrs.field(factory=dict)
+    before: dict[str, StoredValue | None] = attrs.field(factory=_dict_with_hashes)
 
 
 class KvStore:
