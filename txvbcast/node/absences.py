@@ -32,7 +32,7 @@ from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Standing
 
-log = Logger()
+log = Logger("txvbcast.node.absences")
 
 #: Queued absences are staggered by this many poll intervals: one to notice the free slot, and the rest to announce.
 STAGGER_POLLS = 3

@@ -17,7 +17,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-log = Logger()
+log = Logger("txvbcast.node.command_group")
 
 #: Time to wait after SIGKILL, so that an unkillable program does not block the node.
 KILLED_S: Final = 2.0

@@ -15,7 +15,7 @@ from txvbcast.config import ANY_EVENT, Config, HookConfig
 from txvbcast.node.command_process import CommandProcess, CommandSpec, ProcessResult, node_variables, program_problem
 from txvbcast.node.event_log import Event, EventLog
 
-log = Logger()
+log = Logger("txvbcast.node.hooks")
 
 #: Maximum number of queued events per hook. Beyond that, the oldest are dropped.
 WAITING_MAX: Final = 1000

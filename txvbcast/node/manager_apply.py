@@ -23,7 +23,7 @@ from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
 from txvbcast.wire.messages import Label, Mode
 
-log = Logger()
+log = Logger("txvbcast.node.manager_apply")
 
 T = TypeVar("T")
 

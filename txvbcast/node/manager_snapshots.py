@@ -24,7 +24,7 @@ from txvbcast.node.row_checksums import Item, checksum_steps, drained, row_field
 from txvbcast.node.snapshot_format import DEDUP_PART, FRAME_ROWS, Loaded, chunks, joined
 from txvbcast.wire.messages import SnapshotChecksum
 
-log = Logger()
+log = Logger("txvbcast.node.manager_snapshots")
 
 #: Separates a manager's name from that of one of its tables in the name of a snapshot part.
 OF_TABLE = "\0"

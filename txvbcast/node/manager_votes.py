@@ -24,7 +24,7 @@ from txvbcast.interfaces import (
 from txvbcast.wire.labels import NOBODY
 from txvbcast.wire.messages import Flight, FlightId, Refusal
 
-log = Logger()
+log = Logger("txvbcast.node.manager_votes")
 
 #: A manager's reason for a refusal is truncated to this many characters.
 REASON_CHARS_MAX = 1000

@@ -33,7 +33,7 @@ from txvbcast.wire import arguments
 from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours, requests
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode, Refusal, SnapshotChecksum
 
-log = Logger()
+log = Logger("txvbcast.node.resource_managers")
 
 
 class ApplyResult(msgspec.Struct, frozen=True):

@@ -29,7 +29,7 @@ from txvbcast.node.snapshot_storage import SnapshotStorage, StoredSnapshot
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.messages import SnapshotChunk
 
-log = Logger()
+log = Logger("txvbcast.node.snapshot_transfer")
 
 #: Maximum size of one chunk of a transfer.
 CHUNK_BYTES: Final = 128 << 10

@@ -41,7 +41,7 @@ from txvbcast.node.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.messages import SnapshotChecksum
 
-log = Logger()
+log = Logger("txvbcast.node.snapshotter")
 
 #: If capturing the resource managers' data blocks the reactor for longer than this, a warning is logged.
 SLOW_S: Final = 0.05
