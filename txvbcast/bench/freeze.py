@@ -20,8 +20,9 @@ from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes
 from txvbcast.bench.conditions import NODES, with_baselines
 from txvbcast.bench.report import number, progress, show_conditions, write_report
 from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.session import json_command, printable
+from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
+from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 
 #: Seconds of load after the leader resumes.

@@ -11,8 +11,8 @@ import click
 from rich.table import Table
 
 from txvbcast.bench.runner import OURS, Measurement
-from txvbcast.cli.session import printable
 from txvbcast.cli.tables import console, table
+from txvbcast.runtime.text import printable
 
 #: The column heading for each protocol.
 WAY_TITLES = {"client": "client port", "HTTP": "HTTP", "etcd": "etcd", "nats": "NATS, synced"}

@@ -16,7 +16,7 @@ import msgspec
 from txvbcast.bench import host_info
 from txvbcast.bench.load import READY, LoadResult, LoadSpec, MeasurementWindow, merged, spread
 from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.session import printable
+from txvbcast.runtime.text import printable
 
 #: Seconds of the same load before each measurement window, to exclude startup effects.
 WARM_UP_S = 1.0

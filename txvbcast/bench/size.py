@@ -22,7 +22,7 @@ from txvbcast.cli.init_files import DEFAULT_HOST, PORTS_PER_NODE, QUOTA_BYTES
 from txvbcast.cli.init_join import JoinRequest, join
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.session import json_command
-from txvbcast.cli.status_text import kv_stores
+from txvbcast.cli.status_fields import kv_stores
 from txvbcast.cli.tables import console, table
 from txvbcast.client.blocking import connect
 from txvbcast.config import Address

@@ -11,7 +11,8 @@ import click
 
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.session import CommandSession, printable, text_argument, to_ms
+from txvbcast.cli.session import CommandSession, text_argument, to_ms
+from txvbcast.runtime.text import printable
 
 name_argument: Final = click.argument("name", metavar="NAME")
 

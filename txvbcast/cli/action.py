@@ -17,8 +17,9 @@ from txvbcast.cli.action_text import Document, alarms, backlog, failed_hosts, ho
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.session import CommandSession, node_command, printable, text_argument, to_ms
+from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
+from txvbcast.runtime.text import printable
 from txvbcast.wire.actions import INPUT_BYTES_MAX
 
 #: The interval at which a run is polled.

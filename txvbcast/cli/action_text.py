@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from txvbcast.cli.session import printable
+from txvbcast.runtime.text import printable
 
 Document = Mapping[str, Any]
 

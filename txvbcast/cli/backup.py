@@ -24,11 +24,12 @@ from txvbcast.cli.host import Host, hand_over, home_option, refusing, start_opti
 from txvbcast.cli.http_client import STREAM_SILENCE_S
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.revision_jump import revision_jump_option
-from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command, printable
+from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.backup_format import BackupHeader, mark_without_quorum, unpack
+from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restore import reject_used_directory

@@ -15,12 +15,13 @@ from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.host import Host, home_option, refusing
 from txvbcast.cli.init_files import bare
 from txvbcast.cli.renew import local_api, renew_node
-from txvbcast.cli.session import json_command, printable, text_argument
+from txvbcast.cli.session import json_command, text_argument
 from txvbcast.cli.tables import console, table
 from txvbcast.config import Config
 from txvbcast.config.addresses import parse_address
 from txvbcast.config.file import load as load_config
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.text import printable
 from txvbcast.security.ca import REPLACE_CA, hosts_of
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import (

@@ -9,9 +9,10 @@ import click
 
 from txvbcast.actions.machine import action_problems
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.session import json_command, printable
+from txvbcast.cli.session import json_command
 from txvbcast.errors import ConfigError
 from txvbcast.node.hooks import hook_problems
+from txvbcast.runtime.text import printable
 from txvbcast.security.expiry import client_hosts, host_warnings, now
 from txvbcast.service import Service
 from txvbcast.service.components import load_credentials

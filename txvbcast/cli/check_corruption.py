@@ -7,7 +7,8 @@ from typing import Any
 import click
 
 from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.session import CommandSession, Duration, node_command, printable
+from txvbcast.cli.session import CommandSession, Duration, node_command
+from txvbcast.runtime.text import printable
 
 #: The node responds when the timeout expires; the command waits this much longer for that response.
 MARGIN_S = 5.0

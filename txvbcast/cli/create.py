@@ -13,12 +13,13 @@ import click
 
 from txvbcast.cli.host import FIRST_PORT, PORT, Host, home_option, node_at, refusing, set_aside, start_option
 from txvbcast.cli.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
-from txvbcast.cli.session import json_command, printable
+from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.config.generation import new_generation
 from txvbcast.config.names import check_name
 from txvbcast.errors import ConfigError
 from txvbcast.node.backup_format import BackupHeader, unpack
+from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import load, read_authorities
 from txvbcast.security.expiry import now

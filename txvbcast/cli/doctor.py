@@ -17,7 +17,7 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.cli import action_text
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.session import CommandSession, printable, single_node_command
+from txvbcast.cli.session import CommandSession, single_node_command
 from txvbcast.cli.status_text import (
     absence_text,
     alarms,
@@ -38,6 +38,7 @@ from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
 from txvbcast.core.absence_stats import Prediction
 from txvbcast.core.estimator import PAST_MIN
+from txvbcast.runtime.text import printable
 from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
 from txvbcast.security.expiry import renewal_advice

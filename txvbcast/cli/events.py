@@ -12,7 +12,8 @@ import click
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import RETRY_S
 from txvbcast.cli.http_client import STREAM_SILENCE_S, Api
-from txvbcast.cli.session import CommandSession, node_command, printable
+from txvbcast.cli.session import CommandSession, node_command
+from txvbcast.runtime.text import printable
 
 #: Time that the other nodes get to elect a master, after the followed node has lost its quorum.
 ELECTION_S = 5.0

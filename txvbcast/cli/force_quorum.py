@@ -11,11 +11,12 @@ import click
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.generation import begin_generation
 from txvbcast.cli.revision_jump import revision_jump_option
-from txvbcast.cli.session import json_command, printable
+from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.core import epochs
 from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.text import printable
 from txvbcast.store.force_quorum import Survivor, inspect_survivor
 from txvbcast.store.force_quorum import force_quorum as force
 

@@ -21,9 +21,10 @@ import attrs
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.session import DURATION, CommandSession, printable, single_node_command, to_ms
+from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.cli.subprocesses import end_change
 from txvbcast.config.units import format_duration
+from txvbcast.runtime.text import printable
 
 #: Default script path. libvirt 6.5.0 and later run every script in this directory.
 INSTALL_AT = "/etc/libvirt/hooks/qemu.d/vbcast"

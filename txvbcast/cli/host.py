@@ -24,10 +24,10 @@ import click
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.init_files import CERTS, DEFAULT_PORT, PERMIT_TEXT, PORTS_PER_NODE, ClusterSpec, NodeSpec, config_text
-from txvbcast.cli.session import printable
 from txvbcast.config import Config
 from txvbcast.config.file import load, parse
 from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.directory import make_directory
 from txvbcast.store.restore import reject_used_directory

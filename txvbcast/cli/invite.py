@@ -7,10 +7,11 @@ import datetime
 import click
 
 from txvbcast.cli.init import role_of
-from txvbcast.cli.session import NODE_ID, CommandSession, Duration, node_command, printable, to_ms
+from txvbcast.cli.session import NODE_ID, CommandSession, Duration, node_command, to_ms
 from txvbcast.cli.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.tables import console, table
 from txvbcast.config.units import format_duration
+from txvbcast.runtime.text import printable
 from txvbcast.security.ca import format_time
 from txvbcast.security.invitations import TTL_S_MAX
 

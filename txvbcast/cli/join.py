@@ -17,9 +17,10 @@ from txvbcast.cli.http_client import SHORT_S, Api, ApiResponse
 from txvbcast.cli.init_files import NodeSpec, bare
 from txvbcast.cli.init_join import CHANGE_S, own_address
 from txvbcast.cli.join_settings import fetch_settings, joined_cluster, warn_not_copied
-from txvbcast.cli.session import Duration, json_command, printable, read_input
+from txvbcast.cli.session import Duration, json_command, read_input
 from txvbcast.cli.signer import AnonymousApi, certificates_in, unverified_authorities
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.text import printable
 from txvbcast.security.ca import new_key
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.credentials import CredentialFiles

@@ -11,11 +11,11 @@ from txvbcast.api.http.redaction import REDACTED
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.cli.init_files import ClusterSpec, MemberSpec, NodeSpec
-from txvbcast.cli.session import printable
-from txvbcast.cli.status_text import kv_stores
+from txvbcast.cli.status_fields import kv_stores
 from txvbcast.config import KvConfig
 from txvbcast.config.shared import shared_settings
 from txvbcast.config.units import format_size, parse_size
+from txvbcast.runtime.text import printable
 
 #: Time that a node gets to report its settings. An older version collects a whole diagnostic bundle for that.
 SETTINGS_S = 30.0

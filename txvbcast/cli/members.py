@@ -11,10 +11,11 @@ from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.init_join import CHANGE_S
 from txvbcast.cli.invite import invitations, invite, revoke
 from txvbcast.cli.revision_jump import revision_jump_option
-from txvbcast.cli.session import NODE_ID, CommandSession, node_command, printable, single_node_command
+from txvbcast.cli.session import NODE_ID, CommandSession, node_command, single_node_command
 from txvbcast.cli.status_text import absence_text, fetch, master_of, standing
 from txvbcast.cli.tables import console, table
 from txvbcast.config.addresses import parse_address
+from txvbcast.runtime.text import printable
 from txvbcast.security.expiry import renewal_advice
 
 #: Client timeout for the election after a disk is replaced. The node's own timeout is shorter.

@@ -8,8 +8,9 @@ from pathlib import Path
 import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.session import json_command, printable
+from txvbcast.cli.session import json_command
 from txvbcast.errors import StoreError
+from txvbcast.runtime.text import printable
 from txvbcast.store.sqlite import draw_disk_id
 
 

@@ -8,9 +8,10 @@ from pathlib import Path
 import click
 
 from txvbcast.cli.host import Host, home_option, refusing, set_aside
-from txvbcast.cli.session import json_command, printable
+from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.text import printable
 from txvbcast.store.directory import DirectoryLock
 
 

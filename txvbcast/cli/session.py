@@ -226,8 +226,3 @@ def text_argument(argument: str, what: str) -> str:
         return os.fsencode(argument).decode()
     except UnicodeDecodeError as error:
         raise click.UsageError(f"the {what} is not UTF-8: {argument!r}") from error
-
-
-def printable(text: str) -> str:
-    """Escape newlines and other control characters in ``text``, so that it is safe to print on a terminal."""
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)

@@ -11,8 +11,10 @@ from rich.text import Text
 
 from txvbcast.cli import action_text
 from txvbcast.cli.http_client import Api, ApiResponse
-from txvbcast.cli.session import CommandSession, printable
+from txvbcast.cli.session import CommandSession
+from txvbcast.cli.status_fields import kv_stores
 from txvbcast.cli.tables import short_duration, standing_text, table
+from txvbcast.runtime.text import printable
 from txvbcast.store.space import format_approximate_size
 
 #: Width of a progress bar, in characters.
@@ -220,12 +222,6 @@ def _repair(folder: dict[str, Any]) -> tuple[str, str]:
     error = str(folder.get("reason")).partition(";")[0]  # without its advice, which the repair has followed
     detail = f"this node set {size} of corrupt files aside and rejoined as a new disk ({error})"
     return detail, f"check the disk; once the node is normal, remove them: rm -r {path}"
-
-
-def kv_stores(document: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the key-value stores in a node's status. Older versions report none."""
-    found = document.get("kv_stores")
-    return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
 
 
 def store_size(store: dict[str, Any]) -> str:

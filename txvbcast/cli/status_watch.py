@@ -17,9 +17,9 @@ from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.local_cluster import signals_as_interrupt
-from txvbcast.cli.session import printable
 from txvbcast.cli.status_text import bar, fetch_from, master_of, needed, notes, others, queue_text, standing
 from txvbcast.cli.tables import short_duration, table
+from txvbcast.runtime.text import printable
 
 #: Refresh rate. Countdowns keep running between two polls.
 DRAWS_PER_S: Final = 4

@@ -9,8 +9,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from txvbcast.cli.session import printable
 from txvbcast.config.units import format_duration
+from txvbcast.runtime.text import printable
 
 #: Console width when the output is not a terminal, wide enough that nothing is wrapped.
 _WIDTH_ELSEWHERE = 10_000

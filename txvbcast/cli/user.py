@@ -11,8 +11,9 @@ import click
 
 from txvbcast.cli.accounts import Accounts, name_argument
 from txvbcast.cli.failover import Failover
-from txvbcast.cli.session import INPUT_BYTES_MAX, CommandSession, node_command, printable, text_argument, to_ms
+from txvbcast.cli.session import INPUT_BYTES_MAX, CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
+from txvbcast.runtime.text import printable
 
 
 @click.group(short_help="Manage users, passwords and tokens.")

@@ -20,7 +20,6 @@ from txvbcast.cli.session import (
     CommandSession,
     node_command,
     prefix_option,
-    printable,
     read_input,
     text_argument,
     to_ms,
@@ -34,6 +33,7 @@ from txvbcast.cli.submit import (
     timeout_option,
     with_request_id,
 )
+from txvbcast.runtime.text import printable
 
 #: Maximum number of characters of a value shown in a listing.
 SHOWN_CHARS = 60

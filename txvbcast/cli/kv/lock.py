@@ -11,7 +11,8 @@ import click
 
 from txvbcast.cli.kill_after import kill_after_option
 from txvbcast.cli.kv.lease import TTL
-from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, text_argument
+from txvbcast.cli.session import DURATION, CommandSession, node_command, text_argument
+from txvbcast.runtime.text import printable
 
 
 @click.command(context_settings={"allow_interspersed_args": False})

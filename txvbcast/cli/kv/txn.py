@@ -10,8 +10,9 @@ import click
 
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.session import CommandSession, node_command, printable, read_input, to_ms
+from txvbcast.cli.session import CommandSession, node_command, read_input, to_ms
 from txvbcast.cli.submit import mode_option, new_request_id, request_id_option, timeout_option, with_request_id
+from txvbcast.runtime.text import printable
 
 #: The start of a node's error about a transaction's body: either the words for the whole body, or the path of a part.
 _ABOUT_BODY: Final = re.compile(r"(the|invalid) body|(?=(if|then|else)\b)")

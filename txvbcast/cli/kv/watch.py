@@ -13,7 +13,8 @@ import click
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import RETRY_S
 from txvbcast.cli.http_client import STREAM_SILENCE_S, Api
-from txvbcast.cli.session import CommandSession, Number, node_command, printable, text_argument
+from txvbcast.cli.session import CommandSession, Number, node_command, text_argument
+from txvbcast.runtime.text import printable
 
 SEQ = Number("a log position (seq) as printed by a watch, or 0", least=0)
 
