@@ -24,12 +24,12 @@ from tests import ROOT
 from tests.api.native.test_protocol import Client
 from tests.cluster.running import set_long_heartbeat_timeout
 from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
-from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import Config, HookConfig, SecurityConfig
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import ConfigError
-from txvbcast.node import hooks
+from txvbcast.node.processes import hooks
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.identity import NodeIdentity
 from txvbcast.wire.client_messages import (

@@ -21,8 +21,8 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from txvbcast import monotonic
-from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.tap import Options
 

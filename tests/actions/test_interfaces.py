@@ -17,12 +17,12 @@ from tests.cluster.running import endpoint, environment_of_clients
 from tests.docs.test_configuration import LEAST
 from tests.tiers import extended
 from txvbcast import Service
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import Api
 from txvbcast.cli import main as cli
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.init_files import CERTS
 from txvbcast.client.blocking import connect
 from txvbcast.config.file import parse
+from txvbcast.deploy.init_files import CERTS
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire.actions import ACTIONS_MANAGER, INPUT_BYTES_MAX
 from txvbcast.wire.labels import INTERNAL_PREFIX

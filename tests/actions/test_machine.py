@@ -17,7 +17,7 @@ from tests import ROOT
 from tests.cli.test_commands import until
 from tests.node.test_hooks import is_gone
 from txvbcast.actions.machine import LocalMachine
-from txvbcast.node.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
+from txvbcast.node.processes.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.store import corrupt_files
 from txvbcast.wire.actions import INPUT_BYTES_MAX, Attempts, HostReport, HostState, encode_command
 
@@ -26,7 +26,7 @@ CRASHING_NODE = """\
 import os, sys
 from pathlib import Path
 from twisted.internet import reactor
-from txvbcast.node.command_process import CommandProcess, CommandSpec
+from txvbcast.node.processes.command_process import CommandProcess, CommandSpec
 from txvbcast.wire.actions import INPUT_BYTES_MAX
 words = ("sh", "-c", "wc -c > size.new; mv size.new size")
 CommandProcess(reactor, CommandSpec(words, Path(sys.argv[1]), 30, bytes(INPUT_BYTES_MAX), {}), print).start()

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.cli.test_join import JoinCase
 from tests.cluster.embedded import until
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.admin_client.exit_codes import ExitCode
 
 ACTIONS = "actions: {deploy: {apply: [sh, -c, 'echo $VBCAST_RUN_ID >> applied']}}\n"
 

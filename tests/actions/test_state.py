@@ -14,8 +14,8 @@ from txvbcast.actions.manager import ActionRow, ActionsManager
 from txvbcast.actions.steps import StepKind, next_step
 from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.witness import Witness
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.managers.witness import Witness
 from txvbcast.wire.actions import (
     ACTIONS_MANAGER,
     AbortRun,

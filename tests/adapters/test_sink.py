@@ -13,7 +13,7 @@ from zope.interface.verify import verifyObject
 from txvbcast.adapters import sink as sinks
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.interfaces import Clearance, IChangeSink
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Notice
 
 
 class RecordingChange:

@@ -16,8 +16,8 @@ from txvbcast.interfaces import Clearance, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.absence_records import past_absence_to_json
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.absence_records import past_absence_to_json
+from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.submissions import OutcomeSink
 from txvbcast.security.passwords import Passwords

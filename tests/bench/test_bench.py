@@ -33,6 +33,7 @@ from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
 from tests.cluster.running import tolerate_stalls
 from tests.tiers import exclusive, extended, thorough
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
 from txvbcast.bench import absence, baselines, clusters, connections, failover, host_info, load_http, runner
@@ -62,9 +63,8 @@ from txvbcast.bench.plot import rates_chart
 from txvbcast.bench.report import WAY_TITLES, ratios
 from txvbcast.bench.runner import TLS_ONLY, WITHOUT_SNAPSHOTS, Measurement, Point, measure
 from txvbcast.bench.targets import OTHER, PerformanceTarget, TargetResults, targets_of
-from txvbcast.cli import local_cluster
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.deploy import local_cluster
+from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.errors import Aborted
 from txvbcast.wire.messages import Mode
 

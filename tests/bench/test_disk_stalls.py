@@ -12,10 +12,10 @@ from unittest import mock
 from twisted.trial import unittest
 
 from tests.tiers import exclusive, extended
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import absence, disk_stalls
 from txvbcast.bench.disk_stalls import STALL_FACTOR, STALL_RATE_FRACTION, DiskStallProbe, Sync, stopped_clock
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import TIMEOUT_S
+from txvbcast.deploy.local_cluster import TIMEOUT_S
 
 #: Number of bytes that another writer writes while the probe runs.
 MUCH_BYTES = 8 * 1024 * 1024

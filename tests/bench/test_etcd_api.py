@@ -15,6 +15,7 @@ from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
 from tests.tiers import exclusive, extended, thorough
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2.frames import frame
@@ -27,8 +28,7 @@ from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import CALLS, keys_of
 from txvbcast.bench.runner import OURS, Measurement, Point
 from txvbcast.bench.watchers import WatchLatencies, measure_watchers, open_watches, watch
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.deploy.local_cluster import LocalCluster
 
 OK = b"\0\x0bgrpc-status\x010"
 REFUSED = b"\0\x0bgrpc-status\x018\0\x0cgrpc-message\x08no space"

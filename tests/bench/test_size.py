@@ -9,8 +9,8 @@ from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
 from tests.tiers import exclusive, extended, thorough
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.size import Phase, StoreSize, exit_code_of
-from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.config.settings import STATE_BYTES
 
 

@@ -6,10 +6,10 @@ import json
 
 from tests.cli.test_commands import CliCase
 from tests.tiers import exclusive, extended, thorough
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.runner import OURS, WITHOUT_SNAPSHOTS
 from txvbcast.bench.snapshots import NO_SNAPSHOTS
-from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.config.file import load
 
 

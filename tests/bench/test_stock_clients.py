@@ -9,10 +9,10 @@ from twisted.trial import unittest
 from tests.cli.test_commands import CliCase
 from tests.tiers import exclusive, extended, thorough
 from tests.tools import tool
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import tools
 from txvbcast.bench.kubernetes import ETCD, Round, targets_of
 from txvbcast.bench.runner import OURS
-from txvbcast.cli.exit_codes import ExitCode
 
 
 class TargetTests(unittest.SynchronousTestCase):

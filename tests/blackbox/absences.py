@@ -17,7 +17,7 @@ from tests.blackbox.partitions import Filters
 from tests.blackbox.ports import eventually
 from tests.blackbox.processes import Freeze
 from tests.blackbox.workloads.progress import await_commits
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.http_client import Api
 
 #: The announced duration, and the time for which a request may be queued. A passing session reaches neither.
 _LONG_S: Final = 180

@@ -17,7 +17,7 @@ from urllib.parse import quote, urlencode
 import attrs
 
 from tests.api.http.http_connection import Connection
-from txvbcast.cli.exit_codes import TYPE_PREFIX
+from txvbcast.admin_client.exit_codes import TYPE_PREFIX
 from txvbcast.sim.history_check import AFTER_ALL, Answer, ClientCall, Get, GetResult, Place, Request, Set, SetResult
 from txvbcast.sim.linearizability import NEVER
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload

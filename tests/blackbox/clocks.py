@@ -12,7 +12,7 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
-from txvbcast.cli.exit_codes import CommandError
+from txvbcast.admin_client.exit_codes import CommandError
 
 #: Clock steps in seconds, as caused by a small correction, a bad time server or an empty battery.
 STEPS_S: Final = (-86_400, -600, -30, -5, 5, 30, 600, 86_400)

@@ -16,7 +16,7 @@ from tests.blackbox.lab import RECOVERY_S, Lab, LabNode, address, vbcast
 from tests.blackbox.ports import eventually
 from tests.blackbox.workloads.corruption import data_is_equal
 from tests.blackbox.workloads.progress import await_commits
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.http_client import Api
 
 
 def _empty(directory: Path) -> None:

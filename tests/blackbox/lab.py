@@ -25,11 +25,11 @@ import yaml
 from tests import ROOT
 from tests.blackbox import machine
 from tests.cluster.running import common_master
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api, ApiResponse
-from txvbcast.cli.init_files import CERTS, write_cluster
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.config import Address
+from txvbcast.deploy.init_files import CERTS, write_cluster
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.security.client_credentials import ClientCredentials
 
 PLUGINS: Final = Path(__file__).parent / "plugins"

@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 import grpc
 
 from tests.blackbox.lab import RECOVERY_S, Lab, endpoint
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.init_files import CERTS
 from txvbcast.client import Unreachable, blocking
 from txvbcast.client.failures import LockNotFree
+from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 

@@ -12,7 +12,7 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
-from txvbcast.cli.exit_codes import CommandError
+from txvbcast.admin_client.exit_codes import CommandError
 
 #: A starved process alternates between being stopped and running, for these durations.
 _STOPPED_S: Final = 0.08

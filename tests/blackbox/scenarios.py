@@ -14,7 +14,7 @@ from tests.blackbox.disks import FailDisk
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
-from txvbcast.cli.exit_codes import CommandError
+from txvbcast.admin_client.exit_codes import CommandError
 
 #: The number of successful requests that shows that the cluster makes progress.
 _ANSWERS: Final = 40

@@ -15,8 +15,8 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests.cli.test_local_node import ISOLATED
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import apis, default_node
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.cli.connection.failover import apis, default_node
 
 VBCAST = (sys.executable, "-m", "txvbcast.cli.main")
 WWW, ALICE, BOB = 33, 4711, 4712

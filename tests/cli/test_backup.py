@@ -20,10 +20,10 @@ from twisted.trial.unittest import SkipTest
 from tests.cli.test_commands import CliCase, until
 from tests.node.test_backup_format import packed, pieces, run, title
 from tests.store.samples import entries
-from txvbcast.cli.init_files import write_cluster
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import pack
+from txvbcast.node.formats.backup_format import pack
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
 from txvbcast.wire.messages import LEVEL, Entry

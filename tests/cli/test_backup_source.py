@@ -11,9 +11,9 @@ from tests.api.http.test_backup import FakeBackup
 from tests.cli.test_backup import BackupCase
 from tests.node.test_backup_format import pieces, title
 from txvbcast.api.http.app import HttpApi
-from txvbcast.cli.init_files import write_cluster
+from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import NoQuorum
-from txvbcast.node.backup_format import pack
+from txvbcast.node.formats.backup_format import pack
 
 WARNING = "taken without a quorum"
 

@@ -10,10 +10,10 @@ from typing import Any
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
-from txvbcast.cli.cert import cert
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.init_files import write_cluster
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.cli.access.cert import cert
 from txvbcast.config.file import load as load_config
+from txvbcast.deploy.init_files import write_cluster
 from txvbcast.security.ca import AUTHORITY_LIFETIME, hosts_of
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import load

@@ -9,9 +9,9 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
-from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.identity import NodeIdentity
 

@@ -19,7 +19,7 @@ from tests import ROOT
 #: Runs a shell script. The arguments are the time until SIGKILL, whether to end leftovers, and the script.
 RUNNER = """
 import signal, sys
-from txvbcast.cli import command_run
+from txvbcast.cli.child import command_run
 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
     signal.signal(number, signal.SIG_DFL)
 options = {"grace_s": float(sys.argv[1]), "ends_leftovers": sys.argv[2] == "True"}

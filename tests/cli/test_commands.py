@@ -25,16 +25,17 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.api.fake_node import FakeAbsences, FakeNode
 from tests.tiers import extended
+from txvbcast.admin_client import http_client
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.admin_client.http_client import Api
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
-from txvbcast.cli import http_client, subprocesses
 from txvbcast.cli import main as cli
-from txvbcast.cli.command_run import CommandRun
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.http_client import Api
+from txvbcast.cli.absences import absence_end
+from txvbcast.cli.child.command_run import CommandRun
 from txvbcast.cli.session import CommandSession
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.wire.messages import Mode
 
 
@@ -691,12 +692,12 @@ class InactiveRunTests(CliCase):
     async def report_end(self, url: str) -> str:
         err = io.StringIO()
         with mock.patch.object(sys, "stderr", err):
-            await deferToThread(subprocesses._report_end, CommandSession(Api(url), False), 1, "done")
+            await deferToThread(absence_end._report_end, CommandSession(Api(url), False), 1, "done")
         return err.getvalue()
 
     async def test_undeliverable_end_prints_the_command_to_run_by_hand(self) -> None:
-        self.patch(subprocesses, "REPORT_TIMEOUT_S", 0.05)
-        self.patch(subprocesses, "RETRY_PAUSE_S", 0.01)
+        self.patch(absence_end, "REPORT_TIMEOUT_S", 0.05)
+        self.patch(absence_end, "RETRY_PAUSE_S", 0.01)
         self.assertIn("vbcast inactive end 1 --outcome done", await self.report_end(self.canned(None)))
         self.assertEqual(await self.report_end(self.url), "", "a change that has already ended is not a failure")
 
@@ -712,7 +713,7 @@ class InactiveRunTests(CliCase):
         self.assertEqual(asked, [1])
 
     async def test_end_is_retried_until_the_node_is_back(self) -> None:
-        self.patch(subprocesses, "RETRY_PAUSE_S", 0.01)
+        self.patch(absence_end, "RETRY_PAUSE_S", 0.01)
         self.node.absences.hold(Notice("freeze", {}, "operator", True))
         calls: list[int] = []
         ended = FakeAbsences.end

@@ -25,6 +25,8 @@ from tests import ROOT
 from tests.cli.test_commands import Child, until
 from tests.net.samples import free_port
 from tests.tiers import extended
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 from txvbcast.cli import main as cli
 from txvbcast.cli.demo import command as demo
 from txvbcast.cli.demo import load as demo_load
@@ -35,10 +37,8 @@ from txvbcast.cli.demo.check import changed_logs, compare
 from txvbcast.cli.demo.load import Commit, DemoClient, DemoLoad, DemoWrite, WriteOutcome, WriteResponse
 from txvbcast.cli.demo.steps import AbsenceKind, DemoStep, violated_guarantees
 from txvbcast.cli.demo.view import StatusPoller, StatusSample, View
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
-from txvbcast.cli.tables import console
+from txvbcast.cli.output.tables import console
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.errors import StoreError
 from txvbcast.store.sqlite import dump
 from txvbcast.wire.labels import label_of_one
@@ -184,7 +184,9 @@ class InProcessTests(unittest.TestCase):
             mock.patch.multiple(demo_steps, FREEZE_S=0.2, CONFIRM_S=0.001, TIMEOUT_S=0.0),
             mock.patch.object(demo_show.ActionDemo, "run", lambda step: []),
             mock.patch.object(LocalCluster, "logs", corrupt_logs),
-            mock.patch("txvbcast.cli.http_client.GRACE_S", 10.0),  # the node's response to the announcement must count
+            mock.patch(
+                "txvbcast.admin_client.http_client.GRACE_S", 10.0
+            ),  # the node's response to the announcement must count
         ):
             code, report, text = self.run_here("--nodes", "2", "--directory", str(directory))
         broken = "\n".join(report["broken"])

@@ -18,10 +18,10 @@ from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.store.samples import absence
 from tests.tiers import extended, is_marked
 from txvbcast.adapters.pause import Clocks
-from txvbcast.cli import doctor
-from txvbcast.cli.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.cli.diagnostics import doctor
+from txvbcast.cli.diagnostics.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
 from txvbcast.core.estimator import PAST_MIN
+from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.kv.manager import KeyValueManager
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.

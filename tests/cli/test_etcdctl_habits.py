@@ -14,7 +14,7 @@ from twisted.internet.threads import deferToThread
 from tests import ROOT
 from tests.cli.test_kv_commands import STREAM, KeyCase
 from txvbcast import __version__
-from txvbcast.cli.failover import apis
+from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.kv.watch_command import VARIABLE_BYTES_MAX
 from txvbcast.wire.kv import delete_payload
 

@@ -10,7 +10,7 @@ from twisted.internet.threads import deferToThread
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
 from txvbcast.api.http.app import HttpApi
-from txvbcast.cli import failover
+from txvbcast.cli.connection import failover
 from txvbcast.errors import NoQuorum
 from txvbcast.node.user_admin import UserAdmin
 

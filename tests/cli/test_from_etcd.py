@@ -13,13 +13,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.etcd.dbfile.samples import database, lease, put, recorded, restored, sealed
 from tests.cli.test_backup import BackupCase
 from txvbcast.api.etcd.dbfile import buckets
-from txvbcast.cli import host
-from txvbcast.cli.init_files import write_cluster
+from txvbcast.cli.hosts import host
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.kv import json_stream
-from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import Config, KvConfig
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import StoreError
 
 VALUES = {"a/ü": b"5432", "b": b"\xff\0", "c": b""}

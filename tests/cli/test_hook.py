@@ -18,8 +18,8 @@ from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
 from tests.cli.test_commands import CliCase, until
-from txvbcast.cli import hook
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.cli.absences import hook
+from txvbcast.node.absence.deferrable_changes import Notice
 
 XML = b"<domain type='qemu'><name>g1</name><memory unit='KiB'>2048</memory></domain>"
 REFUSED = "node 2 is away until 12:00"

@@ -21,7 +21,7 @@ print(*sys.modules.keys() - before, file=sys.stderr)
 sys.exit(code)
 """
 
-#: The modules outside ``txvbcast.cli`` that every command may load.
+#: The modules outside the command's own packages that every command may load.
 BASICS = {
     "click",
     "txvbcast",
@@ -39,12 +39,12 @@ BASICS = {
 
 class ImportTests(CliCase):
     async def imported(self, *words: str) -> set[str]:
-        """Run a command. Return the libraries and the modules outside ``txvbcast.cli`` that it has loaded."""
+        """Run a command. Return the libraries and the modules of other layers that it has loaded."""
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "VBCAST_NODE": self.url.removeprefix("http://")}
         command = [sys.executable, "-c", PROGRAM, *words]
         ran = await deferToThread(subprocess.run, command, env=environment, capture_output=True, text=True, timeout=25)
         self.assertEqual(ran.returncode, 0, ran.stderr)
-        names = (name for name in ran.stderr.split() if not name.startswith("txvbcast.cli"))
+        names = (name for name in ran.stderr.split() if not name.startswith(("txvbcast.cli", "txvbcast.admin_client")))
         return {name if name.startswith("txvbcast") else name.partition(".")[0] for name in names} - {
             *sys.stdlib_module_names
         }

@@ -15,20 +15,20 @@ from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from tests.tiers import extended
-from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.init import init
-from txvbcast.cli.init_files import (
+from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.cli.hosts.init import init
+from txvbcast.config import Address, Config, KvConfig
+from txvbcast.config.file import load
+from txvbcast.deploy.init_files import (
     DEFAULT_PORT,
     NODES_MAX,
     NodeSpec,
     write_cluster,
     write_nodes,
 )
-from txvbcast.cli.init_join import _data_of_others
-from txvbcast.cli.join_settings import joined_cluster, limits_in_effect
-from txvbcast.cli.unit import package_unit
-from txvbcast.config import Address, Config, KvConfig
-from txvbcast.config.file import load
+from txvbcast.deploy.init_join import _data_of_others
+from txvbcast.deploy.join_settings import joined_cluster, limits_in_effect
+from txvbcast.deploy.unit import package_unit
 from txvbcast.errors import ConfigError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.security.ca import hosts_of

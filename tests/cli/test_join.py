@@ -22,14 +22,14 @@ from twisted.trial import unittest
 from tests.cluster.embedded import until
 from tests.tiers import extended
 from txvbcast import Service
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import Api
 from txvbcast.api.listeners.authentication import FAILURES_MAX
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.host import Host
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.cli.connection.signer import AnonymousApi, certificates_in
+from txvbcast.cli.hosts.host import Host
 from txvbcast.cli.main import root
-from txvbcast.cli.signer import AnonymousApi, certificates_in
 from txvbcast.config.file import load
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import ConfigError
 from txvbcast.security import files
 from txvbcast.security.ca import AUTHORITY_LIFETIME, NODE_LIFETIME, hosts_of, new_key

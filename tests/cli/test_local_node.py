@@ -14,10 +14,10 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.blackbox.machine import is_reference, isolated, lack
 from tests.tiers import extended
-from txvbcast.cli import local_trust
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_trust import is_trusted, is_trusted_or_system
-from txvbcast.cli.unit import package_unit, unit
+from txvbcast.admin_client import local_trust
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.local_trust import is_trusted, is_trusted_or_system
+from txvbcast.deploy.unit import package_unit, unit
 
 ISOLATED = "TXVBCAST_OWN_NETWORK"
 

@@ -11,7 +11,7 @@ from twisted.internet import reactor
 from twisted.trial import unittest
 
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, entries, make_format_1
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.core.inputs import StoredState
 from txvbcast.store.database import DATABASE_NAME

@@ -15,11 +15,11 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import Child, CliCase, until
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.api.http.app import HttpApi
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import Failover
-from txvbcast.cli.http_client import ApiResponse
-from txvbcast.cli.status_watch import StatusScreen
+from txvbcast.cli.connection.failover import Failover
+from txvbcast.cli.diagnostics.status_watch import StatusScreen
 
 
 class FakeApi:

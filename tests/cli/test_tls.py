@@ -13,10 +13,10 @@ from twisted.internet import reactor
 from tests.cli.test_commands import CliCase
 from tests.security.certified import PASSWORD, TOKEN, Users, directory, program, shown
 from tests.security.samples import CLUSTER
+from txvbcast.admin_client.http_client import Api
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
-from txvbcast.cli.http_client import Api
 from txvbcast.cli.terminal import Terminal
 from txvbcast.config import Address
 

@@ -10,9 +10,9 @@ from twisted.internet.threads import deferToThread
 
 from tests.cli.test_commands import CliCase
 from tests.test_service import EmbeddedCase
-from txvbcast.cli import http_client
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client import http_client
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 
 
 class WrongPortTests(EmbeddedCase):

@@ -21,11 +21,11 @@ from tests.cluster.running import set_long_heartbeat_timeout
 from tests.test_service import Register
 from tests.tiers import extended
 from txvbcast import Aborted, ConfigError, Mode, OutcomeUnknown, Service
-from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.client import BadRequest, ClientClosed, ConditionFailed, blocking, environment, steps
 from txvbcast.client.endpoints import as_endpoint
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.kv import KvResult
 from txvbcast.wire.messages import LEVEL

@@ -17,7 +17,7 @@ from typing import Any
 
 from twisted.internet.task import LoopingCall, deferLater, react
 
-from txvbcast.cli.credentials import given_credentials
+from txvbcast.cli.connection.credentials import given_credentials
 from txvbcast.client import blocking, connect
 from txvbcast.errors import Committed, OutcomeUnknown, SubmissionError
 from txvbcast.wire.kv import put_payload

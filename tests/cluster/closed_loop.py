@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
 
 CHILD = Path(__file__).parent / "closed_loop_child.py"
 

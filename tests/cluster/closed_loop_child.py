@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import react
 from twisted.internet.threads import deferToThread
 
-from txvbcast.cli.credentials import given_credentials
+from txvbcast.cli.connection.credentials import given_credentials
 from txvbcast.client import Client, Outcomes, connect
 from txvbcast.wire.kv import put_payload
 

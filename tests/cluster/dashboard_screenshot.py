@@ -17,7 +17,7 @@ from selenium import webdriver
 from tests import ROOT
 from tests.cluster.browser import chromium
 from tests.cluster.running import load_on
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 WIDTH, HEIGHT, SCALE = 1200, 1428, 1.25
 PER_S = 150.0

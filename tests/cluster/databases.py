@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.blackbox.machine import is_reference
 from tests.net.samples import free_port
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 EXAMPLE: Final = ROOT / "examples" / "patroni"
 #: Debian and its derivatives install each PostgreSQL version in a subdirectory of this one.

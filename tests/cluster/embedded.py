@@ -18,10 +18,10 @@ from twisted.trial import unittest
 from tests.cluster.running import set_long_heartbeat_timeout
 from tests.test_service import Register
 from txvbcast import Service
-from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local_cluster import claim_base_port, is_settled
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port, is_settled
 from txvbcast.kv.manager import KeyValueManager
 
 reactor: Any = default_reactor

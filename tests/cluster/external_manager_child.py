@@ -19,7 +19,7 @@ from typing import Any
 from twisted.internet.task import react
 from zope.interface import implementer
 
-from txvbcast.cli.credentials import given_credentials
+from txvbcast.cli.connection.credentials import given_credentials
 from txvbcast.client import aio, blocking, connect
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 

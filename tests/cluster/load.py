@@ -17,7 +17,7 @@ from typing import Any
 import attrs
 
 from tests.api.http.http_connection import Connection
-from txvbcast.cli.exit_codes import TYPE_PREFIX
+from txvbcast.admin_client.exit_codes import TYPE_PREFIX
 from txvbcast.wire.kv import put_payload
 
 #: The timeout that is sent with each transaction.

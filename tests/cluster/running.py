@@ -20,10 +20,10 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
 from tests.tiers import is_marked
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.init_files import CERTS
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
+from txvbcast.deploy.init_files import CERTS
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
 from txvbcast.wire.labels import INTERNAL_PREFIX, labels_of, requests
 from txvbcast.wire.messages import Entry
 

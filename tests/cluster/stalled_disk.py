@@ -13,7 +13,7 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests.store.samples import SYNCS
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 #: Longer than any test takes.
 FOREVER_US = 600_000_000

@@ -13,7 +13,7 @@ import yaml
 
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 TIMEOUT_S = 30.0
 #: The heartbeat timeout in the proxy announcement test. The announcement must arrive before it expires.

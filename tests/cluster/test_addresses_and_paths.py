@@ -9,7 +9,7 @@ import attrs
 from tests.cluster.running import ClusterCase
 from tests.net.samples import no_ipv6
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.deploy.local_cluster import LocalCluster
 
 
 @extended

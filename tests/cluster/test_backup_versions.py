@@ -16,7 +16,7 @@ from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_round_trip import RoundTripCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.verify import verify
 from txvbcast.wire.messages import LEVEL
 

@@ -18,13 +18,13 @@ from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, load_on
 from tests.node.test_backup_format import pieces, title
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
+from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import BackupHeader, pack, unpack
-from txvbcast.node.snapshot_format import FRAMES, Unpacker
+from txvbcast.node.formats.backup_format import BackupHeader, pack, unpack
+from txvbcast.node.formats.snapshot_format import FRAMES, Unpacker
 from txvbcast.store import segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restore import restore

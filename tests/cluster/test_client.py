@@ -19,7 +19,7 @@ import attrs
 
 from tests.cluster.running import ClusterCase, Place, endpoint, environment_of_clients, live_transactions
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S
+from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import inspect
 
 CHILD = Path(__file__).parent / "client_child.py"

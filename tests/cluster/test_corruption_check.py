@@ -9,10 +9,10 @@ from click.testing import CliRunner, Result
 from tests.cluster.running import load_on, tolerate_stalls
 from tests.cluster.test_backups import BackupsCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config import STATE_BYTES
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 
 class CorruptionCheckTests(BackupsCase):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.cluster.closed_loop import ClosedLoopCase
 from tests.tiers import exclusive, extended
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 PROFILED = Path(__file__).parent / "profiled_node.py"
 OUTSTANDING = 1024

@@ -10,8 +10,8 @@ from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase, Place, live_transactions
 from tests.cluster.stalled_disk import stalled_disk
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import HEARTBEAT_PRESETS
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import dump, inspect
 
 #: ``twistd`` as its console script starts it.

@@ -13,12 +13,12 @@ from pathlib import Path
 from tests.cluster.load import UNREACHABLE, put
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.init_files import CERTS
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 from txvbcast.config import Address
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import CERTS
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 
 NEW = "a new disk"
 COPY = "a copied or rolled-back disk"

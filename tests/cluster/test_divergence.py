@@ -9,7 +9,7 @@ import sys
 from tests.cluster.load import put
 from tests.cluster.test_disks import DisksCase, overwrite
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S
+from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
 
 

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_upgrade import UpgradeCase
 from tests.tiers import extended
-from txvbcast.cli.cert import cert
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.cli.access.cert import cert
+from txvbcast.deploy.local_cluster import LocalNode
 from txvbcast.security.client_credentials import ClientCredentials
 
 #: The configuration lines for each security mode.

@@ -19,10 +19,10 @@ from tests.cluster.running import ROOT, ClusterCase
 from tests.cluster.test_disks import clone_of
 from tests.net.samples import free_port, identity
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.config import Address, Config
 from txvbcast.config.file import load
 from txvbcast.core import epochs
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.net.link import HELLO_TIMEOUT_S
 from txvbcast.net.link_manager import STRANGERS_MAX, configured, own_hello
 from txvbcast.wire.codec import encode_frame

@@ -6,7 +6,7 @@ import shutil
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop
 from tests.tiers import extended
-from txvbcast.cli.generation import begin_generation
+from txvbcast.cli.hosts.generation import begin_generation
 from txvbcast.client import connect
 from txvbcast.config.file import load
 from txvbcast.errors import StoreError, SubmissionError

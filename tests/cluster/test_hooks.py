@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.cluster.running import ClusterCase
 from tests.docs.pages import DOCS, blocks
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 
 class HookExampleTests(ClusterCase):

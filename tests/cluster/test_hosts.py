@@ -21,8 +21,8 @@ from tests import ROOT, child_timeouts
 from tests.blackbox import machine
 from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
-from txvbcast.cli.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
-from txvbcast.cli.unit import package_unit
+from txvbcast.cli.hosts.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
+from txvbcast.deploy.unit import package_unit
 
 BIN = Path(sys.executable).parent
 UNIT = package_unit(BIN / "twistd", PACKAGE_HOME, PACKAGE_USER)

@@ -13,9 +13,9 @@ from tests.api.etcd.servers import etcd_address
 from tests.cluster.test_migration import MigrationCase, vbcast
 from tests.tiers import extended
 from tests.tools import tool
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench.apiserver import NAMESPACE, KubeConnection, running_apiserver
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.security.cert_dir import CertDirectory
 
 WIDGETS = "/apis/example.org/v1/namespaces/default/widgets"

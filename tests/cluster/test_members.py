@@ -20,12 +20,12 @@ from tests.cluster.running import ProgramNode, common_master, load_on, tolerate_
 from tests.test_tap import TWISTD
 from tests.tiers import extended
 from txvbcast import __version__
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.init_files import PORTS_PER_NODE, write_cluster
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config import Address
 from txvbcast.daemon import exit_status
+from txvbcast.deploy.init_files import PORTS_PER_NODE, write_cluster
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import inspect
 
 #: Small enough to cause frequent snapshots.

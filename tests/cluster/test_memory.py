@@ -7,7 +7,7 @@ import os
 
 from tests.cluster.closed_loop import ClosedLoopCase
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 MISSED = 160
 VALUE_BYTES = 1 << 18

@@ -17,7 +17,7 @@ from tests.api.etcd.dbfile.servers import LEASES, PASSWORD, TIMEOUT_S, Server, e
 from tests.api.etcd.servers import etcd_address
 from tests.cluster.running import tolerate_stalls
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.kv.store import REVISION_JUMP
 
 

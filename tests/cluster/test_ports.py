@@ -12,11 +12,11 @@ from unittest import SkipTest, mock
 from tests.blackbox import machine
 from tests.cluster.running import ClusterCase, endpoint
 from tests.tiers import extended
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.api.fd_limits import allow_open_files
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.client import blocking
 from txvbcast.config.file import load
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.wire.client_messages import ClientHello, ClientMessage, Refused, Welcome
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.cluster.running import ClusterCase, endpoint, tolerate_stalls
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import CommandError
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.client import blocking
 from txvbcast.errors import NoSpace
 

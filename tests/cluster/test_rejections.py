@@ -14,13 +14,13 @@ from typing import Any
 from tests.cluster.running import ClusterCase, endpoint
 from tests.net.samples import LOOPBACK, free_port
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.init_files import CERTS
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 from txvbcast.client import Credentials, Unreachable, blocking
 from txvbcast.config.file import load
 from txvbcast.daemon import exit_status
+from txvbcast.deploy.init_files import CERTS
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.identity import NodeIdentity
 

@@ -20,8 +20,8 @@ from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.test_repair import flip_payload, lose_database
 from tests.test_tap import TWISTD
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.cli.main import root
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.corrupt_files import list_set_aside
 from txvbcast.store.sqlite import inspect
 from txvbcast.store.verify import verify

@@ -8,7 +8,7 @@ import msgspec
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop
 from tests.node.test_backup_format import title
-from txvbcast.node.backup_format import pack
+from txvbcast.node.formats.backup_format import pack
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, MembersEntry
 

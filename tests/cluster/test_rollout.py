@@ -18,7 +18,7 @@ from tests.cluster.running import LONG_TIMEOUT_S
 from tests.docs.pages import EXAMPLES
 from tests.node.test_hooks import is_gone
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S, claim_base_port
+from txvbcast.deploy.local_cluster import TIMEOUT_S, claim_base_port
 
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 

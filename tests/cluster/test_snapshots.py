@@ -10,7 +10,7 @@ from tests.cluster.load import Load
 from tests.cluster.running import ProgramNode, load_on
 from tests.cluster.test_backups import BackupsCase
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import inspect
 
 SEED = 1812

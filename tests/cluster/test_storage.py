@@ -10,7 +10,7 @@ from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
 from tests.cluster.stalled_disk import stalled_disk
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalNode
 
 
 @extended

@@ -16,8 +16,8 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import code, rows
-from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
+from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.security.cert_dir import CertDirectory
 
 #: Part of every value that must not appear in the bundle.

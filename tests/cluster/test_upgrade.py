@@ -19,8 +19,8 @@ from tests.blackbox.machine import is_reference
 from tests.cluster.load import put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.wire.messages import LEVEL, UNSET

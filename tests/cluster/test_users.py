@@ -14,11 +14,11 @@ from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.init_files import CERTS
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.main import root
 from txvbcast.client import Credentials
+from txvbcast.deploy.init_files import CERTS
 
 PASSWORD = "correct horse"
 

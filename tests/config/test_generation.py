@@ -10,11 +10,11 @@ import attrs
 import yaml
 from twisted.trial import unittest
 
-from txvbcast.cli.generation import begin_generation
-from txvbcast.cli.init_files import write_cluster
+from txvbcast.cli.hosts.generation import begin_generation
 from txvbcast.config.file import load
 from txvbcast.config.generation import new_generation
 from txvbcast.config.validation import GENERATION_MAX
+from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import ConfigError
 
 

@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster
+from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
 from txvbcast.store.sqlite import dump
 from txvbcast.wire.messages import Entry
 

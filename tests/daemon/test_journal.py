@@ -14,7 +14,7 @@ from twisted.trial import unittest
 from tests.blackbox.machine import is_reference, isolated
 from tests.test_tap import ROOT, TWISTD
 from tests.tiers import extended
-from txvbcast.cli.init_files import write_cluster
+from txvbcast.deploy.init_files import write_cluster
 
 JOURNALD = Path("/lib/systemd/systemd-journald")
 

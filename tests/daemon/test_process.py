@@ -24,13 +24,13 @@ from twisted.trial import unittest
 
 from tests.test_tap import ROOT, TWISTD
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 from txvbcast.config import EVENT_KINDS
 from txvbcast.config.file import load
 from txvbcast.daemon.systemd import Supervisor
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.identity import NodeIdentity
 

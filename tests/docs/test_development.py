@@ -19,9 +19,9 @@ from tests.tiers import extended
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
-from txvbcast.cli.local_cluster import LocalCluster, claim_base_port
 from txvbcast.config.file import load
 from txvbcast.config.settings import KvConfig
+from txvbcast.deploy.local_cluster import LocalCluster, claim_base_port
 from txvbcast.kv.reader import KEYS_MAX, VALUES_BYTES_MAX
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import OPERATIONS_MAX

@@ -15,8 +15,8 @@ from tests.cluster.load import Submission, put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config.file import load
+from txvbcast.deploy.local_cluster import LocalNode
 
 #: Replacing SOUND with BROKEN makes the example's ``commit`` raise for the account "bob".
 SOUND = "        name, amount = parse(tx.payload)\n        balance"

@@ -16,8 +16,8 @@ from twisted.trial import unittest
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, blocks, rows
 from txvbcast.api.http.problems import KINDS
-from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.config import EVENT_KINDS
+from txvbcast.deploy.local_cluster import LocalCluster
 
 
 @attrs.frozen

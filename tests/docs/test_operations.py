@@ -13,11 +13,11 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.docs.pages import DOCS, blocks, rows
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.config import LOG_PARTS, HookConfig
 from txvbcast.config.validation import HOOKS_MAX
-from txvbcast.node import command_process, hooks
+from txvbcast.deploy.local_cluster import claim_base_port
+from txvbcast.node.processes import command_process, hooks
 
 
 @extended

@@ -17,7 +17,7 @@ from txvbcast.interfaces import Tx
 from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import REVISION_JUMP
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import PutOp

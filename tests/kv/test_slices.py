@@ -15,7 +15,7 @@ from tests.tiers import exclusive, extended
 from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_limits import APPLIED, SetLimits, StoreLimits, encode_internal

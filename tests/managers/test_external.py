@@ -25,7 +25,7 @@ from txvbcast.managers.external import work as external_work
 from txvbcast.managers.external.grace import GRACE_S, ReturnGrace
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.wire.client_messages import AskWork, ProgramVote
 from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.messages import Flight, Mode, Refusal

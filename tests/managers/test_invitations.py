@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from txvbcast.interfaces import Tx
 from txvbcast.managers.users import AccountRow, UsersManager
-from txvbcast.node.row_checksums import row_fields
+from txvbcast.node.managers.row_checksums import row_fields
 from txvbcast.security import invitations
 from txvbcast.security.users import Users
 from txvbcast.wire.limits import NODE_ID_MAX

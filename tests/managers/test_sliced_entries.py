@@ -16,7 +16,7 @@ from txvbcast.kv import executor
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.security.users import Users
 from txvbcast.wire import actions, users
 from txvbcast.wire.client_messages import AskWork, Work

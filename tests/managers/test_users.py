@@ -16,9 +16,9 @@ from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import users
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.snapshot_format import VERSION, DeltaHeader, End, pack_rows
-from txvbcast.node.witness import Witness
+from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, pack_rows
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.managers.witness import Witness
 from txvbcast.security.access import Action, AuthContext, Trust
 from txvbcast.security.users import Users
 from txvbcast.wire.key_range import EVERYTHING, KeyRange

@@ -9,8 +9,8 @@ from twisted.trial import unittest
 
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absences import Absences
-from txvbcast.node.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.absences import Absences
+from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
 from txvbcast.sim.world import World
 
 

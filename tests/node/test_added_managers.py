@@ -19,9 +19,9 @@ from txvbcast.interfaces import ILevelManager, IRevisionedResourceManager
 from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
-from txvbcast.node.manager_calls import INTERNAL_CALLS_MAX
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.snapshot_format import VERSION, DeltaHeader, End, Frame, pack_rows
+from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, Frame, pack_rows
+from txvbcast.node.managers.manager_calls import INTERNAL_CALLS_MAX
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

@@ -12,7 +12,7 @@ from twisted.trial import unittest
 from tests.store.samples import entries
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import (
+from txvbcast.node.formats.backup_format import (
     FIRST_LINE,
     BackupHeader,
     Complete,
@@ -22,7 +22,7 @@ from txvbcast.node.backup_format import (
     pack,
     unpack,
 )
-from txvbcast.node.snapshot_format import VERSION, DeltaHeader, End, Frame, Packer, Rows, pack_frame, pack_rows
+from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, End, Frame, Packer, Rows, pack_frame, pack_rows
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, Run
 

@@ -22,9 +22,9 @@ from txvbcast.core.inputs import (
 from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node import snapshot_merge, snapshot_transfer
-from txvbcast.node.block_checksums import BLOCK_BYTES, BlockChecksums
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.snapshots import snapshot_merge, snapshot_transfer
+from txvbcast.node.snapshots.block_checksums import BLOCK_BYTES, BlockChecksums
 from txvbcast.security.users import Users
 from txvbcast.store.snapshot_files import read_verified
 from txvbcast.wire.kv import delete_payload, put_payload

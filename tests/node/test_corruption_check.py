@@ -15,7 +15,7 @@ from txvbcast.core.checksums import GROUPS_MAX
 from txvbcast.core.heartbeats import LAGS_MAX
 from txvbcast.errors import Aborted, StateDiffers, SubmissionError
 from txvbcast.kv import history, sorted_keys
-from txvbcast.node import row_checksums
+from txvbcast.node.managers import row_checksums
 from txvbcast.security.requirements import check_manager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode

@@ -10,8 +10,8 @@ from twisted.trial import unittest
 
 from tests.properties import given, settings
 from txvbcast.errors import Committed
-from txvbcast.node import dedup
-from txvbcast.node.dedup import DedupTable
+from txvbcast.node.managers import dedup
+from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Label
 

@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.config import EtcdConfig
-from txvbcast.node.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, Drain
+from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, Drain
 from txvbcast.node.event_log import EventLog
 from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, DrainMessage, Standing
 

@@ -24,10 +24,10 @@ from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.standing import Peers
 from txvbcast.core.vm_changes import VmChanges
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
-from txvbcast.node import absence_records, absences
-from txvbcast.node.absence_records import ChangeReceipt
+from txvbcast.node.absence import absence_records, absences
+from txvbcast.node.absence.absence_records import ChangeReceipt
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.submissions import _DeferredSink
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import OPERATIONS_LEVEL, Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing

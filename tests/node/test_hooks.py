@@ -21,9 +21,9 @@ from twisted.trial import unittest
 
 from txvbcast.config import Config, HookConfig
 from txvbcast.config.file import parse
-from txvbcast.node import command_process, hooks
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.hooks import Hooks
+from txvbcast.node.processes import command_process, hooks
+from txvbcast.node.processes.hooks import Hooks
 
 reactor: Any = default_reactor
 

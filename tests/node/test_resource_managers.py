@@ -19,10 +19,10 @@ from tests.properties import given
 from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
-from txvbcast.node import dedup
-from txvbcast.node.dedup import DedupTable
-from txvbcast.node.manager_votes import REASON_CHARS_MAX
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.managers import dedup
+from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.manager_votes import REASON_CHARS_MAX
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.wire.labels import Request, label_of_one
 from txvbcast.wire.messages import U64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
 

@@ -12,8 +12,8 @@ from txvbcast.core import epochs
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.journal import INCARNATION_BITS, Journal
 from txvbcast.core.membership_table import RESTORED
-from txvbcast.node.backup_format import BackupHeader
-from txvbcast.node.restored_log import RestoredLog
+from txvbcast.node.formats.backup_format import BackupHeader
+from txvbcast.node.formats.restored_log import RestoredLog
 from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing
 
 #: A log of three nodes. Node 3 fails and returns, which fences its earlier flights. A duplicate flight is fenced too.

@@ -15,9 +15,9 @@ from txvbcast.kv import history, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node import row_checksums
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
-from txvbcast.node.row_checksums import TrackedTable, checksum_steps
+from txvbcast.node.managers import row_checksums
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.managers.row_checksums import TrackedTable, checksum_steps
 from txvbcast.runtime import steps as sliced
 from txvbcast.security.users import User, Users
 from txvbcast.wire.external_messages import Chunk, Offer, encode_state_message

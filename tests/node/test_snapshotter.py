@@ -24,10 +24,11 @@ from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node import pacer, snapshot_merge, snapshot_transfer
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.snapshot_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
-from txvbcast.node.snapshotter import Snapshotter
+from txvbcast.node import pacer
+from txvbcast.node.formats.snapshot_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.snapshots import snapshot_merge, snapshot_transfer
+from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.runtime.sharded_set import ShardedSet
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.kv import delete_payload, put_payload

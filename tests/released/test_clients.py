@@ -11,8 +11,8 @@ from tests import ROOT
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients
 from tests.released.trees import VERSION_0_1, VERSION_0_2, tree_of
 from tests.tiers import extended
-from txvbcast.cli.local_cluster import TIMEOUT_S
 from txvbcast.config.file import load
+from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.wire.messages import LEVEL
 
 PROGRAM = Path(__file__).with_name("client_program.py")

@@ -47,10 +47,10 @@ from txvbcast.core.replica import Replica
 from txvbcast.core.signals import Advanced
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.errors import LocalProtocolError
-from txvbcast.node.absences import Absences
-from txvbcast.node.dedup import DedupTable
-from txvbcast.node.deferrable_changes import DeferrableChange
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.absence.absences import Absences
+from txvbcast.node.absence.deferrable_changes import DeferrableChange
+from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
 from txvbcast.store.memory import Disk, MemoryStore

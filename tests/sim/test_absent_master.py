@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.node.absence_records import ChangeReceipt
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SELF, Inactive, Mode, ProbeReply
 

@@ -13,7 +13,7 @@ from twisted.trial import unittest
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.actions import decider, runner, state
 from txvbcast.actions.hosts import present_hosts
-from txvbcast.cli import action_text
+from txvbcast.cli.output import action_text
 from txvbcast.config import HEARTBEAT_PRESETS, HeartbeatConfig, ProtocolConfig, QueueConfig
 from txvbcast.errors import Aborted
 from txvbcast.node.driver import Driver

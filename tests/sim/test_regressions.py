@@ -13,7 +13,7 @@ from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
-from txvbcast.node.absence_records import ChangeReceipt
+from txvbcast.node.absence.absence_records import ChangeReceipt
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.coverage import CoverageWatcher
 from txvbcast.sim.network import Conditions

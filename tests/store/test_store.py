@@ -32,7 +32,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
-from txvbcast.node.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.store import base, checkpoints, database, database_open, directory, sqlite
 from txvbcast.store.base import BaseStore
 from txvbcast.store.memory import Disk, MemoryStore

@@ -14,11 +14,11 @@ from twisted.trial import unittest
 
 from tests.node.test_backup_format import packed, pieces, run, title
 from tests.store.samples import CLUSTER, NODE, entry
-from txvbcast.cli.init_files import write_cluster
 from txvbcast.config.file import load
 from txvbcast.core.effects import Persist
+from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.backup_format import pack
+from txvbcast.node.formats.backup_format import pack
 from txvbcast.store import checkpoints, database
 from txvbcast.store import verify as verifying
 from txvbcast.store.database import DATABASE_NAME, connect

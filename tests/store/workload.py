@@ -20,8 +20,8 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import StoredState
 from txvbcast.errors import StoreError
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.snapshotter import Snapshotter
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.sqlite import SqliteStore
 from txvbcast.wire.messages import INTEGRITY_LEVEL, SEGMENTS_LEVEL, Entry

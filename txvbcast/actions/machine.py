@@ -14,7 +14,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from txvbcast.config.actions import ActionConfig
-from txvbcast.node.command_process import CommandProcess, CommandSpec, ProcessResult, program_problem
+from txvbcast.node.processes.command_process import CommandProcess, CommandSpec, ProcessResult, program_problem
 from txvbcast.wire.actions import Attempts, HostReport
 
 log = Logger()

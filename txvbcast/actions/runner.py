@@ -16,8 +16,8 @@ from txvbcast.actions.state import ActionState
 from txvbcast.actions.steps import ActionStep, StepKind, next_step
 from txvbcast.config.actions import ActionConfig
 from txvbcast.errors import SubmissionError
-from txvbcast.node.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.node.driver import Driver
+from txvbcast.node.processes.command_process import PRINTED_BYTES_MAX, CommandSpec, ProcessResult
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.actions import (
     ACTIONS_MANAGER,
@@ -39,7 +39,7 @@ REQUEST_S: Final = 2.0
 STOP_S: Final = 20.0
 #: The number of times that a command is started without a result, for example because it takes its host down.
 ATTEMPTS_MAX: Final = 3
-#: Part of the problem of a command during which the node went down. txvbcast.cli.action_text matches this wording.
+#: Part of the problem of a command during which the node went down. The command line matches this wording.
 NODE_STOPPED: Final = "because the node stopped"
 
 #: The state that a host reports after each kind of step, on success and on failure.

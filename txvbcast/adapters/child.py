@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.adapters.polling import PlatformUnreachable
-from txvbcast.node.command_group import ProcessGroup
+from txvbcast.node.processes.command_group import ProcessGroup
 
 #: Number of trailing bytes of stderr that are kept, so that a process's last error line can be reported.
 ERRORS_BYTES_MAX: Final = 4096

@@ -16,7 +16,7 @@ from zope.interface import implementer
 
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.interfaces import Clearance, IChangeSink
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Notice
 
 log = Logger()
 
@@ -27,7 +27,7 @@ CONTRADICTIONS_MAX = 10
 
 
 class AnnouncedChange(Protocol):
-    """An announced VM change. Implemented by :class:`txvbcast.node.deferrable_changes.DeferrableChange`."""
+    """An announced VM change. Implemented by :class:`txvbcast.node.absence.deferrable_changes.DeferrableChange`."""
 
     @property
     def over(self) -> bool:
@@ -45,7 +45,7 @@ class AnnouncedChange(Protocol):
 
 
 class ChangeAnnouncer(Protocol):
-    """The component that announces VM changes. Implemented by :class:`txvbcast.node.absences.Absences`."""
+    """The component that announces VM changes. Implemented by :class:`txvbcast.node.absence.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> AnnouncedChange:
         """Announce a VM change to the cluster.

@@ -9,7 +9,7 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.errors import Committed
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.messages import ChangeMember, Mode
@@ -37,7 +37,7 @@ class EventSource(Protocol):
 
 
 class ChangeHandle(Protocol):
-    """A queued or announced absence.  See :class:`txvbcast.node.deferrable_changes.DeferrableChange`."""
+    """A queued or announced absence.  See :class:`txvbcast.node.absence.deferrable_changes.DeferrableChange`."""
 
     @property
     def change_id(self) -> int | None:
@@ -60,7 +60,7 @@ class ChangeHandle(Protocol):
 
 
 class AbsenceControl(Protocol):
-    """The absences announced on this node.  See :class:`txvbcast.node.absences.Absences`."""
+    """The absences announced on this node.  See :class:`txvbcast.node.absence.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> ChangeHandle:
         """Queue an absence, and announce it once the limit on concurrent absences allows."""

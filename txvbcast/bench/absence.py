@@ -11,6 +11,7 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.native.session import OUTSTANDING_MAX
 from txvbcast.bench import runner
 from txvbcast.bench.clusters import LocalNodes, local_nodes
@@ -20,10 +21,9 @@ from txvbcast.bench.load import LoadResult, MeasurementWindow
 from txvbcast.bench.options import payload_option, several_option
 from txvbcast.bench.report import number, progress, ratio, show_failures, write_report
 from txvbcast.bench.runner import LoadProcesses, sleep_until
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 #: Seconds of load before the absence and after the node returns. The longer commits are observed, the longer the
 #: longest gap between two of them tends to be. For a fair comparison, ``BEFORE_S`` is therefore about as long as the

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.init_files import DEFAULT_HOST
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.deploy.init_files import DEFAULT_HOST
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 
 NAMESPACE: Final = "/api/v1/namespaces/default"

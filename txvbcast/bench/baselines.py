@@ -19,11 +19,11 @@ from typing import Any
 
 import attrs
 
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import tools
 from txvbcast.bench.load_nats import STREAM
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.init_files import DEFAULT_HOST
-from txvbcast.cli.local_cluster import POLL_INTERVAL_S, TIMEOUT_S, claim_base_port
+from txvbcast.deploy.init_files import DEFAULT_HOST
+from txvbcast.deploy.local_cluster import POLL_INTERVAL_S, TIMEOUT_S, claim_base_port
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.client_credentials import ClientCredentials
 

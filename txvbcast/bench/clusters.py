@@ -12,19 +12,19 @@ from urllib.parse import urlsplit
 
 import attrs
 
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import DEFAULT_PORT, Api
 from txvbcast.bench.baselines import BaselineCluster, wait_for_leader
 from txvbcast.bench.conditions import NODES
 from txvbcast.bench.load import LoadSpec
 from txvbcast.bench.report import progress
 from txvbcast.bench.runner import OURS, Measurement, Point, measure
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import DEFAULT_PORT, Api
-from txvbcast.cli.init_files import QUOTA_BYTES
-from txvbcast.cli.local_cluster import LocalCluster, signals_as_interrupt
 from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
 from txvbcast.config.units import format_size
 from txvbcast.core import epochs
+from txvbcast.deploy.init_files import QUOTA_BYTES
+from txvbcast.deploy.local_cluster import LocalCluster, signals_as_interrupt
 
 #: The nodes that a load can connect to: the master, the first follower, or all.
 VIAS = ("master", "other", "all")

@@ -13,14 +13,14 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, LARGE_PAYLOAD_BYTES, SOME, on_this_machine
 from txvbcast.bench.options import clients_option, outstanding_option, payload_option, seconds_option
 from txvbcast.bench.report import number, progress, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
-from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 #: Minimum and maximum number of bytes that the plain copy writes to each file.
 COPY_BYTES_MIN = 16 << 20

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.etcd.proto.messages import RequestOp, TxnRequest
 from txvbcast.bench import baselines
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes, measure_all
@@ -23,9 +24,8 @@ from txvbcast.bench.report import latencies, number, progress, show_conditions, 
 from txvbcast.bench.runner import OURS, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
 from txvbcast.bench.watchers import WatchLatencies, measure_watchers
-from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 ETCD = "etcd"
 #: The loads to measure: the kind of call, the number outstanding, and the nodes that receive them.

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 
 import attrs
 
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import runner
 from txvbcast.bench.clusters import LocalNodes
 from txvbcast.bench.conditions import ALONE
 from txvbcast.bench.load import LoadResult
 from txvbcast.bench.report import number
 from txvbcast.bench.runner import LoadProcesses
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.tables import console, table
+from txvbcast.cli.output.tables import console, table
 
 #: Seconds for which the load continues after the master is killed. This exceeds the time needed to detect a silent
 #: master.

@@ -7,14 +7,14 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import MOST, on_this_machine
 from txvbcast.bench.options import clients_option, payload_option, seconds_option
 from txvbcast.bench.report import latencies, number, ratio, show_remarks, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 #: The fixed submission rates to test, as multiples of the highest throughput that the cluster sustains.
 RATE_FACTORS = (0.5, 2.0)

@@ -14,14 +14,14 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import baselines, runner
 from txvbcast.bench.absence import announce
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes
 from txvbcast.bench.conditions import NODES, with_baselines
 from txvbcast.bench.report import number, progress, show_conditions, write_report
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 

@@ -11,15 +11,15 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import host_info
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import MOST, PAYLOAD_BYTES, on_this_machine
 from txvbcast.bench.options import beside_option, payload_option, seconds_option
 from txvbcast.bench.report import number, progress, ratio, write_report
 from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 TRANSACTIONS = 10_000_000
 KEYS = 100_000

@@ -9,16 +9,16 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import host_info
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import SOME, on_this_machine
 from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.report import number, progress, ratio, write_report
 from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
+from txvbcast.deploy.local_cluster import LocalNode
 
 MISSED_BYTES = 2 << 30
 KEYS = 100_000

@@ -15,6 +15,7 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import baselines, tools
 from txvbcast.bench.apiserver import NAMESPACE, ApiServer, KubeConnection, running_apiserver
 from txvbcast.bench.clusters import Baseline, local_nodes
@@ -23,9 +24,8 @@ from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.report import number, progress, show_conditions, write_report
 from txvbcast.bench.runner import OURS
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 from txvbcast.security.cert_dir import CertDirectory
 
 ETCD = "etcd"

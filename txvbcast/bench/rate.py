@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.admin_client.http_client import DEFAULT_PORT
 from txvbcast.bench import baselines, host_info
 from txvbcast.bench.clusters import VIAS, Baseline, Nodes, System, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, with_baselines
@@ -24,9 +26,7 @@ from txvbcast.bench.options import (
 from txvbcast.bench.plot import rates_chart
 from txvbcast.bench.report import ratios, show_conditions, show_details, show_rates, show_remarks, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.failover import apis
-from txvbcast.cli.http_client import DEFAULT_PORT
+from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.session import json_command
 from txvbcast.cli.submit import MODES
 

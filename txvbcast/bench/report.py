@@ -11,7 +11,7 @@ import click
 from rich.table import Table
 
 from txvbcast.bench.runner import OURS, Measurement
-from txvbcast.cli.tables import console, table
+from txvbcast.cli.output.tables import console, table
 from txvbcast.runtime.text import printable
 
 #: The column heading for each protocol.

@@ -13,9 +13,9 @@ from typing import Any
 import attrs
 import msgspec
 
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.bench import host_info
 from txvbcast.bench.load import READY, LoadResult, LoadSpec, MeasurementWindow, merged, spread
-from txvbcast.cli.exit_codes import CommandError
 from txvbcast.runtime.text import printable
 
 #: Seconds of the same load before each measurement window, to exclude startup effects.

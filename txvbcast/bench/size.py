@@ -10,6 +10,8 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.admin_client.status_fields import kv_stores
 from txvbcast.bench import host_info
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.conditions import on_this_machine
@@ -17,19 +19,17 @@ from txvbcast.bench.load_native import PROGRAM, TIMEOUT_S
 from txvbcast.bench.options import payload_option
 from txvbcast.bench.report import number, progress, write_report
 from txvbcast.bench.store_writer import BATCH_BYTES_MAX, KEY_BYTES, StoreWriter
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.init_files import DEFAULT_HOST, PORTS_PER_NODE, QUOTA_BYTES
-from txvbcast.cli.init_join import JoinRequest, join
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.status_fields import kv_stores
-from txvbcast.cli.tables import console, table
 from txvbcast.client.blocking import connect
 from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
 from txvbcast.config.settings import STATE_BYTES
 from txvbcast.config.units import format_size
 from txvbcast.core import epochs
+from txvbcast.deploy.init_files import DEFAULT_HOST, PORTS_PER_NODE, QUOTA_BYTES
+from txvbcast.deploy.init_join import JoinRequest, join
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 KEYS = 524_288
 PAYLOAD_BYTES = 4096

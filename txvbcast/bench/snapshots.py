@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import MOST, NODES, PAYLOAD_BYTES, on_this_machine
 from txvbcast.bench.growth import KEYS, longest_step_ms
@@ -15,9 +16,8 @@ from txvbcast.bench.options import seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
 from txvbcast.bench.runner import OURS, WITHOUT_SNAPSHOTS, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 #: A configuration line that effectively disables snapshots.
 NO_SNAPSHOTS: Final = "snapshot_every: 1024TiB\n"

@@ -10,6 +10,7 @@ from typing import Any
 import attrs
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import baselines
 from txvbcast.bench.absence import AbsenceCost, AbsencePlan, measure_absence, show_costs
 from txvbcast.bench.clusters import Baseline, local_nodes, measure_all
@@ -37,9 +38,8 @@ from txvbcast.bench.report import (
     write_report,
 )
 from txvbcast.bench.runner import OURS, Measurement, Point
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 OUTSTANDING = (ALONE, SOME, MOST)
 #: The system name under which the version given with ``--beside`` is reported.

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 
 import click
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, on_this_machine
 from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
 from txvbcast.bench.runner import OURS, TLS_ONLY, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
-from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
-from txvbcast.cli.tables import console, table
 
 #: Targets for a TLS-only cluster, relative to an insecure one: the minimum throughput, and the maximum latency with
 #: one outstanding transaction.

@@ -13,10 +13,10 @@ from urllib.parse import quote
 
 import click
 
-from txvbcast.cli.action_text import Document, alarms, backlog, failed_hosts, host_lines, verdict
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.failover import Failover
-from txvbcast.cli.http_client import ApiResponse
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.cli.connection.failover import Failover
+from txvbcast.cli.output.action_text import Document, alarms, backlog, failed_hosts, host_lines, verdict
 from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 from txvbcast.runtime.text import printable
@@ -220,7 +220,7 @@ def _print_table(
     if session.json:
         session.emit(response.to_json(), "")
         return
-    from txvbcast.cli.tables import console, table  # imported late: slow to load, and only listings need it
+    from txvbcast.cli.output.tables import console, table  # imported late: slow to load, and only listings need it
 
     console().print(table(headings, rows))
 
@@ -285,7 +285,7 @@ def _display(session: CommandSession) -> Iterator[Callable[[Document], None]]:
         from rich.live import Live
         from rich.text import Text
 
-        from txvbcast.cli.tables import console
+        from txvbcast.cli.output.tables import console
 
         with Live(console=console(), auto_refresh=False) as live:
             yield lambda current: live.update(Text("\n".join(_lines(current, current["hosts"]))), refresh=True)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.conformance.target import DEFAULT_COMMAND, PROFILES, Target, split_command
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from txvbcast import __version__
-from txvbcast.cli.exit_codes import CommandError, ExitCode, OutputClosed
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode, OutputClosed
 from txvbcast.cli.session import root_options
 
 if TYPE_CHECKING:
@@ -25,31 +25,31 @@ if TYPE_CHECKING:
 #: The module and attribute of each command, in the order in which the help lists them.
 COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("txvbcast.cli.demo.command", "demo"),
-    "create": ("txvbcast.cli.create", "create"),
-    "join": ("txvbcast.cli.join", "join"),
-    "reset": ("txvbcast.cli.reset", "reset"),
-    "init": ("txvbcast.cli.init", "init"),
-    "check-config": ("txvbcast.cli.check_config", "check_config"),
-    "reload": ("txvbcast.cli.reload", "reload"),
-    "cert": ("txvbcast.cli.cert", "cert"),
-    "status": ("txvbcast.cli.status", "status"),
+    "create": ("txvbcast.cli.hosts.create", "create"),
+    "join": ("txvbcast.cli.hosts.join", "join"),
+    "reset": ("txvbcast.cli.hosts.reset", "reset"),
+    "init": ("txvbcast.cli.hosts.init", "init"),
+    "check-config": ("txvbcast.cli.hosts.check_config", "check_config"),
+    "reload": ("txvbcast.cli.hosts.reload", "reload"),
+    "cert": ("txvbcast.cli.access.cert", "cert"),
+    "status": ("txvbcast.cli.diagnostics.status", "status"),
     "kv": ("txvbcast.cli.kv.command", "kv"),
     "submit": ("txvbcast.cli.submit", "submit"),
     "action": ("txvbcast.cli.action", "action"),
-    "inactive": ("txvbcast.cli.inactive", "inactive"),
-    "hook": ("txvbcast.cli.hook", "hook"),
-    "members": ("txvbcast.cli.members", "members"),
-    "master": ("txvbcast.cli.master", "master"),
-    "user": ("txvbcast.cli.user", "user"),
-    "role": ("txvbcast.cli.role", "role"),
-    "events": ("txvbcast.cli.events", "events"),
-    "backup": ("txvbcast.cli.backup", "backup"),
-    "restore": ("txvbcast.cli.backup", "restore"),
-    "verify": ("txvbcast.cli.backup", "verify"),
-    "new-disk": ("txvbcast.cli.new_disk", "new_disk"),
-    "doctor": ("txvbcast.cli.doctor", "doctor"),
-    "check-corruption": ("txvbcast.cli.check_corruption", "check_corruption"),
-    "support": ("txvbcast.cli.support", "support"),
+    "inactive": ("txvbcast.cli.absences.inactive", "inactive"),
+    "hook": ("txvbcast.cli.absences.hook", "hook"),
+    "members": ("txvbcast.cli.cluster.members", "members"),
+    "master": ("txvbcast.cli.cluster.master", "master"),
+    "user": ("txvbcast.cli.access.user", "user"),
+    "role": ("txvbcast.cli.access.role", "role"),
+    "events": ("txvbcast.cli.diagnostics.events", "events"),
+    "backup": ("txvbcast.cli.backups.backup", "backup"),
+    "restore": ("txvbcast.cli.backups.backup", "restore"),
+    "verify": ("txvbcast.cli.backups.backup", "verify"),
+    "new-disk": ("txvbcast.cli.hosts.new_disk", "new_disk"),
+    "doctor": ("txvbcast.cli.diagnostics.doctor", "doctor"),
+    "check-corruption": ("txvbcast.cli.diagnostics.check_corruption", "check_corruption"),
+    "support": ("txvbcast.cli.diagnostics.support", "support"),
     "conformance": ("txvbcast.cli.conformance", "conformance"),
     "bench": ("txvbcast.bench.command", "bench"),
     "version": ("txvbcast.cli.about", "version"),

@@ -12,10 +12,10 @@ from typing import IO, Any, TypeVar
 
 import click
 
-from txvbcast.cli.credentials import credential_options
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import DEFAULT_NODE, Failover, apis, first_ready, first_responsive
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
+from txvbcast.cli.connection.credentials import credential_options
+from txvbcast.cli.connection.failover import DEFAULT_NODE, Failover, apis, first_ready, first_responsive
 from txvbcast.config.units import format_duration, parse_duration
 
 NODE_VARIABLE = "VBCAST_NODE"

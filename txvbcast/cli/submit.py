@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import TIMEOUT, CommandSession, node_command, read_input, text_argument, to_ms
 from txvbcast.runtime.text import printable
 

@@ -19,9 +19,9 @@ from txvbcast.core.absence_stats import Counters, predictions
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
-from txvbcast.node.absence_records import ABSENCES_KEPT, past_absence_to_json
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT, past_absence_to_json
 from txvbcast.node.metrics import NodeMetrics
-from txvbcast.node.snapshotter import Snapshotter
+from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.wire.messages import (
     ChangeMember,
 )

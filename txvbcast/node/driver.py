@@ -20,19 +20,19 @@ from txvbcast.core import status as report
 from txvbcast.core.context import TICK, TURN
 from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
-from txvbcast.node.absences import Absences
+from txvbcast.node.absence.absences import Absences
 from txvbcast.node.admin import AbsenceHistory, Admin
 from txvbcast.node.apply_backlog import HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.node.event_log import EventLog
+from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.log_reader import LogReader
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.pacer import PAUSE_S
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
-from txvbcast.node.snapshot_format import Loaded
-from txvbcast.node.snapshot_storage import SnapshotFileStore
-from txvbcast.node.snapshotter import Snapshotter
+from txvbcast.node.snapshots.snapshot_storage import SnapshotFileStore
+from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.runtime.steps import Steps

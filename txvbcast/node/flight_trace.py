@@ -11,7 +11,7 @@ from twisted.logger import Logger
 
 from txvbcast.core.effects import Apply, Effect, Prepare, Release, ReplyCommitted
 from txvbcast.core.inputs import Input
-from txvbcast.node.resource_managers import flight_name
+from txvbcast.node.managers.resource_managers import flight_name
 from txvbcast.wire.messages import Flight
 
 #: Log under the core's namespace: the traced steps happen there, but the core does no logging itself.

@@ -21,8 +21,8 @@ from txvbcast.core.effects import SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.replica import Replica
 from txvbcast.node.apply_backlog import ApplyBacklog
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import cut, label_of_one, neighbours

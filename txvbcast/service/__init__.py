@@ -23,10 +23,10 @@ from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
 from txvbcast.interfaces import IObserver, ResourceManager
 from txvbcast.monotonic import MonotonicReactor
-from txvbcast.node.deferrable_changes import WAIT_S, DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import WAIT_S, DeferrableChange, Notice
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.snapshot_format import Loaded
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.runtime.clock import check_thread
 from txvbcast.security.requirements import check_manager
 from txvbcast.service.api_servers import ApiContext, ApiServers

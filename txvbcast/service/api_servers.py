@@ -36,7 +36,7 @@ from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.managers.external.grace import ReturnGrace
 from txvbcast.net.listening import cannot_listen, listen_when_available
-from txvbcast.node.drain import Drain
+from txvbcast.node.absence.drain import Drain
 from txvbcast.node.enrolment import Enrolment
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.service.components import Components

@@ -19,9 +19,9 @@ from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.monotonic import with_monotonic_timers
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.hooks import Hooks
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.witness import Witness
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.managers.witness import Witness
+from txvbcast.node.processes.hooks import Hooks
 from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
 from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.security import credentials, identity

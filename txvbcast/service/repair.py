@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from txvbcast import errors
 from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe, may_have_peers
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import NodeCallbacks, make_driver
 from txvbcast.store import corrupt_files

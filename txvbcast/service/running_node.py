@@ -19,11 +19,11 @@ from txvbcast.kv.lessor import Lessor
 from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
-from txvbcast.node.command_process import node_variables
 from txvbcast.node.driver import Driver, LogStore
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
-from txvbcast.node.resource_managers import ResourceManagers
-from txvbcast.node.snapshot_format import Loaded
 from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
 from txvbcast.store.disk_monitor import DiskMonitor

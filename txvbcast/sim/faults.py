@@ -12,8 +12,8 @@ from txvbcast.core.journal import RUNS_MAX
 from txvbcast.core.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absence_records import ChangeReceipt
-from txvbcast.node.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
 from txvbcast.sim.network import SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

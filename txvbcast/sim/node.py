@@ -13,9 +13,9 @@ from txvbcast.core.inputs import Identity, Input
 from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
-from txvbcast.node.snapshot_format import Loaded
-from txvbcast.node.witness import Witness
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.managers.witness import Witness
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.callbacks import Callbacks

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
-from txvbcast.node.absence_records import ChangeReceipt
+from txvbcast.node.absence.absence_records import ChangeReceipt
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode

@@ -13,7 +13,7 @@ import apsw
 import msgspec
 
 from txvbcast.core.inputs import PastAbsence
-from txvbcast.node.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 
 #: This table does not affect the database's format number, because older versions ignore it.
 SCHEMA = "CREATE TABLE IF NOT EXISTS absences (number INTEGER PRIMARY KEY, record TEXT NOT NULL)"

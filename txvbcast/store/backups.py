@@ -18,9 +18,9 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.config import Config
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.backup_format import BackupHeader, pack
 from txvbcast.node.driver import Driver
-from txvbcast.node.snapshot_storage import StoredSnapshot
+from txvbcast.node.formats.backup_format import BackupHeader, pack
+from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import database, database_open
 from txvbcast.store.entries import read_pinned

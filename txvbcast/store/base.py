@@ -22,7 +22,7 @@ from twisted.logger import Logger
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import LocalProtocolError, StoreError
-from txvbcast.node.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.messages import Entry

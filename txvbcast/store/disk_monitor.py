@@ -18,7 +18,7 @@ from typing import Protocol
 import apsw
 from twisted.logger import Logger
 
-from txvbcast.node.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.threads import start_thread

@@ -15,7 +15,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.core.membership_table import renamed
 from txvbcast.errors import StoreError
-from txvbcast.node.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.store.base import KEPT, BaseStore, Completion, Operation, QueuedAbsence, QueuedRead, QueuedWrite
 from txvbcast.wire.codec import encode_entry

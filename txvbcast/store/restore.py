@@ -20,9 +20,9 @@ from txvbcast.config import Config
 from txvbcast.core.effects import Persist
 from txvbcast.core.journal import payload_bytes
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import BackupHeader, Complete, Content, unpack
-from txvbcast.node.restored_log import RestoredLog
-from txvbcast.node.snapshot_format import DeltaHeader, End, Frame, Packer
+from txvbcast.node.formats.backup_format import BackupHeader, Complete, Content, unpack
+from txvbcast.node.formats.restored_log import RestoredLog
+from txvbcast.node.formats.snapshot_format import DeltaHeader, End, Frame, Packer
 from txvbcast.store import database, database_open
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, sync_directory, sync_file

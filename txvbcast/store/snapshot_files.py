@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.snapshot_storage import StoredSnapshot
+from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import database, direct_io
 from txvbcast.store.base import Completion

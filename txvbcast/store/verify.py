@@ -14,7 +14,7 @@ import apsw
 import attrs
 
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.snapshot_format import FRAMES, DeltaHeader, Unpacker, check_order
+from txvbcast.node.formats.snapshot_format import FRAMES, DeltaHeader, Unpacker, check_order
 from txvbcast.store import absence_history, database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME, Meta
 from txvbcast.store.directory import REPAIR_HINT

@@ -15,8 +15,8 @@ from tests.api.etcd.over_json import JsonConnection
 from tests.api.etcd.requests import Document
 from tests.tools import tool
 from txvbcast.bench import baselines
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import LimitsConfig
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 #: How long an etcd member may take to notice that its leader is gone.
 LEADERLESS_S_MAX = 60.0

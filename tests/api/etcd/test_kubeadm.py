@@ -11,7 +11,7 @@ from twisted.trial import unittest
 from tests.api.etcd.servers import etcd_address
 from tests.tiers import extended
 from tests.tools import tool
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.deploy.local_cluster import LocalCluster
 
 
 @extended

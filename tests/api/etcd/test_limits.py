@@ -10,8 +10,8 @@ from twisted.trial import unittest
 from tests.api.etcd.compare import PROTOCOLS
 from tests.api.etcd.servers import etcd_address
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
-from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.config import LimitsConfig
+from txvbcast.deploy.local_cluster import LocalCluster
 
 #: Sizes above the earlier version's limit, above the current limit, and above the gRPC message limit.
 LARGE_BYTES: Final = 3 << 19

@@ -10,9 +10,9 @@ from twisted.trial import unittest
 
 from txvbcast.api.http.redaction import Redactor
 from txvbcast.api.http.support import settings_of
-from txvbcast.cli.init_files import write_cluster
 from txvbcast.config import Config, HookConfig, PluginConfig
 from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
 
 SECRET = "unspeakable"
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from tests.api.listeners.http_listener import ListenerCase, in_thread, reactor
 from tests.net.samples import free_port
+from txvbcast.admin_client.local_node import dial
+from txvbcast.admin_client.local_trust import UntrustedListener
 from txvbcast.api.listeners import listener_set, local_socket
-from txvbcast.cli.local_node import dial
-from txvbcast.cli.local_trust import UntrustedListener
 from txvbcast.config import Address
 
 

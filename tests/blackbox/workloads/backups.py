@@ -16,7 +16,7 @@ from tests.blackbox.ports import CALL_S, eventually, read_keys
 from tests.blackbox.workloads import progress
 from tests.blackbox.workloads.base import Step, Workload
 from tests.blackbox.workloads.managers import embedded_records
-from txvbcast.cli.init_files import CERTS
+from txvbcast.deploy.init_files import CERTS
 
 #: The number of the host on which backups are restored.
 _HOST: Final = 250

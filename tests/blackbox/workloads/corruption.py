@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.ports import CALL_S, eventually
 from tests.blackbox.workloads.base import Step, Workload
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.http_client import Api
 
 
 def data_is_equal(api: Api, timeout_s: float = CALL_S) -> bool:

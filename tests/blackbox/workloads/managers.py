@@ -15,7 +15,7 @@ from tests.blackbox.ports import CALL_S, eventually
 from tests.blackbox.workloads.base import Step, Workload
 from tests.blackbox.workloads.order import check_order
 from txvbcast import Committed
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.http_client import Api
 from txvbcast.client import aio
 from txvbcast.errors import Aborted, NoQuorum, Overloaded
 from txvbcast.kv.executor import STEP_KEYS

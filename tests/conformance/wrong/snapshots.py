@@ -20,7 +20,7 @@ WRONG = (
     WrongNode(
         name="ignores_checksums",
         case="test_corrupt_or_truncated_snapshot_is_not_installed",
-        module="txvbcast.node.snapshot_format",
+        module="txvbcast.node.formats.snapshot_format",
         old="if crc32(body) != checksum:",
         new="if False:",
     ),

@@ -1,4 +1,4 @@
-"""Track the etcd API port's connections, so that :mod:`txvbcast.node.drain` can drain them and hold them off."""
+"""Track the etcd API port's connections, so that :mod:`txvbcast.node.absence.drain` can drain and hold them off."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def fingerprint(transport: Any) -> int:
 
 
 class Connections:
-    """The port's HTTP/2 connections. Implements :class:`txvbcast.node.drain.DrainablePort`.
+    """The port's HTTP/2 connections. Implements :class:`txvbcast.node.absence.drain.DrainablePort`.
 
     HTTP/1.1 connections are never drained or held off, because their clients use one endpoint at a time.
     """

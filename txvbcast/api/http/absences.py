@@ -12,7 +12,7 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import CHANGE_OUTCOMES
-from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Notice
 
 
 class AbsenceRequests:

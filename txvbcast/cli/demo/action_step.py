@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from txvbcast.cli.action_text import host_lines
 from txvbcast.cli.demo.steps import CONFIRM_S, TIMEOUT_S
 from txvbcast.cli.demo.view import View
-from txvbcast.cli.local_cluster import LocalCluster
+from txvbcast.cli.output.action_text import host_lines
+from txvbcast.deploy.local_cluster import LocalCluster
 
 #: An action that writes its input to a file. A host refuses while its lock file exists.
 ACTION: Final = """

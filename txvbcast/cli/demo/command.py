@@ -19,11 +19,11 @@ import attrs
 import click
 from rich.console import Console
 
+from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.demo.show import Demo
-from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import ENDS, LocalCluster, LocalNode, signals_as_interrupt
+from txvbcast.cli.output.tables import console
 from txvbcast.cli.session import NODE_VARIABLE
-from txvbcast.cli.tables import console
+from txvbcast.deploy.local_cluster import ENDS, LocalCluster, LocalNode, signals_as_interrupt
 from txvbcast.errors import ConfigError
 
 #: An absence needs at least two nodes, and a large cluster only makes the demo slower.

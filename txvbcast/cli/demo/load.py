@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 import attrs
 
-from txvbcast.cli.exit_codes import TYPE_PREFIX, CommandError
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.exit_codes import TYPE_PREFIX, CommandError
+from txvbcast.admin_client.http_client import Api
 
 #: Prefix of every key that the demo writes.
 PREFIX = "demo/"

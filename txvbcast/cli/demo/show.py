@@ -11,14 +11,14 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.demo.action_step import ActionDemo
 from txvbcast.cli.demo.check import Comparison, State, changed_logs, compare, shortened
 from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, DemoLoad, DemoWrite, WriteOutcome
 from txvbcast.cli.demo.steps import CALM_S, AbsenceKind, DemoStep, StepCost, StepRunner
 from txvbcast.cli.demo.view import StatusPoller, View
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import LocalCluster, LocalNode
-from txvbcast.cli.tables import table
+from txvbcast.cli.output.tables import table
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.errors import VbcastError
 from txvbcast.wire.messages import Entry
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import attrs
 
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.demo.check import shortened
 from txvbcast.cli.demo.load import DemoLoad, DemoWrite, WriteOutcome
 from txvbcast.cli.demo.view import StatusPoller, View
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.local_cluster import POLL_INTERVAL_S, LocalCluster
+from txvbcast.deploy.local_cluster import POLL_INTERVAL_S, LocalCluster
 
 #: How long a node stays frozen, and how long a killed node stays down.
 FREEZE_S = 4.0

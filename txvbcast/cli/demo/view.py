@@ -15,10 +15,10 @@ from rich.live import Live
 from rich.padding import Padding
 from rich.text import Text
 
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
 from txvbcast.cli.demo.load import DemoLoad
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.http_client import Api
-from txvbcast.cli.tables import standing_text, table
+from txvbcast.cli.output.tables import standing_text, table
 
 #: Interval between two status requests to a node.
 POLL_INTERVAL_S = 0.15

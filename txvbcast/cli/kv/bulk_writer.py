@@ -10,11 +10,12 @@ from urllib.parse import quote
 
 import attrs
 
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.failover import Failover
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.kv.jsonl import KeyLine
-from txvbcast.cli.session import printable, to_ms
+from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id
+from txvbcast.runtime.text import printable
 
 #: Number of concurrent writes, each on its own connection.
 WRITERS = 32

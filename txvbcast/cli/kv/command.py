@@ -9,8 +9,8 @@ from urllib.parse import quote
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.http_client import GRACE_S, ApiResponse
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import GRACE_S, ApiResponse
 from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
 from txvbcast.cli.kv.txn import transact, txn
@@ -179,7 +179,7 @@ def list_keys(
     if session.json or keys_only:
         _print_items(session, response, keys=True, values=False)
         return
-    from txvbcast.cli.tables import console, table  # imported late: slow to load, and only listings need it
+    from txvbcast.cli.output.tables import console, table  # imported late: slow to load, and only listings need it
 
     console().print(table((">version", "key", "value"), [_row(item) for item in response.objects("items")]))
 

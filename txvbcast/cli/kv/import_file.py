@@ -15,14 +15,14 @@ from typing import IO, Any, Final
 import apsw
 import click
 
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.etcd.dbfile.reader import is_snapshot, open_snapshot
-from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.kv import jsonl
 from txvbcast.cli.kv.import_formats import Entry, UnsupportedKey, entry_of, etcd_entry
 from txvbcast.cli.kv.json_stream import JsonStream
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import compression_of
+from txvbcast.node.formats.backup_format import compression_of
 from txvbcast.wire.kv import put_payload
 
 #: Maximum number of invalid entries that are listed. The rest are only counted.

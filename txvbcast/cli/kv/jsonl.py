@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import Failover
-from txvbcast.cli.http_client import Api
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
+from txvbcast.cli.connection.failover import Failover
 
 #: Maximum length of one key with its value in an import file.
 ENTRY_CHARS_MAX = 64 << 20

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.session import LEASE_ID, CommandSession, Duration, Number, node_command, to_ms
 from txvbcast.cli.submit import timeout_option
 from txvbcast.config.units import format_duration

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.failover import RETRY_S, Failover
-from txvbcast.cli.http_client import SHORT_S
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import SHORT_S
+from txvbcast.cli.connection.failover import RETRY_S, Failover
 from txvbcast.cli.kv.watch import KeyEvents
 from txvbcast.cli.session import to_ms
 from txvbcast.cli.submit import new_request_id

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import click
 
-from txvbcast.cli.kill_after import kill_after_option
+from txvbcast.cli.child.kill_after import kill_after_option
 from txvbcast.cli.kv.lease import TTL
 from txvbcast.cli.session import DURATION, CommandSession, node_command, text_argument
 from txvbcast.runtime.text import printable
@@ -51,7 +51,7 @@ def lock(
     name, command = text_argument(name, "name of the lock"), _without_dashes(command)
     if not name:
         raise click.UsageError("the name of the lock is empty")
-    from txvbcast.cli.command_run import CommandRun, terminating_signals  # imported late: these are slow to load
+    from txvbcast.cli.child.command_run import CommandRun, terminating_signals  # imported late: these are slow to load
     from txvbcast.cli.kv.leased_lock import LeasedLock
 
     with LeasedLock(session.nodes, name, ttl) as held:

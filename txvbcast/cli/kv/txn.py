@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError, ExitCode
-from txvbcast.cli.http_client import ApiResponse
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.cli.session import CommandSession, node_command, read_input, to_ms
 from txvbcast.cli.submit import mode_option, new_request_id, request_id_option, timeout_option, with_request_id
 from txvbcast.runtime.text import printable

@@ -10,9 +10,9 @@ from typing import Any, NoReturn
 
 import click
 
-from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import RETRY_S
-from txvbcast.cli.http_client import STREAM_SILENCE_S, Api
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import STREAM_SILENCE_S, Api
+from txvbcast.cli.connection.failover import RETRY_S
 from txvbcast.cli.session import CommandSession, Number, node_command, text_argument
 from txvbcast.runtime.text import printable
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from txvbcast.cli.command_run import NOT_FOUND, NOT_RUNNABLE
+from txvbcast.cli.child.command_run import NOT_FOUND, NOT_RUNNABLE
 from txvbcast.cli.submit import field_bytes
 
 #: Larger values are passed only on stdin, because the system limits the size of the environment.

@@ -18,7 +18,7 @@ from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded, Unsafe
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.checks import Violation

@@ -22,7 +22,7 @@ from txvbcast.api.etcd.dbfile.bolt_writer import Items
 from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
 from txvbcast.api.etcd.dbfile.writer import Contents, encode
 from txvbcast.api.etcd.proto import messages
-from txvbcast.cli.backup_from_etcd import EtcdImport
+from txvbcast.cli.backups.backup_from_etcd import EtcdImport
 from txvbcast.errors import StoreError
 from txvbcast.security.users import Token, User
 from txvbcast.wire.kv_values import StoredValue

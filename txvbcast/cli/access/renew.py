@@ -1,0 +1,108 @@
+"""Renew the certificate of this host's node, for ``vbcast cert renew`` without a directory."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cryptography import x509
+
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
+from txvbcast.cli.access.invite import WAIT_S
+from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
+from txvbcast.config import Address, Config, SecurityConfig
+from txvbcast.errors import ConfigError
+from txvbcast.security.ca import format_time, hosts_of, new_key
+from txvbcast.security.client_credentials import ClientCredentials
+from txvbcast.security.credentials import load_authority, read_authorities
+from txvbcast.security.expiry import client_hosts, now
+from txvbcast.security.files import (
+    PrivateKey,
+    certificate_file,
+    read_certificates,
+    read_key,
+    replace_key,
+    write_certificates,
+)
+from txvbcast.security.identity import NodeIdentity
+from txvbcast.security.signing_requests import signing_request
+
+
+def renew_node(config: Config, hosts: Sequence[str], with_new_key: bool, signer: str | None) -> list[Path]:
+    """Replace a node's certificate: with the node's own CA key if it has one, and otherwise through the signer.
+
+    :param hosts: the host names and addresses for the certificate, besides those in the configuration. If empty, those
+        of the current certificate are kept.
+    :param signer: the signer's HTTP address, or None to look for it among the members.
+    :return: the files that were written.
+    :raises ConfigError: if a file is unusable.
+    :raises CommandError: if no signer responds, or it rejects the request.
+    """
+    files = config.security
+    if files is None:
+        raise ConfigError(f"{config.file}: this node has no certificate; see docs/operations/security.md")
+    names = list(dict.fromkeys([*client_hosts(config), *(hosts or hosts_of(_current(files)))]))
+    key = new_key() if with_new_key else read_key(files.key)
+    written = [files.cert]
+    if files.ca_key is not None:
+        node = NodeIdentity(config.cluster_id, config.node_id)
+        certificate = load_authority(files.ca, files.ca_key).certify_node(node, key.public_key(), now(), names)
+    else:
+        certificate, authorities = _from_signer(config, files, key, names, signer)
+        if authorities != read_authorities(files.ca):
+            write_certificates(files.ca, authorities)
+            written.append(files.ca)
+    if with_new_key:
+        replace_key(files.cert, files.key, certificate, key)
+        written.append(files.key)
+    else:
+        write_certificates(files.cert, [certificate])
+    return written
+
+
+def local_api(config: Config) -> Api:
+    """Return a client for the local socket of the node that has this configuration."""
+    http, host = config.listen.http, "127.0.0.1"
+    with suppress(ValueError):
+        host = http.host if ipaddress.ip_address(http.host).is_loopback else host
+    return Api(f"http://{Address(host, http.port)}", checks_owner=True)
+
+
+def _current(files: SecurityConfig) -> x509.Certificate:
+    return read_certificates(certificate_file(files.cert, files.key))[0]
+
+
+def _from_signer(
+    config: Config, files: SecurityConfig, key: PrivateKey, hosts: Sequence[str], signer: str | None
+) -> tuple[x509.Certificate, Sequence[x509.Certificate]]:
+    """Get a new certificate and the cluster's current CAs, authenticated by the current certificate."""
+    end = _current(files).not_valid_after_utc
+    if end < now():
+        raise ConfigError(
+            f"{files.cert} expired on {format_time(end)}, so the signer cannot identify this node; see 'Expired "
+            "certificates' in docs/operations/security.md"
+        )
+    credentials = ClientCredentials(files.ca, files.cert, files.key)
+    api = Api(f"https://{signer or find_signer(_member_addresses(config), read_authorities(files.ca))}", credentials)
+    body = {"csr": signing_request(key), "hosts": hosts}
+    try:
+        response = api.send("POST", "/v1/certificates", body=body, wait_s=WAIT_S, changes=False)
+    except CommandError as failed:
+        if failed.kind != "unauthenticated":
+            raise
+        advice = "to join again, run 'vbcast reset' and 'vbcast join'"
+        raise failed.with_detail(f"node {config.node_id} is not a member of the signer's cluster; {advice}") from failed
+    return certificates_in(response, "certificate")[0], certificates_in(response, "ca")
+
+
+def _member_addresses(config: Config) -> list[str]:
+    """Return the other members' HTTP addresses: as the running node knows them, and as its configuration suggests."""
+    known = []
+    with suppress(CommandError):
+        members = local_api(config).get("/v1/status").objects("members")
+        known = list(http_addresses(each for each in members if each["linked"] and each["node_id"] != config.node_id))
+    hosts = [member.peer.host for member in config.members if member.id != config.node_id]
+    return [*known, *(str(Address(host, config.listen.http.port)) for host in hosts)]

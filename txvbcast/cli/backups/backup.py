@@ -1,0 +1,327 @@
+"""``vbcast backup``, ``vbcast restore`` and ``vbcast verify``."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import STREAM_SILENCE_S
+from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
+from txvbcast.cli.atomic_file import data_file
+from txvbcast.cli.backups.backup_from_etcd import EtcdImport
+from txvbcast.cli.backups.backup_source import choose_source
+from txvbcast.cli.hosts.create import INVITE_OTHERS, create_from_backup, first_node, keep_the_ca, port_option
+from txvbcast.cli.hosts.host import Host, hand_over, home_option, refusing, start_option
+from txvbcast.cli.hosts.revision_jump import revision_jump_option
+from txvbcast.cli.input_files import peek, seekable
+from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
+from txvbcast.config import Config
+from txvbcast.config.file import load
+from txvbcast.errors import ConfigError, StoreError
+from txvbcast.node.formats.backup_format import BackupHeader, mark_without_quorum, unpack
+from txvbcast.runtime.text import printable
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.store.database import DATABASE_NAME
+from txvbcast.store.restore import reject_used_directory
+from txvbcast.store.restore import restore as restore_to
+from txvbcast.store.space import format_approximate_size
+from txvbcast.store.verify import verify as verify_directory
+
+#: Number of bytes read from a file at a time.
+CHUNK_BYTES = 1 << 18
+
+_EXISTING_DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
+
+_WITHOUT_QUORUM = "Warning: this backup was taken without a quorum, so it may be stale and lack acknowledged writes."
+
+
+@click.command(short_help="Back up the cluster's data to a file.")
+@click.argument("file", metavar="FILE")
+@node_command
+def backup(session: CommandSession, file: str) -> None:
+    """Back up the cluster's data to FILE, or to stdout (-).
+
+    The backup comes from the first node in --node that a quorum confirms to be up to date. If there is none, it comes
+    from the node that has applied the most, and both the output and the file say that it was taken without a quorum.
+
+    The node keeps serving. The data are checked as they arrive, and FILE is replaced only when the backup is complete
+    and on disk. A new FILE gets mode 0600.
+    """
+    if file == "-" and (sys.stdout is None or sys.stdout.isatty()):
+        raise click.UsageError("cannot write a binary backup to a terminal: specify a FILE, or redirect stdout")
+    source = choose_source(session.nodes.all)
+    chunks = source.api.chunks("/v1/backup", STREAM_SILENCE_S)
+    if not source.is_current and not source.checks_quorum:
+        chunks = mark_without_quorum(chunks)
+    if file == "-":
+        header, size = _receive(chunks, sys.stdout.buffer)
+        sys.stdout.buffer.flush()
+        click.echo(_summary("stdout", header, size), err=True)
+        return
+    try:
+        with data_file(file) as opened:
+            header, size = _receive(chunks, opened)
+    except OSError as error:
+        detail = f"cannot write {file!r}: {error.strerror}"
+        raise CommandError("output-failed", detail, code=ExitCode.OUTPUT_FAILED) from error
+    session.emit({"file": file, "bytes": size, **_details(header)}, _summary(file, header, size))
+
+
+@click.command(short_help="Restore a backup into a new cluster.")
+@click.argument("file", metavar="FILE", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.argument("directory", metavar="[DIR]", type=_EXISTING_DIRECTORY, required=False)
+@click.option("--host", "address", metavar="H", help="Without DIR: this host's name or address.")
+@click.option(
+    "--certs",
+    metavar="FOLDER",
+    type=_EXISTING_DIRECTORY,
+    help="Without DIR: the folder with the old cluster's ca.pem and ca-key.pem. Default: this host's, if it has them.",
+)
+@port_option
+@home_option
+@start_option
+@click.option(
+    "--node", "node_id", metavar="ID", type=NODE_ID, help="With DIR: node to restore to. Default: the lowest id."
+)
+@click.option("--skip-hash-check", is_flag=True, help="Accept an etcd database without a valid SHA-256 at its end.")
+@revision_jump_option
+@json_command
+@refusing()
+def restore(
+    file: str,
+    directory: Path | None,
+    address: str | None,
+    certs: Path | None,
+    port: int | None,
+    home: Path | None,
+    no_start: bool,
+    node_id: int | None,
+    skip_hash_check: bool,
+    small_jump: bool | None,
+    as_json: bool,
+) -> None:
+    """Restore the backup in FILE, or on stdin (-), into a new cluster.
+
+    With --host, this host becomes the cluster's only node, as with vbcast create; then invite the other hosts. If the
+    old cluster's CA is available, its client certificates remain valid.
+
+    With DIR, a directory that vbcast init wrote and whose nodes have never run, the backup is written to one node's
+    data directory. The cluster resumes once all its nodes are up.
+
+    The cluster continues with the keys, versions and request results from the backup. The key-value store's revision
+    jumps ahead and its history counts as compacted, so fencing tokens keep rising.
+
+    FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
+    restored, and the output says what could not be carried over.
+
+    Nothing is overwritten. If FILE is corrupt, nothing is restored. If the command is interrupted, run it again; it
+    names any directory that you must remove first.
+    """
+    if directory is not None and not (address or certs or port or no_start):
+        _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
+        return
+    if directory is not None or address is None or node_id is not None:
+        raise click.UsageError(
+            "give either DIR or --host H; --node needs DIR, and --certs, --port and --no-start need --host"
+        )
+    host = Host.at(home)
+    node, defaults = first_node(host, address, port)
+    kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
+    with _restoring(file), _read_backup(file, defaults, not skip_hash_check) as (chunks, from_etcd):
+        config, header = create_from_backup(chunks, host, node, kept, small_jump)
+    details, text = _describe(header, from_etcd, end=".")
+    about_ca = "The CA was kept, so existing client certificates remain valid."
+    if kept is None:
+        about_ca = f"The cluster has a new CA, so its clients need new certificates.\n{keep_the_ca(host)}"
+    summary = f"Restored to {printable(str(config.data_dir))}: {text}\n{about_ca}"
+    no_start = no_start or (from_etcd is not None and from_etcd.exceeds_quota)
+    host.start(config, no_start, as_json, summary, INVITE_OTHERS, **details, kept_ca=kept is not None)
+
+
+@contextmanager
+def _restoring(file: str) -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        raise _refused(f"cannot restore {file}: {error}") from error
+
+
+def _restore_into(
+    directory: Path, node_id: int | None, file: str, checks_hash: bool, small_jump: bool | None, as_json: bool
+) -> None:
+    """Restore to a node that ``vbcast init`` has configured.
+
+    Files that root restores get the owner of the data directory or, if that is new, of its parent.
+    """
+    config = _config(directory, node_id)
+    owner = next(path for path in (config.data_dir, *config.data_dir.parents) if path.exists()).stat()
+    with _restoring(file), _read_backup(file, config, checks_hash) as (chunks, from_etcd):
+        try:
+            header = restore_to(chunks, config, small_jump)
+        finally:
+            if os.geteuid() == 0 != owner.st_uid and config.data_dir.exists():
+                hand_over(config.data_dir.resolve(), owner.st_uid, owner.st_gid)
+    details, text = _describe(header, from_etcd, end=".")
+    if as_json:
+        click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **details}))
+        return
+    click.echo(f"Restored to {printable(str(config.data_dir))}: {text}")
+    click.echo(f"Start all nodes of the new cluster ({len(config.members)} in total). It resumes once all are up.")
+
+
+@click.command(short_help="Check a backup or a data directory for corruption.")
+@click.argument("path", metavar="PATH", type=click.Path(exists=True, path_type=Path))
+@json_command
+def verify(path: Path, as_json: bool) -> None:
+    """Check every byte of a backup, an etcd snapshot or a node's data directory. The node may be running.
+
+    If there is corruption, the command reports the first corrupt position and exits with 1. Nothing is modified.
+    """
+    try:
+        details, text = _verify_directory(path) if path.is_dir() else _verify_backup(path)
+    except StoreError as error:
+        detail = str(error) if str(error).startswith(str(path)) else f"{path}: {error}"
+        raise CommandError("damaged", detail, code=ExitCode.REFUSED) from error
+    click.echo(json.dumps({"path": str(path), **details}) if as_json else f"{printable(str(path))} is intact: {text}")
+
+
+def _verify_directory(path: Path) -> tuple[dict[str, Any], str]:
+    found = verify_directory(path)
+    details = {"cluster_id": found.cluster_id, "node_id": found.node_id, "state_seq": found.state_seq, "seq": found.seq}
+    snapshot = f"snapshot at seq {found.state_seq}, and " if found.state_seq else ""
+    return details, f"data of node {found.node_id}: {snapshot}log up to seq {found.seq}"
+
+
+def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
+    with _read_backup(str(path)) as (chunks, from_etcd):
+        return _describe(_check(chunks), from_etcd)
+
+
+# --- helpers ---------------------------------------------------------------------------------------
+
+
+def _receive(chunks: Iterable[bytes], out: IO[bytes]) -> tuple[BackupHeader, int]:
+    """Write a backup to ``out`` and check it as it arrives. Return its header and its size in bytes."""
+    size = 0
+
+    def written() -> Iterator[bytes]:
+        nonlocal size
+        for chunk in chunks:
+            out.write(chunk)
+            size += len(chunk)
+            yield chunk
+
+    try:
+        return _check(written()), size
+    except StoreError as error:
+        raise _refused(f"the node sent an invalid backup: {error}; try another node") from error
+    except CommandError as failed:
+        if not size:
+            raise
+        raise failed.with_detail(f"{failed.message}; the backup is incomplete, see the node's log") from failed
+
+
+def _check(chunks: Iterable[bytes]) -> BackupHeader:
+    contents = unpack(chunks)
+    header = next(contents)
+    assert isinstance(header, BackupHeader)
+    for _ in contents:
+        pass
+    return header
+
+
+@contextmanager
+def _read_backup(
+    name: str, config: Config | None = None, checks_hash: bool = True
+) -> Iterator[tuple[Iterator[bytes], EtcdImport | None]]:
+    """Provide the chunks of the backup in a file. If the file is an etcd snapshot, also provide its conversion.
+
+    :param config: the node that the backup is for, if any.
+    """
+    with ExitStack() as stack:
+        from_etcd = None
+        try:
+            head, file = peek(stack.enter_context(_opened(name)), HEAD_BYTES)
+            if is_snapshot(head):
+                snapshot = stack.enter_context(open_snapshot(stack.enter_context(seekable(file)), checks_hash))
+                from_etcd = EtcdImport(snapshot, config)
+        except OSError as error:
+            raise StoreError(f"cannot read the backup: {error.strerror}") from error
+        yield _chunks(file) if from_etcd is None else from_etcd.backup(), from_etcd
+
+
+def _describe(header: BackupHeader, from_etcd: EtcdImport | None, end: str = "") -> tuple[dict[str, Any], str]:
+    """Describe what :func:`_read_backup` has read, as JSON and as text."""
+    if from_etcd is None:
+        return _details(header), printable(_as_of(header)) + end + _warning(header)
+    return from_etcd.to_json(), "\n".join(map(printable, from_etcd.describe()))
+
+
+def _opened(file: str) -> Any:
+    if file == "-":
+        if sys.stdin is None:
+            raise click.UsageError("cannot read the backup: stdin is closed")
+        return nullcontext(sys.stdin.buffer)
+    return open(file, "rb")
+
+
+def _chunks(file: IO[bytes]) -> Iterator[bytes]:
+    try:
+        yield from iter(partial(file.read, CHUNK_BYTES), b"")
+    except OSError as error:
+        raise StoreError(f"cannot read the backup: {error.strerror}") from error
+
+
+def _refused(detail: str) -> CommandError:
+    return CommandError("refused", detail, code=ExitCode.REFUSED)
+
+
+def _config(directory: Path, node_id: int | None) -> Config:
+    """Return the configuration of the node to restore to.
+
+    :raises CommandError: if ``directory`` does not hold a new, unused cluster.
+    """
+    if (directory / DATABASE_NAME).exists():
+        raise _refused(f"{directory} is the data directory of a node; specify the directory that 'vbcast init' wrote")
+    files = sorted(directory.glob("node*.yaml"))
+    if not files:
+        raise _refused(f"{directory} has no node1.yaml: create a new cluster there with 'vbcast init'")
+    try:
+        configs = {config.node_id: config for config in map(load, files)}
+        for config in configs.values():
+            reject_used_directory(config)
+    except (ConfigError, StoreError) as error:
+        raise _refused(str(error)) from error
+    if node_id is not None and node_id not in configs:
+        known = ", ".join(map(str, sorted(configs)))
+        raise click.BadParameter(f"{directory} has no node {node_id}; its nodes are: {known}", param_hint="--node")
+    return configs[node_id or min(configs)]
+
+
+def _details(header: BackupHeader) -> dict[str, Any]:
+    details = {"seq": header.seq, "cluster": header.cluster_name, "cluster_id": header.cluster_id}
+    stale = {"without_quorum": True} if header.without_quorum else {}
+    return {**details, "made_by": header.node_id, "made": header.made_unix_s, **stale}
+
+
+def _as_of(header: BackupHeader) -> str:
+    made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.made_unix_s))
+    return f"cluster {header.cluster_name} as of seq {header.seq}, backed up from node {header.node_id} at {made}"
+
+
+def _summary(file: str, header: BackupHeader, size: int) -> str:
+    return printable(f"{file}: {format_approximate_size(size)}: {_as_of(header)}") + _warning(header)
+
+
+def _warning(header: BackupHeader) -> str:
+    return f"\n{_WITHOUT_QUORUM}" if header.without_quorum else ""

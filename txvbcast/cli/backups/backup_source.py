@@ -1,0 +1,68 @@
+"""Choose the node to take a backup from, preferring a node that a quorum confirms to be up to date."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import SHORT_S, Api
+
+#: Paths for a linearizable read, which shows that a node is up to date. They are used for nodes below feature level 8,
+#: which do not check their backups against a quorum. The first path needs the admin role, and the second needs a
+#: key-value store.
+_LINEARIZABLE_READS = ("/v1/roles", "/v1/leases")
+_READ_TIMEOUT_MS = 3000
+
+
+@attrs.frozen
+class BackupSource:
+    """A node that can be asked for a backup.
+
+    :ivar applied: the last seq that the node has applied, or 0 if it did not report it.
+    :ivar is_current: whether a quorum has confirmed that the node has every acknowledged write.
+    :ivar checks_quorum: whether the node itself marks a backup that it takes without a quorum.
+    """
+
+    api: Api
+    applied: int = 0
+    is_current: bool = False
+    checks_quorum: bool = False
+
+
+def choose_source(nodes: Sequence[Api]) -> BackupSource:
+    """Return the first of ``nodes`` that a quorum confirms to be up to date.
+
+    If there is none, return the node that has applied the most log entries.
+    """
+    sources = []
+    for api in nodes:
+        source = _examine(api)
+        if source.is_current:
+            return source
+        sources.append(source)
+    return max(sources, key=lambda source: source.applied)
+
+
+def _examine(api: Api) -> BackupSource:
+    try:
+        headers = api.send("HEAD", "/v1/backup", wait_s=SHORT_S, changes=False).headers
+    except CommandError:
+        return BackupSource(api)  # if no other node is better, the request for the backup reports the reason
+    applied = headers.get("vbcast-applied", "")
+    quorum = headers.get("vbcast-quorum")
+    is_current = _serves_linearizable_read(api) if quorum is None else quorum == "true"
+    return BackupSource(api, int(applied) if applied.isdecimal() else 0, is_current, checks_quorum=quorum is not None)
+
+
+def _serves_linearizable_read(api: Api) -> bool:
+    for path in _LINEARIZABLE_READS:
+        try:
+            api.get(path, {"timeout_ms": _READ_TIMEOUT_MS}, SHORT_S)
+        except CommandError as failed:
+            if failed.code is not ExitCode.REFUSED:
+                return False
+        else:
+            return True
+    return False

@@ -1,0 +1,232 @@
+"""Run a child command in a process group of its own, so that everything it starts can be ended with it.
+
+A separate group does not get the terminal's input and signals by itself, so this module does a shell's job control for
+it. The command is put in the foreground at once if stdin and stdout are the terminal. In a pipeline, where another
+process may need the terminal, that happens only when the command tries to use it.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import queue
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from txvbcast.cli.child.kill_after import GRACE_S
+from txvbcast.cli.terminal import Terminal
+
+#: The shell's exit codes for a command that is not found or not executable.
+NOT_FOUND: Final = 127
+NOT_RUNNABLE: Final = 126
+#: The time from SIGTERM to SIGKILL for a command that should have stopped already.
+OVERDUE_GRACE_S: Final = 2.0
+#: The interval at which the group is checked, since only the command's own exit is signalled.
+POLL_S: Final = 0.1
+
+#: The signals that terminate a process by default, apart from SIGKILL and those that report a fault in the process.
+_TERMINATING: Final = (
+    "HUP", "INT", "QUIT", "TERM", "USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "ABRT", "IO", "PWR", "STKFLT",
+)  # fmt: skip
+_FROM_KEYBOARD: Final = (signal.SIGINT, signal.SIGQUIT)
+_NEEDS_TERMINAL: Final = (signal.SIGTTIN, signal.SIGTTOU)
+_JOB_CONTROL: Final = (signal.SIGTSTP, *_NEEDS_TERMINAL, signal.SIGWINCH)
+
+
+def terminating_signals() -> set[int]:
+    """Return the signals that would terminate this process and can be handled, except ignored ones (see nohup)."""
+    named = {getattr(signal, f"SIG{name}") for name in _TERMINATING if hasattr(signal, f"SIG{name}")}
+    real_time = {number for number in signal.valid_signals() if number >= getattr(signal, "SIGRTMIN", signal.NSIG)}
+    return {number for number in named | real_time if not _is_ignored(number)}
+
+
+def _is_ignored(number: int) -> bool:
+    return signal.getsignal(number) in (signal.SIG_IGN, None)
+
+
+class CommandRun:
+    """A child command that inherits this process's standard streams.
+
+    A terminating signal is forwarded to the command's process group, and SIGKILL follows after ``grace_s``. Ctrl-C
+    and Ctrl-\\ are only forwarded, because an interactive command may handle them and continue.
+
+    :param output_on_stderr: redirect the command's stdout to stderr.
+    :param environment: variables to add to this process's environment.
+    :param ends_leftovers: end the rest of the group even if the command exits of its own accord.
+    :param grace_s: may be infinite. It does not apply to :meth:`end`.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        output_on_stderr: bool = False,
+        environment: Mapping[str, str] | None = None,
+        ends_leftovers: bool = False,
+        grace_s: float = GRACE_S,
+    ) -> None:
+        self._command = command
+        self._output = sys.stderr if output_on_stderr else None
+        self._environment = {**os.environ, **(environment or {})}
+        self._ends_leftovers = ends_leftovers
+        self._grace_s = grace_s
+        #: Signals to act on, each with the longest time until SIGKILL.
+        self._signals: queue.SimpleQueue[tuple[int, float]] = queue.SimpleQueue()
+        self._sent: set[int] = set()
+        self._kill_s = math.inf
+        self._group = 0
+
+    def end(self, within_s: float | None) -> None:
+        """Send SIGTERM to the command's group, and SIGKILL after ``within_s``. This is thread-safe.
+
+        :param within_s: None if the command should have stopped already.
+        """
+        self._signals.put((signal.SIGTERM, OVERDUE_GRACE_S if within_s is None else within_s))
+
+    def run(self) -> int:
+        """Run the command and return its exit code, or 128 + N if signal N killed it."""
+        handled = {*terminating_signals(), *(each for each in _JOB_CONTROL if not _is_ignored(each)), signal.SIGCHLD}
+        with (
+            _handling(handled, lambda number, _: self._signals.put((number, self._grace_s))),
+            closing(Terminal()) as self._terminal,
+            _watchdog() as guard,
+        ):
+            try:
+                child = subprocess.Popen(self._command, stdout=self._output, env=self._environment, process_group=0)
+            except OSError as error:
+                click.echo(f"vbcast: cannot run {self._command[0]!r}: {error.strerror}", err=True)
+                return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
+            self._group = child.pid
+            guard(self._group)
+            code = self._supervise(child)
+        return code if code >= 0 else 128 - code
+
+    def _supervise(self, child: subprocess.Popen[bytes]) -> int:
+        self._resume()
+        while (code := child.poll()) is None:
+            self._follow_stop()
+            self._handle_next_signal()
+        if self._terminal.hand_over(self._group, os.getpgrp()) and -code in _FROM_KEYBOARD:
+            with _handling({-code}, signal.SIG_IGN):
+                os.killpg(0, -code)  # Ctrl-C was also meant for the script that runs vbcast
+        if self._ends_leftovers or code < 0 or self._sent & terminating_signals():
+            if signal.SIGTERM not in self._sent:
+                self._terminate(signal.SIGTERM, self._grace_s)
+            while signal.SIGKILL not in self._sent and _is_running(self._group):
+                self._handle_next_signal()
+        return code
+
+    # --- signals -----------------------------------------------------------------------------------
+
+    def _handle_next_signal(self) -> None:
+        """Wait briefly for a signal and act on it. Kill the group if its time is up."""
+        if time.monotonic() >= self._kill_s:
+            self._kill_s = math.inf
+            self._send(signal.SIGKILL)
+        try:
+            number, within_s = self._signals.get(timeout=max(0.0, min(POLL_S, self._kill_s - time.monotonic())))
+        except queue.Empty:
+            return
+        if number in _NEEDS_TERMINAL and self._terminal.hand_over(self._group, os.getpgrp()):
+            os.killpg(0, signal.SIGCONT)  # another process of the pipeline wants the terminal back
+        elif number in _JOB_CONTROL:
+            self._send(signal.SIGTSTP if number in _NEEDS_TERMINAL else number)
+        elif number in _FROM_KEYBOARD and self._terminal.is_foreground(os.getpgrp()):
+            self._send(number)
+        elif number != signal.SIGCHLD:
+            self._terminate(number, within_s)
+
+    def _terminate(self, number: int, within_s: float) -> None:
+        self._kill_s = min(self._kill_s, time.monotonic() + within_s)
+        self._send(number)
+        self._send(signal.SIGCONT)  # a stopped process would not handle the signal
+
+    def _send(self, number: int) -> None:
+        self._sent.add(number)
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._group, number)
+
+    # --- job control -------------------------------------------------------------------------------
+
+    def _follow_stop(self) -> None:
+        """If the terminal has stopped the command, give it the terminal, or stop too so that the shell takes over."""
+        try:
+            stopped = os.waitid(os.P_PID, self._group, os.WSTOPPED | os.WNOHANG)
+        except ChildProcessError:
+            return  # it has just exited
+        if stopped is None or stopped.si_status == signal.SIGSTOP and not self._terminal.is_foreground(self._group):
+            return
+        if stopped.si_status in _NEEDS_TERMINAL and self._terminal.exists:
+            self._terminal.hand_over(os.getpgrp(), self._group)
+            if not self._terminal.is_foreground(self._group) and not _suspend(stopped.si_status, whole_group=True):
+                self._terminate(signal.SIGHUP, self._grace_s)  # no shell is left to bring the job to the foreground
+        elif self._kill_s == math.inf:  # a command that is being ended must not escape SIGKILL
+            _suspend(signal.SIGTSTP, whole_group=self._terminal.hand_over(self._group, os.getpgrp()))
+        self._resume()
+
+    def _resume(self) -> None:
+        if os.isatty(0) and os.isatty(1):
+            self._terminal.hand_over(os.getpgrp(), self._group)
+        self._send(signal.SIGCONT)
+
+
+@contextmanager
+def _handling(numbers: set[int], handler: Any) -> Iterator[None]:
+    before = {number: signal.signal(number, handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, previous in before.items():
+            signal.signal(number, previous)
+
+
+def _suspend(number: int, whole_group: bool) -> bool:
+    """Stop this process, or its whole group, with the signal ``number`` until it is continued.
+
+    Return False if the kernel discarded the signal, which it does when no shell controls the group.
+    """
+    continued: list[int] = []
+    with _handling({signal.SIGCONT}, lambda each, _: continued.append(each)), _handling({number}, signal.SIG_DFL):
+        os.kill(0 if whole_group else os.getpid(), number)
+        if not continued:
+            time.sleep(POLL_S)  # another thread may have received SIGCONT
+    return bool(continued)
+
+
+@contextmanager
+def _watchdog() -> Iterator[Callable[[int], None]]:
+    """Yield a function that names a process group to kill if this process dies in the block, even by SIGKILL.
+
+    A shell in a session of its own reads the group's ID from a pipe, and kills the group if no second line follows.
+    """
+    words = ("/bin/sh", "-c", 'read group && [ "$group" ] && ! read finished && kill -s KILL -- "-$group"')
+    with subprocess.Popen(words, 0, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True) as shell:
+
+        def guard(group: int) -> None:
+            assert shell.stdin is not None
+            with suppress(BrokenPipeError):
+                shell.stdin.write(b"%d\n" % group)
+
+        yield guard
+        shell.communicate(b"\n")
+
+
+def _is_running(group: int) -> bool:
+    """Return whether a process group has a member that is not a zombie. In a container, nothing may reap zombies."""
+    try:
+        os.killpg(group, 0)
+    except (ProcessLookupError, PermissionError):
+        return False
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, ValueError):
+            state, _, its_group = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]
+            if int(its_group) == group and state != b"Z":
+                return True
+    return False

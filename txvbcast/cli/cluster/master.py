@@ -1,0 +1,37 @@
+"""``vbcast master``: show the master, or hand over to another node."""
+
+from __future__ import annotations
+
+import click
+
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.cli.output.status_text import fetch
+from txvbcast.cli.session import NODE_ID, CommandSession, node_command
+
+#: Client timeout for a handover, which waits for outstanding transactions. The node's own timeout is shorter.
+HANDOVER_S = 30.0
+
+
+@click.group()
+def master() -> None:
+    """Show or move the master (the leader)."""
+
+
+@master.command()
+@node_command
+def show(session: CommandSession) -> int:
+    """Show which node is master. Exits with 3 if there is none."""
+    document = fetch(session).to_json()
+    found = document.get("master")
+    shown = {"master": found, "epoch": document.get("epoch"), "epoch_text": document.get("epoch_text")}
+    session.emit(shown, "no master is known" if found is None else f"node {found}, epoch {document.get('epoch_text')}")
+    return ExitCode.UNREACHABLE if found is None else ExitCode.DONE
+
+
+@master.command()
+@click.option("--to", type=NODE_ID, required=True, metavar="N", help="Id of the new master.")
+@node_command
+def move(session: CommandSession, to: int) -> None:
+    """Hand over to a new master without interrupting clients."""
+    response = session.nodes.send("POST", "/v1/master", body={"to": to}, wait_s=HANDOVER_S)
+    session.emit(response.to_json(), f"node {response.field('master', int)} is master")

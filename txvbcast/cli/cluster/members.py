@@ -1,0 +1,155 @@
+"""``vbcast members``: list and change the cluster's membership."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.cli.access.invite import invitations, invite, revoke
+from txvbcast.cli.cluster.force_quorum import force_quorum
+from txvbcast.cli.hosts.revision_jump import revision_jump_option
+from txvbcast.cli.output.status_text import absence_text, fetch, master_of, standing
+from txvbcast.cli.output.tables import console, table
+from txvbcast.cli.session import NODE_ID, CommandSession, node_command, single_node_command
+from txvbcast.config.addresses import parse_address
+from txvbcast.deploy.init_join import CHANGE_S
+from txvbcast.runtime.text import printable
+from txvbcast.security.expiry import renewal_advice
+
+#: Client timeout for the election after a disk is replaced. The node's own timeout is shorter.
+ELECTION_S = 60.0
+
+
+@click.group()
+def members() -> None:
+    """List, invite, add and remove members."""
+
+
+@members.command(name="list")
+@node_command
+def list_members(session: CommandSession) -> None:
+    """List the members and their standing."""
+    response = fetch(session)
+    found = response.field("members", list)
+    if session.json:
+        session.emit({"members": found}, "")
+        return
+    master = master_of(response.to_json())
+    rows = [
+        (
+            each.get("node_id"),
+            each.get("name"),
+            each.get("peer"),
+            standing(each, master),
+            _vote_text(each),
+            absence_text(each),
+            ", ".join(map(str, each["vms"] or ())),
+        )
+        for each in found
+    ]
+    console().print(table((">id", "name", "address", "standing", "vote", "absence", "vms"), rows))
+
+
+for command in (invite, invitations, revoke, force_quorum):
+    members.add_command(command)
+
+
+def _vote_text(member: dict[str, Any]) -> str:
+    """Return the text of the "vote" column: ``learner`` or ``witness`` for those roles, otherwise yes or no."""
+    if member.get("role") in ("learner", "witness"):
+        return str(member["role"])
+    return "yes" if member.get("voter") else "no"
+
+
+@members.command()
+@click.argument("node_id", metavar="ID", type=NODE_ID)
+@click.argument("address", metavar="HOST:PORT")
+@click.option("--name", help="Name of the node. Default: nodeID.")
+@click.option("--learner", is_flag=True, help="Add a learner, which replicates but cannot vote until promoted.")
+@node_command
+def add(session: CommandSession, node_id: int, address: str, name: str | None, learner: bool) -> None:
+    """Add a member whose peer address (listen.peer) is HOST:PORT.
+
+    Use this if you write the node's configuration yourself; otherwise see vbcast members invite. Then start the node
+    with an empty data directory. It catches up and then becomes a voter.
+
+    Only one node can join at a time. The id of a removed node cannot be reused.
+    """
+    body = {"node_id": node_id, "peer": address, "role": "learner" if learner else "member"}
+    response = session.nodes.send("POST", "/v1/members", body=body | ({"name": name} if name else {}), wait_s=CHANGE_S)
+    _print(session, response, f"node {node_id} is now a member; start it, and it will catch up")
+
+
+@members.command()
+@click.argument("node_id", metavar="ID", type=NODE_ID)
+@node_command
+def remove(session: CommandSession, node_id: int) -> None:
+    """Permanently remove a node from the cluster.
+
+    The node's process exits, either now or when it is next started, and its id cannot be reused. The removal is
+    rejected if the remaining members would have no quorum.
+    """
+    response = session.nodes.send("DELETE", f"/v1/members/{node_id}", wait_s=CHANGE_S)
+    _print(session, response, f"node {node_id} is no longer a member; its data directory can be deleted")
+
+
+@members.command()
+@click.argument("node_id", metavar="ID", type=NODE_ID)
+@node_command
+def promote(session: CommandSession, node_id: int) -> None:
+    """Promote a learner to a voter."""
+    response = session.nodes.send("POST", f"/v1/members/{node_id}/promote", wait_s=CHANGE_S)
+    _print(session, response, f"node {node_id} was promoted; it becomes a voter as soon as it has caught up")
+
+
+@members.command(name="set-address")
+@click.argument("node_id", metavar="ID", type=NODE_ID)
+@click.argument("address", metavar="HOST:PORT")
+@node_command
+def set_address(session: CommandSession, node_id: int, address: str) -> None:
+    """Change a member's peer address (listen.peer) to HOST:PORT.
+
+    A node that starts with a new address for itself in members is moved automatically. This command is for clusters
+    below feature level 10, and for addresses that changed before the cluster reached that level.
+
+    Established links stay up. Afterwards stop the node, change listen.peer and members in its configuration, and start
+    it at the new address. If the host changes, also renew the node's certificate with vbcast cert renew.
+    """
+    response = session.nodes.send("PATCH", f"/v1/members/{node_id}", body={"peer": address}, wait_s=CHANGE_S)
+    advice = renewal_advice([parse_address(address).host], f"the host of node {node_id}")
+    text = f"the peer address of node {node_id} is now {address}; if its certificate lacks that address, {advice}"
+    _print(session, response, text)
+
+
+def _print(session: CommandSession, response: ApiResponse, text: str) -> None:
+    session.emit(response.to_json(), printable(text))
+
+
+@members.command()
+@click.argument("node_id", metavar="ID", type=NODE_ID)
+@revision_jump_option
+@single_node_command
+def replace(session: CommandSession, node_id: int, small_jump: bool | None) -> None:
+    """Declare a node's disk lost, so that the cluster continues without it.
+
+    This is needed only when vbcast status or vbcast doctor reports that the cluster is waiting for that disk. As long
+    as there is a master, just start a node that lost its disk with an empty data directory.
+
+    Any data that only that disk held is lost. More can be lost if node ID had removed the contacted node from the
+    voters, as happens in a two-node cluster during an absence: node ID may then have continued alone, and everything
+    that it committed meanwhile is lost too.
+
+    Run this against a node that still has the cluster's log.
+    """
+    body = None if small_jump is None else {"revision_jump": "small" if small_jump else "large"}
+    response = session.api.send("POST", f"/v1/members/{node_id}/replace", body=body, wait_s=ELECTION_S)
+    document = response.to_json()
+    waits = f"the cluster is still waiting: {document.get('hindrance')}"
+    state = f"node {document['master']} is master" if document.get("master") else waits
+    session.emit(
+        document,
+        f"the disk of node {node_id} was declared lost; {state}\n"
+        f"node {node_id} can be started with an empty data directory; it will catch up from the other members",
+    )

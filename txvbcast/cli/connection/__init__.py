@@ -1,0 +1,1 @@
+"""Choose the nodes and the credentials that a command uses."""

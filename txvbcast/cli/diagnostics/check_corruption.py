@@ -1,0 +1,54 @@
+"""``vbcast check-corruption``: compare the checksums of all nodes' data on demand."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.cli.session import CommandSession, Duration, node_command
+from txvbcast.runtime.text import printable
+
+#: The node responds when the timeout expires; the command waits this much longer for that response.
+MARGIN_S = 5.0
+
+_EXITS = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
+_RESULTS = {
+    "outvoted": "differs from the majority; the node stops",
+    "undecided": "differs from another node; keeps running",
+    "not_comparable": "has other resource managers or row types",
+    "missing": "no result: the node is absent or has not finished",
+}
+
+
+@click.command("check-corruption", short_help="Compare the data of all nodes now.")
+@click.option(
+    "--timeout",
+    type=Duration(0.001),
+    default="1m",
+    show_default=True,
+    help="Time to wait for the nodes' checksums, at most 10m.",
+)
+@node_command
+def check_corruption(session: CommandSession, timeout: float) -> int:
+    """Compare checksums of the data of all nodes now, and print each node's result.
+
+    A node whose data differs from the majority's stops. Exits with 0 if all nodes agree, with 1 if some differ, and
+    with 4 if no difference was found but not every node could be compared.
+    """
+    query = {"timeout_ms": str(round(timeout * 1000))}
+    response = session.nodes.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
+    result = response.field("result", str)
+    lines = [_line(node) for node in response.objects("nodes")]
+    if result == "undecided":
+        lines.append(printable(response.field("reason", str)))
+    session.emit(
+        response.to_json(), "\n".join([*lines, f"check at seq {response.field('seq', int)}: {printable(result)}"])
+    )
+    return _EXITS.get(result, ExitCode.UNKNOWN)
+
+
+def _line(node: dict[str, Any]) -> str:
+    result = str(node.get("result"))
+    return printable(f"node {node.get('node_id')}  {node.get('checksum') or '-':>15}  {_RESULTS.get(result, result)}")

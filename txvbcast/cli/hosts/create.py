@@ -1,0 +1,132 @@
+"""``vbcast create``: set up the first host of a new cluster, empty or from a backup."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import attrs
+import click
+
+from txvbcast.cli.hosts.host import FIRST_PORT, PORT, Host, home_option, node_at, refusing, set_aside, start_option
+from txvbcast.cli.session import json_command
+from txvbcast.config import Config
+from txvbcast.config.generation import new_generation
+from txvbcast.config.names import check_name
+from txvbcast.deploy.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
+from txvbcast.errors import ConfigError
+from txvbcast.node.formats.backup_format import BackupHeader, unpack
+from txvbcast.runtime.text import printable
+from txvbcast.security.cert_dir import ADMIN, CertDirectory
+from txvbcast.security.credentials import load, read_authorities
+from txvbcast.security.expiry import now
+from txvbcast.security.files import write_certificates, write_key
+from txvbcast.security.identity import NodeIdentity
+from txvbcast.store.restore import restore
+
+INVITE_OTHERS: Final = "To add a host, run 'vbcast members invite' here, and 'vbcast join TOKEN' there."
+
+port_option: Final = click.option(
+    "--port", metavar="P", type=PORT, help=f"First of the node's four consecutive ports. Default: {FIRST_PORT}."
+)
+
+
+@click.command(short_help="Create a cluster on this host.")
+@click.option("--host", "address", metavar="H", required=True, help="This host's name or address.")
+@click.option("--name", metavar="CLUSTER", default=DEFAULT_NAME, help=f"Name of the cluster. Default: {DEFAULT_NAME}.")
+@port_option
+@home_option
+@start_option
+@json_command
+@refusing()
+def create(address: str, name: str, port: int | None, home: Path | None, no_start: bool, as_json: bool) -> None:
+    """Create a TLS-only cluster whose first node runs on this host.
+
+    Writes the node's configuration and certificate, the cluster's certificate authority (CA), and your certificate
+    (admin.pem). With the Debian package, it also starts the service. Add the other hosts with vbcast members invite.
+
+    This host becomes the signer: it holds the CA key, and issues the certificates of the hosts that join. Keep a copy
+    of certs/ca.pem and certs/ca-key.pem in a safe place, because backups do not contain them.
+    """
+    try:
+        check_name(name)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--name") from error
+    host = Host.at(home)
+    node, _ = first_node(host, address, port)
+    if host.certs.ca.exists():
+        raise ConfigError(f"{host.certs.path} holds the CA of an earlier cluster; move that directory away")
+    cluster = ClusterSpec(name, secrets.token_hex(16), [node.member], "tls", is_new=True)
+    config = _install(host, node, cluster)
+    summary = printable(f"Created cluster {name}, with this host as node 1.") + f"\n{keep_the_ca(host)}"
+    host.start(config, no_start, as_json, summary, INVITE_OTHERS)
+
+
+def keep_the_ca(host: Host) -> str:
+    """Return the advice to keep a copy of a new CA."""
+    return printable(f"Keep a secret copy of {host.certs.ca} and {host.certs.ca_key}: backups do not contain them.")
+
+
+def create_from_backup(
+    chunks: Iterable[bytes], host: Host, node: NodeSpec, kept: CertDirectory | None, small_jump: bool | None
+) -> tuple[Config, BackupHeader]:
+    """Set up the only node of a cluster that continues from a backup.
+
+    :param kept: a directory with the CA of the backup's cluster, whose id the new cluster then keeps. If None, the
+        cluster gets a new id and a new CA.
+    """
+    header, chunks = _peek(iter(chunks))
+    cluster = ClusterSpec(header.cluster_name, secrets.token_hex(16), [node.member], "tls")
+    if kept is not None:
+        kept.authority().check_valid(now())
+        cluster_id = kept.cluster_id()
+        if header.cluster_id not in ("", cluster_id):
+            raise ConfigError(
+                f"{kept.ca} is the CA of cluster {cluster_id}, but the backup is of cluster {header.cluster_id}; "
+                "specify that cluster's directory with --certs"
+            )
+        cluster = attrs.evolve(cluster, cluster_id=cluster_id, generation=new_generation(header.generation))
+    if host.certs.ca.exists() and (kept is None or read_authorities(host.certs.ca) != read_authorities(kept.ca)):
+        raise ConfigError(f"{host.certs.path} holds another CA, or one without its key; move that directory away")
+    restore(chunks, host.plan(node, cluster), small_jump)
+    return _install(host, node, cluster, kept), header
+
+
+def _peek(chunks: Iterator[bytes]) -> tuple[BackupHeader, Iterator[bytes]]:
+    """Read a backup's header. Return it with the whole backup."""
+    ahead, whole = itertools.tee(chunks)
+    header = next(unpack(ahead))
+    assert isinstance(header, BackupHeader)
+    return header, whole
+
+
+def first_node(host: Host, address: str, port: int | None) -> tuple[NodeSpec, Config]:
+    """Check that the host can run a cluster's first node. Return that node, and its default configuration."""
+    host.check_no_node()
+    node = node_at(1, bare(address), port or FIRST_PORT, is_signer=True)
+    return node, host.check_free(node)
+
+
+def _install(host: Host, node: NodeSpec, cluster: ClusterSpec, kept: CertDirectory | None = None) -> Config:
+    """Write the CA, the certificates of the node and of the user admin, and the configuration."""
+    certs = host.certs
+    host.make_directories()
+    if kept is None:
+        certs.create_ca(cluster.name, cluster.cluster_id, now())
+    else:
+        write_key(certs.ca_key, kept.authority().key)
+        write_certificates(certs.ca, read_authorities(kept.ca))
+    admin = certs.files(ADMIN)
+    try:
+        load(admin, now())
+    except ConfigError:  # the certificate is missing, has expired, or is from an earlier CA
+        set_aside([admin.certificate, admin.key])
+        certs.add_user(ADMIN, now())
+    files = certs.files(node.name)
+    for path in (files.certificate, files.key):  # those of the old cluster's node 1, if its directory was copied here
+        path.unlink(missing_ok=True)
+    certs.add_node(NodeIdentity(cluster.cluster_id, node.number), now(), [node.host])
+    return host.install(node, cluster)

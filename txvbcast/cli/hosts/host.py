@@ -1,0 +1,258 @@
+"""The files and the service of a host's node, as ``vbcast create``, ``vbcast join`` and ``vbcast restore`` set them up.
+
+With the Debian package, the configuration and the certificates belong to root, the service's group can read the keys
+that the node needs, and only the data directory belongs to the service's user.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pwd
+import shlex
+import socket
+import subprocess
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import attrs
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.config import Config
+from txvbcast.config.file import load, parse
+from txvbcast.deploy.init_files import (
+    CERTS,
+    DEFAULT_PORT,
+    PERMIT_TEXT,
+    PORTS_PER_NODE,
+    ClusterSpec,
+    NodeSpec,
+    config_text,
+)
+from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.text import printable
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.store.directory import make_directory
+from txvbcast.store.restore import reject_used_directory
+
+#: The unit file, by which the Debian package is detected, and the package's directories and user.
+PACKAGE_UNIT: Final = Path("/lib/systemd/system/txvbcast@.service")
+PACKAGE_HOME: Final = Path("/etc/txvbcast")
+PACKAGE_DATA: Final = Path("/var/lib/txvbcast")
+PACKAGE_USER: Final = "txvbcast"
+
+#: The first of a node's four ports.
+FIRST_PORT: Final = DEFAULT_PORT + PORTS_PER_NODE
+
+#: This directory exists if systemd is the init system.
+_SYSTEMD: Final = Path("/run/systemd/system")
+
+PORT: Final = click.IntRange(1, 65535 - 3)
+
+home_option: Final = click.option(
+    "--home",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    envvar="VBCAST_HOME",
+    help="Directory of this host's node. Default: $VBCAST_HOME; /etc/txvbcast with the Debian package; otherwise "
+    "~/.local/share/txvbcast.",
+)
+start_option: Final = click.option(
+    "--no-start", is_flag=True, help="Do not start the Debian package's service, for example to edit the configuration."
+)
+
+
+@contextlib.contextmanager
+def refusing() -> Iterator[None]:
+    """Convert a problem with the host's files to a :class:`CommandError`."""
+    try:
+        yield
+    except (ConfigError, StoreError) as error:
+        raise CommandError("refused", printable(str(error)), code=ExitCode.REFUSED) from error
+    except OSError as error:
+        raise CommandError(
+            "refused", printable(f"{error.filename}: {error.strerror}"), code=ExitCode.REFUSED
+        ) from error
+
+
+def node_at(number: int, host: str, port: int, witness: bool = False, is_signer: bool = False) -> NodeSpec:
+    """Return the settings of a node that listens on four consecutive ports, starting at ``port``."""
+    return NodeSpec(number, host, port - PORTS_PER_NODE, witness, same_ports=True, is_signer=is_signer)
+
+
+@attrs.frozen
+class Host:
+    """The files and the service of this host's node.
+
+    Methods raise ConfigError, StoreError or OSError; see :func:`refusing`.
+
+    :ivar home: the directory with the configuration file and the certificates.
+    :ivar is_packaged: whether the node runs as the Debian package's service.
+    """
+
+    home: Path
+    is_packaged: bool = False
+
+    @classmethod
+    def at(cls, home: Path | None) -> Host:
+        """Return the host whose directory is ``home``, or the default one."""
+        if PACKAGE_UNIT.exists() and (home is None or home.absolute() == PACKAGE_HOME):
+            if os.geteuid() != 0:
+                raise ConfigError(f"only root can change {PACKAGE_HOME}: use sudo, or specify a directory with --home")
+            return cls(PACKAGE_HOME, is_packaged=True)
+        default = Path(os.environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")) / "txvbcast"
+        return cls((home or default).absolute())
+
+    @property
+    def certs(self) -> CertDirectory:
+        """The certificate directory."""
+        return CertDirectory(self.home / CERTS)
+
+    def _config_files(self) -> list[Path]:
+        return sorted(self.home.glob("node*.yaml"))
+
+    def config(self) -> Config:
+        """Load the configuration of the host's only node."""
+        found = self._config_files()
+        if len(found) != 1:
+            raise ConfigError(f"expected one nodeK.yaml in {self.home}, found {len(found)}; specify --home")
+        return load(found[0])
+
+    # --- setting up ----------------------------------------------------------------------
+
+    def check_no_node(self) -> None:
+        """Check that the host has no node yet."""
+        for path in self._config_files():
+            raise ConfigError(
+                f"this host already has a node, {path}; if its cluster no longer needs it, set it aside with "
+                "'vbcast reset'"
+            )
+
+    def check_free(self, node: NodeSpec) -> Config:
+        """Check that a new node's data directory is unused, and that the node will be able to listen.
+
+        :return: the configuration that the node would have with default settings.
+        """
+        config = self.plan(node, ClusterSpec("new", "new", [node.member], "tls"))
+        try:
+            reject_used_directory(config)
+        except StoreError:
+            raise ConfigError(f"{config.data_dir} holds the data of an earlier node; move it away") from None
+        for address in attrs.astuple(config.listen, recurse=False):
+            try:
+                family, _, _, _, where = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
+                socket.create_server(where, family=family).close()
+            except OSError as error:
+                reason = str(error.strerror).partition(" (")[0]
+                advice = "specify an address of this host with --host, or free ports with --port"
+                raise ConfigError(f"cannot listen on {address}: {reason}; {advice}") from error
+        return config
+
+    def plan(self, node: NodeSpec, cluster: ClusterSpec) -> Config:
+        """Return the configuration that :meth:`install` would write."""
+        return parse(self._text(node, cluster), str(self._path(node)))
+
+    def make_directories(self) -> list[Path]:
+        """Create the certificate directory and its parents. Return the new directories, innermost first."""
+        missing = [path for path in (self.certs.path, *self.certs.path.parents) if not path.exists()]
+        for path in reversed(missing):
+            path.mkdir()
+            if self.is_packaged:
+                path.chmod(0o755)
+        return missing
+
+    def install(self, node: NodeSpec, cluster: ClusterSpec) -> Config:
+        """Create the data directory and the configuration of a node whose certificate is in place.
+
+        The configuration is written last, because it marks the host as having a node.
+        """
+        config = self.plan(node, cluster)
+        make_directory(config.data_dir)
+        if cluster.is_new and config.bootstrap_permit is not None:
+            config.bootstrap_permit.write_text(PERMIT_TEXT)
+        if self.is_packaged:
+            account = pwd.getpwnam(PACKAGE_USER)
+            hand_over(config.data_dir, account.pw_uid, account.pw_gid)
+            for key in [self.certs.files(node.name).key, *([self.certs.ca_key] if node.is_signer else [])]:
+                os.chown(key, 0, account.pw_gid)
+                key.chmod(0o640)
+        with atomic_write(str(self._path(node))) as file:
+            file.write(self._text(node, cluster).encode())
+            os.fchmod(file.fileno(), 0o644)
+        return load(self._path(node))
+
+    def _path(self, node: NodeSpec) -> Path:
+        return self.home / f"{node.name}.yaml"
+
+    def _text(self, node: NodeSpec, cluster: ClusterSpec) -> str:
+        return config_text(node, cluster, PACKAGE_DATA if self.is_packaged else None, needs_permit=True)
+
+    # --- the service ---------------------------------------------------------------------
+
+    @property
+    def has_service(self) -> bool:
+        """Whether systemd runs the node."""
+        return self.is_packaged and _SYSTEMD.is_dir()
+
+    def start(
+        self, config: Config, no_start: bool, as_json: bool, summary: str, next_step: str, **details: object
+    ) -> None:
+        """Start a newly installed node if it is a service, and print the result of the command.
+
+        :param summary: the first lines of the output.
+        :param next_step: the last line of the output.
+        :param details: further fields of the JSON output.
+        """
+        assert config.file is not None
+        is_started = self.has_service and not no_start
+        if is_started:
+            _systemctl("enable", config, f"{config.file} is written, but the node did not start")
+        if as_json:
+            node = {"node_id": config.node_id, "data_dir": str(config.data_dir)}
+            click.echo(json.dumps({**details, "file": str(config.file), **node, "started": is_started}))
+            return
+        click.echo(f"{summary}\nConfiguration: {printable(str(config.file))}")
+        if is_started:
+            click.echo(f"Started the service {_unit(config)}.")
+        elif self.is_packaged:
+            click.echo(f"Start the node with:\n  systemctl enable --now {_unit(config)}")
+        else:
+            click.echo(f"Start the node with:\n  twistd vbcast --config {shlex.quote(str(config.file))}")
+        click.echo(next_step)
+
+    def stop(self, config: Config) -> None:
+        """Stop and disable the node if it is a service."""
+        if self.has_service:
+            _systemctl("disable", config, "cannot stop the node")
+
+
+def hand_over(data_dir: Path, uid: int, gid: int) -> None:
+    """Give a data directory and its files to the account that runs the node. Symbolic links are not followed."""
+    for _, directories, files, descriptor in os.fwalk(data_dir, topdown=False):
+        for name in (*directories, *files):
+            os.chown(name, uid, gid, dir_fd=descriptor, follow_symlinks=False)
+    os.chown(data_dir, uid, gid, follow_symlinks=False)
+
+
+def _unit(config: Config) -> str:
+    assert config.file is not None
+    return f"txvbcast@{config.file.stem}"
+
+
+def _systemctl(action: str, config: Config, failure: str) -> None:
+    unit = _unit(config)
+    done = subprocess.run(["systemctl", action, "--now", unit], capture_output=True, text=True, errors="replace")
+    if done.returncode:
+        reason = " ".join(done.stderr.split())
+        raise ConfigError(f"{failure}: {reason}; see 'journalctl -u {unit}'")
+
+
+def set_aside(paths: Iterable[Path]) -> list[Path]:
+    """Rename those of the files and directories that exist to ``NAME.old-TIME``, and return their new paths."""
+    suffix = time.strftime(".old-%Y%m%d-%H%M%S", time.gmtime())
+    return [path.rename(path.with_name(path.name + suffix)) for path in paths if path.exists()]

@@ -1,0 +1,152 @@
+"""``vbcast join``: make this host a member of the cluster that invited it."""
+
+from __future__ import annotations
+
+import base64
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.http_client import SHORT_S, Api, ApiResponse
+from txvbcast.cli.connection.signer import AnonymousApi, certificates_in, unverified_authorities
+from txvbcast.cli.hosts.host import PORT, Host, home_option, node_at, refusing, start_option
+from txvbcast.cli.session import Duration, json_command, read_input
+from txvbcast.deploy.init_files import NodeSpec, bare
+from txvbcast.deploy.init_join import CHANGE_S, own_address
+from txvbcast.deploy.join_settings import fetch_settings, joined_cluster, warn_not_copied
+from txvbcast.errors import ConfigError
+from txvbcast.runtime.text import printable
+from txvbcast.security.ca import new_key
+from txvbcast.security.client_credentials import ClientCredentials
+from txvbcast.security.credentials import CredentialFiles
+from txvbcast.security.files import read_key, write_certificates, write_key
+from txvbcast.security.join_token import JoinToken, fingerprint, parse_token
+from txvbcast.security.signing_requests import signing_request
+
+#: Pause before a request is repeated that the cluster could not serve yet.
+RETRY_S: Final = 0.5
+
+
+@click.command(short_help="Join a cluster with a token.")
+@click.argument("text", metavar="[TOKEN]", required=False)
+@click.option("--file", metavar="FILE", help="Read the token from FILE.")
+@click.option(
+    "--host",
+    "address",
+    metavar="H",
+    help="This host's name or address. Default: the local address used to reach the signer.",
+)
+@click.option(
+    "--port", metavar="P", type=PORT, help="First of the node's four ports. Default: as on the inviting node."
+)
+@click.option("--wait", "wait_s", type=Duration(), default="2m", help="Time to wait for a busy cluster. Default: 2m.")
+@home_option
+@start_option
+@json_command
+@refusing()
+def join(
+    text: str | None,
+    file: str | None,
+    address: str | None,
+    port: int | None,
+    wait_s: float,
+    home: Path | None,
+    no_start: bool,
+    as_json: bool,
+) -> None:
+    """Make this host a member of the cluster that printed TOKEN with vbcast members invite.
+
+    Other users of this host can see command lines. To hide the token, use --file, or - to read it from stdin.
+
+    The command verifies the cluster against the token, creates the node's key, gets its certificate from the signer,
+    and writes its configuration. With the Debian package, it also starts the service. The node becomes a voter once it
+    has caught up.
+
+    If the command fails halfway, run it again on the same host. No other host can use the token after that.
+    """
+    try:
+        token = parse_token(read_input(text, file, "token").decode(errors="replace"))
+    except ValueError as error:
+        raise CommandError("bad-request", f"{error}; copy it again from 'vbcast members invite'") from None
+    host = Host.at(home)
+    host.check_no_node()
+    api = _verified_signer(token, host)
+    node = node_at(token.node_id, bare(address) if address else own_address(api.url), port or token.port)
+    host.check_free(node)
+    response = _enrol(api, token, host, node, wait_s)
+    files = host.certs.files(node.name)
+    write_certificates(files.ca, certificates_in(response, "ca"))
+    write_certificates(files.certificate, certificates_in(response, "certificate"))
+    mode = "both" if response.field("insecure", bool) else "tls"
+    cluster = joined_cluster(response, node, mode, _settings(response, files))
+    config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), cluster)
+    summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
+    host.start(config, no_start, as_json, summary, "'vbcast status' shows when it has caught up.")
+
+
+def _verified_signer(token: JoinToken, host: Host) -> AnonymousApi:
+    """Return a client that trusts only the CAs that the token vouches for. Nothing secret is sent yet."""
+    authorities = unverified_authorities(token.signer, SHORT_S)
+    if not authorities or fingerprint(authorities) != token.fingerprint:
+        raise CommandError(
+            "refused",
+            f"the server at {token.signer} is not the cluster that issued this token, or its CA has changed since; "
+            "the token was not sent",
+            code=ExitCode.REFUSED,
+        )
+    if host.certs.ca_key.exists() and host.certs.authority().certificate not in authorities:
+        raise ConfigError(f"{host.certs.path} holds the CA of another cluster; move that directory away")
+    return AnonymousApi(token.signer, authorities)
+
+
+def _enrol(api: AnonymousApi, token: JoinToken, host: Host, node: NodeSpec, wait_s: float) -> ApiResponse:
+    """Create the node's key, unless an earlier attempt has, and exchange the token for a certificate.
+
+    The key is on disk before the token is bound to it. A new key is deleted again if the token is rejected.
+    """
+    path = host.certs.files(node.name).key
+    directories, is_new = host.make_directories(), not path.exists()
+    if is_new:
+        write_key(path, new_key())
+    secret = base64.b64encode(token.secret).decode()
+    try:
+        return _send(api, {"secret": secret, "csr": signing_request(read_key(path)), "peer": node.address(0)}, wait_s)
+    except CommandError as failed:
+        if failed.kind == "forbidden" and is_new:
+            path.unlink()
+            for directory in directories:
+                directory.rmdir()
+        raise
+
+
+def _send(api: AnonymousApi, body: Mapping[str, Any], wait_s: float) -> ApiResponse:
+    """Send the join request, and repeat it while the cluster is busy or has no quorum."""
+    until_s, has_told = time.monotonic() + wait_s, False
+    while True:
+        try:
+            return api.send("POST", "/v1/join", body=body, wait_s=CHANGE_S)
+        except CommandError as failed:
+            if failed.kind not in ("overloaded", "no-quorum", "outcome-unknown") or time.monotonic() >= until_s:
+                raise
+            if not has_told and "retry_after_s" not in failed.document:
+                click.echo(printable(f"Waiting: {failed.message}"), err=True)
+                has_told = True
+        time.sleep(RETRY_S)
+
+
+def _settings(response: ApiResponse, files: CredentialFiles) -> dict[str, Any]:
+    """Return the cluster-wide settings. If the signer is older or a witness, fetch them with the new certificate."""
+    if response.to_json().get("cluster_settings") is not None:
+        return response.field("cluster_settings", dict)
+    basic = response.field("settings", dict)
+    try:
+        api = Api(response.url, ClientCredentials(files.ca, files.certificate, files.key))
+        return fetch_settings(api, basic.get("resource_managers"))
+    except (CommandError, ConfigError) as error:
+        warn_not_copied(f"cannot read all settings of the signer: {error}")
+        return basic

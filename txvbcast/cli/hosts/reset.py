@@ -1,0 +1,60 @@
+"""``vbcast reset``: set this host's node aside, so that the host can create, join or restore a cluster again."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import click
+
+from txvbcast.cli.hosts.host import Host, home_option, refusing, set_aside
+from txvbcast.cli.session import json_command
+from txvbcast.config import Config
+from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.text import printable
+from txvbcast.store.directory import DirectoryLock
+
+
+@click.command(short_help="Set this host's node aside.")
+@click.option("--yes", is_flag=True, help="Make the change. Without --yes, only describe it.")
+@home_option
+@json_command
+@refusing()
+def reset(yes: bool, home: Path | None, as_json: bool) -> None:
+    """Set this host's node aside, so that the host can join or restore a cluster again.
+
+    With the Debian package, this stops and disables the service; otherwise stop the node first. Its configuration,
+    certificate, key and data directory are renamed to NAME.old-TIME. Nothing is deleted, and a signer's CA stays in
+    place for vbcast restore.
+
+    The cluster is not contacted. If it still runs, first remove the node with vbcast members remove.
+    """
+    host = Host.at(home)
+    config = host.config()
+    paths = [path for path in _files(host, config) if path.exists()]
+    if not yes:
+        raise ConfigError(
+            f"nothing was changed. This would take node {config.node_id} of cluster {config.cluster_name} out of "
+            f"service and rename {', '.join(map(str, paths))}; to do so, add --yes"
+        )
+    host.stop(config)
+    if config.data_dir.exists():
+        try:
+            DirectoryLock.take(config.data_dir).release()
+        except StoreError as error:
+            raise ConfigError(f"stop node {config.node_id} first: {str(error).partition(';')[0]}") from error
+    renamed = set_aside(paths)
+    if as_json:
+        click.echo(json.dumps({"node_id": config.node_id, "files": [str(path) for path in renamed]}))
+        return
+    click.echo(f"Node {config.node_id} is set aside. Delete these when you no longer need them:")
+    for path in renamed:
+        click.echo(printable(f"  {path}"))
+
+
+def _files(host: Host, config: Config) -> list[Path]:
+    """Return the node's files. The configuration comes last, so that an interrupted reset can be repeated."""
+    assert config.file is not None
+    files = host.certs.files(config.file.stem)
+    trusted = [] if host.certs.ca_key.exists() else [files.ca]
+    return [config.data_dir, files.certificate, files.key, *trusted, config.file]

@@ -1,0 +1,98 @@
+"""Copy a running cluster's members and settings, for ``vbcast join`` and ``vbcast init --join``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api, ApiResponse
+from txvbcast.admin_client.status_fields import kv_stores
+from txvbcast.api.http.redaction import REDACTED
+from txvbcast.config import KvConfig
+from txvbcast.config.shared import shared_settings
+from txvbcast.config.units import format_size, parse_size
+from txvbcast.deploy.init_files import ClusterSpec, MemberSpec, NodeSpec
+from txvbcast.runtime.text import printable
+
+#: Time that a node gets to report its settings. An older version collects a whole diagnostic bundle for that.
+SETTINGS_S = 30.0
+
+
+def joined_cluster(listed: ApiResponse, node: NodeSpec, mode: str, settings: Mapping[str, Any]) -> ClusterSpec:
+    """Describe the cluster for the configuration of a joining node.
+
+    :param listed: a response with the member list, which need not include ``node``.
+    :param settings: the cluster-wide settings, by top-level YAML key.
+    """
+    members = {each["node_id"]: (each["name"], each["peer"]) for each in listed.objects("members")}
+    others = [MemberSpec(node_id, *member) for node_id, member in members.items() if node_id != node.number]
+    kv = KvConfig()
+    if limits := settings.get("kv"):
+        kv = KvConfig(parse_size(limits["quota"]), limits["history_changes"], parse_size(limits["history_bytes"]))
+    return ClusterSpec(
+        listed.field("cluster", str),
+        listed.field("cluster_id", str),
+        sorted([*others, node.member]),
+        mode,
+        kv=kv,
+        generation=listed.field("generation", int) if "generation" in listed.to_json() else 0,
+        settings={key: value for key, value in settings.items() if key != "kv"},
+    )
+
+
+def fetch_settings(api: Api, known_managers: object = None) -> dict[str, Any]:
+    """Return the cluster-wide settings by top-level YAML key, and warn about any that cannot be copied.
+
+    :param api: an administrator's client for any member.
+    :param known_managers: that member's complete ``resource_managers``, if the caller already has them.
+    :raises CommandError: if that member is unreachable or rejects the request.
+    """
+    status = api.get("/v1/status").to_json()
+    members = {each["node_id"]: each for each in status["members"]}
+    if members.get(status["node_id"], {}).get("role") == "witness":  # it ignores most settings, so it may lack them
+        try:
+            return _settings_of(api.for_address(members[status["master"]]["http"] or ""), status)
+        except (CommandError, KeyError, ValueError):
+            warn_not_copied(f"{api.url} is a witness, and the master's settings are not available")
+    return _settings_of(api, status, known_managers)
+
+
+def _settings_of(api: Api, status: dict[str, Any], known_managers: object = None) -> dict[str, Any]:
+    try:
+        settings = api.get("/v1/settings", wait_s=SETTINGS_S).field("settings", dict)
+    except CommandError as failed:
+        if failed.kind != "not-found":
+            raise
+        settings = _of_older_version(api, known_managers)
+    return {**settings, **limits_in_effect(status)}
+
+
+def _of_older_version(api: Api, known_managers: object) -> dict[str, Any]:
+    """Read the settings from a node's diagnostic data, which hides the string options of third-party plugins."""
+    settings = shared_settings(api.get("/v1/support", wait_s=SETTINGS_S).field("settings", dict))
+    managers = settings.get("resource_managers", [])
+    if known_managers is not None:
+        settings["resource_managers"] = known_managers
+    elif REDACTED in str(managers):
+        warn_not_copied(f"{api.url} runs an older version, which hides the options of plugins", "resource_managers")
+        for each in managers:
+            each["options"] = {name: value for name, value in each["options"].items() if REDACTED not in str(value)}
+        settings["resource_managers"] = [each for each in managers if REDACTED not in str(each)]
+    return settings
+
+
+def limits_in_effect(status: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``kv`` section with the limits in the log, so that they stay when the new node becomes master."""
+    for store in kv_stores(status):
+        if changes := store.get("history_changes"):
+            quota, size = format_size(store["quota_bytes"] or 0), format_size(store["history_bytes"])
+            return {"kv": {"quota": quota, "history_changes": changes, "history_bytes": size}}
+    return {}
+
+
+def warn_not_copied(reason: str, what: str = "the cluster-wide settings") -> None:
+    """Print a warning that the user has to complete the new node's configuration."""
+    click.echo(printable(f"Warning: {reason}; copy {what} from the master's configuration to the new node's"), err=True)

@@ -1,0 +1,1 @@
+"""Announce, defer and record this node's absences."""

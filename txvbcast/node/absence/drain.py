@@ -1,0 +1,238 @@
+"""Move stock etcd clients to other members before this node is paused or stopped.
+
+A gRPC client with several endpoints spreads its calls over all of them, and keeps using a frozen node until a ping
+times out. A node that announces an absence therefore drains such clients. A client that knows only this node must be
+served for as long as the node runs, so the node asks the other members which clients are also connected to them.
+
+None of this affects the log. See ``docs/design/absences.md``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import attrs
+from msgspec import UNSET
+from twisted.internet.defer import Deferred
+
+from txvbcast.config import EtcdConfig
+from txvbcast.core.replica import Replica
+from txvbcast.node.absence.deferrable_changes import cancel
+from txvbcast.node.event_log import Event, EventLog
+from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, Clients, Draining, DrainMessage, Standing
+
+#: How often an absent node asks the other members for their clients, and decides again which connections to drain.
+POLL_INTERVAL_S: Final = 0.2
+#: A member's clients are forgotten after it has ignored this many requests. Requests are counted instead of seconds,
+#: because this node's own pause must not count.
+MISSED_POLLS_MAX: Final = 10
+
+
+class DrainablePort(Protocol):
+    """The client connections of a port. See :class:`txvbcast.api.etcd.drain.Connections`.
+
+    :ivar on_closed: called when a connection has closed.
+    """
+
+    on_closed: Callable[[], None]
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a client that was asked to leave is still connected."""
+
+    def clients(self) -> set[int]:
+        """Return the fingerprints of the clients whose connections could be drained, and have not been."""
+
+    def drain(self, must_leave: Callable[[int], bool], /) -> None:
+        """Drain and hold off the clients whose fingerprint satisfies ``must_leave``, and serve all others."""
+
+    def resume(self) -> None:
+        """Serve all clients again."""
+
+
+@attrs.define
+class _Report:
+    """A member's latest response, and the number of requests that it has not answered since."""
+
+    clients: frozenset[int]
+    is_absent: bool
+    missed_polls: int = 0
+
+
+class Drain:
+    """Drains a port from the announcement of an absence until the node is normal again, and before it stops.
+
+    An unannounced pause drains nothing: it is over by the time that the node notices it.
+
+    :param send: sends a message to a peer.
+    :param settings: returns the settings in effect.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        events: EventLog,
+        port: DrainablePort,
+        send: Callable[[int, DrainMessage], None],
+        clock: Clock,
+        settings: Callable[[], EtcdConfig],
+    ) -> None:
+        self._replica = replica
+        self._port = port
+        self._send = send
+        self._clock = clock
+        self._settings = settings
+        self._is_absent = False
+        self._is_stopping = False
+        self._is_done = False
+        self._reports: dict[int, _Report] = {}
+        self._unanswered: set[int] = set()  # the normal members that have not responded during this absence
+        self._drained_peers: set[int] = set()  # the members that have finished the drain of their latest absence
+        self._waiting: dict[Deferred[None], tuple[int, Timer]] = {}  # each with the member that it waits for
+        self._next_poll: Timer | None = None
+        self._unsubscribe = events.subscribe(self._on_event)
+        port.on_closed = self._check_done
+        self._schedule_poll(0.0)
+
+    def wait(self, member: int, limit_s: float) -> Deferred[None]:
+        """Return a Deferred that fires when an absent member has drained its clients.
+
+        It fires after ``limit_s`` or ``etcd.drain_timeout`` at the latest.
+        """
+        drained: Deferred[None] = Deferred()
+        is_own = member == self._replica.context.me
+        if is_own or (member in self._peers() and member not in self._drained_peers):
+            timeout = self._clock.callLater(min(limit_s, self._settings().drain_timeout_s), self._fire, drained)
+            self._waiting[drained] = member, timeout
+            self._schedule_poll(0.0)
+        else:
+            drained.callback(None)
+        return drained
+
+    def leave(self) -> Deferred[None]:
+        """Drain all clients, because the node is shutting down. Return a Deferred like that of :meth:`wait`."""
+        self._is_stopping = True
+        return self.wait(self._replica.context.me, self._settings().drain_timeout_s)
+
+    def stop(self) -> None:
+        """Cancel all timers, and release everything that waits for a drain."""
+        self._unsubscribe()
+        for drained in tuple(self._waiting):
+            self._fire(drained)
+        cancel(self._next_poll)
+
+    def received(self, peer: int, message: DrainMessage) -> None:
+        """Handle a message from another member."""
+        if isinstance(message, Draining):
+            clients = tuple(self._port.clients()) if self._can_take_clients else ()
+            self._send(peer, Clients(clients, self._has_announced or UNSET))
+            if message.is_done:
+                self._drained_peers.add(peer)
+                self._release(peer)
+        elif self._is_absent:
+            self._reports[peer] = _Report(frozenset(message.fingerprints), message.is_absent is True)
+            self._unanswered.discard(peer)
+            self._drain()
+
+    @property
+    def _can_take_clients(self) -> bool:
+        """Whether this node serves clients. It may briefly have no master, because the absent node is handing over."""
+        return self._replica.own.state == "normal" and not self._replica.submissions.refusing and not self._is_stopping
+
+    @property
+    def _has_announced(self) -> bool:
+        """Whether this node has announced an absence, and will serve clients again after it."""
+        return (self._is_absent or self._replica.own.state in ("leaving", "inactive")) and not self._is_stopping
+
+    @property
+    def _is_undecided(self) -> bool:
+        """Whether a member may still report one of this node's clients.
+
+        Members that announce at the same moment take no clients from each other, until all but one have withdrawn.
+        """
+        if self._settings().drain != "auto" or self._is_stopping:
+            return False
+        clients = self._port.clients()
+        if self._unanswered:
+            return bool(clients)
+        return any(report.is_absent for report in self._reports.values()) and not all(map(self._is_reported, clients))
+
+    def _is_reported(self, client: int) -> bool:
+        return any(client in report.clients for report in self._reports.values())
+
+    def _peers(self) -> list[int]:
+        """Return the linked members that understand the messages of a drain."""
+        return [peer for peer, identity in self._replica.context.links.items() if identity.level >= OPERATIONS_LEVEL]
+
+    def _on_event(self, event: Event) -> None:
+        if event["kind"] == "own_standing":
+            self._schedule_poll(0.0)  # events are emitted during a step of the core
+        elif event["kind"] == "node_inactive":
+            self._drained_peers -= {event["node_id"]}
+
+    def _schedule_poll(self, delay_s: float) -> None:
+        cancel(self._next_poll)
+        self._next_poll = self._clock.callLater(delay_s, self._poll)
+
+    def _poll(self) -> None:
+        """Follow this node's state. While it is absent, ask the other members for their clients."""
+        replica = self._replica
+        if replica.own.state == "normal" and not self._is_stopping:
+            self._resume()
+            return
+        if not self._is_absent:
+            if replica.own.state not in ("leaving", "inactive") and not self._is_stopping:
+                self._release(replica.context.me)
+                return
+            self._is_absent, self._is_done = True, False
+            self._unanswered = {peer for peer in self._peers() if replica.peers[peer].core.standing is Standing.NORMAL}
+        for peer, report in tuple(self._reports.items()):
+            report.missed_polls += 1
+            if report.missed_polls > MISSED_POLLS_MAX:
+                del self._reports[peer]
+        self._schedule_poll(POLL_INTERVAL_S)
+        self._drain()
+        if self._port.clients() or self._reports:  # a drained client may come back at any time
+            self._send_all()
+
+    def _resume(self) -> None:
+        self._is_absent = False
+        self._reports.clear()
+        self._port.resume()
+        self._release(self._replica.context.me)
+
+    def _drain(self) -> None:
+        mode = self._settings().drain
+        if mode == "never":
+            self._port.resume()
+        elif mode == "always" or self._is_stopping:
+            self._port.drain(lambda client: True)
+        else:
+            self._port.drain(self._is_reported)
+        self._check_done()
+
+    def _check_done(self) -> None:
+        """Report the end of the drain, once every connection has closed or is known to stay."""
+        if not self._is_absent or (self._is_done and not self._waiting):
+            return
+        if self._port.is_draining or self._is_undecided:
+            return
+        self._is_done = True
+        if self._replica.changes and self._replica.changes.source != SELF:  # a proxy is waiting
+            self._send_all()
+        self._release(self._replica.context.me)
+
+    def _send_all(self) -> None:
+        for peer in self._peers():
+            self._send(peer, Draining(self._is_done))
+
+    def _release(self, member: int) -> None:
+        for drained in [drained for drained, (awaited, _) in self._waiting.items() if awaited == member]:
+            self._fire(drained)
+
+    def _fire(self, drained: Deferred[None]) -> None:
+        if drained in self._waiting:
+            cancel(self._waiting.pop(drained)[1])
+            drained.callback(None)

@@ -1,0 +1,79 @@
+"""Convert the log of a backup into the log of a new cluster.
+
+The old log refers to members, disks and incarnations that the new cluster does not have, and they can determine whether
+an entry takes effect. This module therefore replays the log as the old cluster did. In the new log, entries that took
+effect do so regardless of the membership, and all others become no-ops.
+
+Resource managers interpret an operation according to the cluster's feature level. The restored log therefore raises the
+level at the same entries as the original log did, and keeps its revision jumps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+from msgspec import UNSET
+
+from txvbcast.config import Address, MemberConfig, ProtocolConfig
+from txvbcast.core import epochs
+from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.context import ReplicaContext
+from txvbcast.core.disk_identity import defaults_to_small_jump
+from txvbcast.core.inputs import StoredState
+from txvbcast.core.journal import INCARNATION_BITS, Journal
+from txvbcast.core.membership_table import RESTORED, initial
+from txvbcast.node.formats.backup_format import BackupHeader
+from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEntry, Standing
+
+
+class RestoredLog:
+    """A converter from a backup's log entries to those of a new cluster. Every node gets the same result.
+
+    :param members: the IDs of the new cluster's nodes.
+    :param small_jump: whether to make the small revision jump; None lets the data's feature level decide.
+    """
+
+    def __init__(self, header: BackupHeader, members: Iterable[int], small_jump: bool | None = None) -> None:
+        self._small_jump = defaults_to_small_jump(header.level) if small_jump is None else small_jump
+        self._header = header
+        self._members = sorted(members)
+        self._incarnation = 1 << INCARNATION_BITS
+        old = tuple(MemberConfig(each, "", Address("", 0)) for each in header.members)
+        stored = StoredState(incarnation=1, disk_id="", promised_epoch=0, log_epoch=0, committed=0, last_seq=0)
+        context = ReplicaContext(ProtocolConfig(header.node_id, old), stored)
+        self._old = Journal(context, initial(header.members))
+
+    def begin_with(self, prefix: CompactedPrefix) -> CompactedPrefix:
+        """Continue from the backup's snapshot, and return that snapshot's metadata converted for the new cluster."""
+        self._old.begin_with(prefix, 0.0)
+        highest = max((seen.incarnation for seen in prefix.seen), default=0)
+        self._incarnation = ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
+        return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET)
+
+    def follow(self, entry: Entry) -> Entry:
+        """Convert the next log entry of the backup to an entry for the new cluster."""
+        level_before = self._old.applied_table.level
+        self._old.restore((entry,))
+        self._old.commit(entry.seq)
+        ((_, skipped),) = self._old.take_applicable()
+        level = self._old.applied_table.level
+        if entry.flight is None or skipped:
+            kept = MembersEntry(
+                (),
+                level=level if level > level_before else UNSET,
+                min_revision=entry.members.min_revision if entry.members else UNSET,
+                small_jump=entry.members.small_jump if entry.members else UNSET,
+            )
+            return Entry(entry.seq, entry.epoch, members=kept)
+        name = FlightId(self._members[0], self._incarnation, entry.seq)
+        return Entry(entry.seq, entry.epoch, msgspec.structs.replace(entry.flight, id=name, oldest=entry.seq))
+
+    def end(self) -> Entry:
+        """Return the final entry, which admits all members of the new cluster with whatever disks they have."""
+        epoch = epochs.pair(epochs.number_of(self._old.epoch_at(self._old.tail)) + 1, self._members[0])
+        rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL) for each in self._members)
+        header = self._header
+        reason = f"restored from a backup of cluster {header.cluster_name} ({header.cluster_id}) as of seq {header.seq}"
+        members = MembersEntry(rows, reason=reason, level=LEVEL, small_jump=self._small_jump or UNSET)
+        return Entry(self._old.tail + 1, epoch, members=members)

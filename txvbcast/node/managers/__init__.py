@@ -1,0 +1,1 @@
+"""Call the resource managers: collect votes, apply transactions and capture their data."""

@@ -1,0 +1,200 @@
+"""Apply committed transactions to the resource managers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from twisted.logger import Logger
+
+from txvbcast.interfaces import (
+    IBatchResourceManager,
+    ILevelManager,
+    IResourceManager,
+    IRevisionedResourceManager,
+    ISlicedResourceManager,
+    ISmallJumpResourceManager,
+    Run,
+    Tx,
+)
+from txvbcast.node.managers.manager_calls import Call, CallRecord, InternalCall, JumpCall, LevelCall
+from txvbcast.runtime.steps import Steps, finish
+from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
+from txvbcast.wire.messages import Label, Mode
+
+log = Logger("txvbcast.node.manager_apply")
+
+T = TypeVar("T")
+
+_Apply = Callable[[Run], list[bytes]]
+_ONLY_BYTES = {bytes}
+
+
+class Applier:
+    """Applies committed transactions by calling the resource managers' commit methods.
+
+    :param managers: the resource managers, by name.
+    :param held_at_start: the seq that each manager had already applied at startup. Entries up to it are skipped.
+    :ivar missing: the managers that the log has transactions for, but that this node does not have.
+    :ivar calls: the calls that a manager must receive if it is added later.
+    """
+
+    def __init__(self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int]) -> None:
+        self.missing: set[str] = set()
+        self.calls = CallRecord(managers.keys())
+        self._managers = managers
+        self._held_at_start = held_at_start
+        self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
+        self._sliced: dict[str, Any] = {
+            name: each for name, each in managers.items() if ISlicedResourceManager.providedBy(each)
+        }
+        self._invalid_logged: set[str] = set()  # managers whose invalid result has been logged
+
+    def on_level(self, level: int, seq: int) -> None:
+        """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
+        self._call_all(LevelCall(seq, level))
+
+    def jump_revisions(self, min_revision: int, seq: int, is_small: bool) -> None:
+        """Advance the revision of every resource manager that keeps one."""
+        self._call_all(JumpCall(seq, min_revision, is_small))
+
+    def _call_all(self, call: Call) -> None:
+        self.calls.add(call)
+        for name in self._managers:
+            self.deliver(name, call)
+
+    def deliver(self, name: str, call: Call) -> None:
+        """Pass a call to one manager, unless the call does not concern it or its own data already reflects it."""
+        manager: Any = self._managers[name]
+        if call.seq <= self._held_at_start[name]:
+            return
+        match call:
+            case LevelCall(seq, level) if ILevelManager.providedBy(manager):
+                manager.on_level(level, seq)
+            case JumpCall(seq, unix_us, True) if ISmallJumpResourceManager.providedBy(manager):
+                manager.jump_revision_small(unix_us, seq)
+            case JumpCall(seq, min_revision) if IRevisionedResourceManager.providedBy(manager):
+                manager.jump_revision(min_revision, seq)
+            case InternalCall(seq, rm, epoch, payloads) if rm == name:
+                label = Label(len(payloads), INTERNAL_PREFIX + name)
+                run = Run(label.rm, Mode.BROADCAST, "", seq, range(label.count), payloads, (label,), epoch)
+                finish(self.apply_run(run))
+
+    def defer_notifications(self, runs: Iterable[Run]) -> list[Any]:
+        """Make the sliced managers of ``runs`` wait for ``publish`` before they notify readers, and return them."""
+        managers = self._sliced_of(runs)
+        for manager in managers:
+            manager.defer_notifications()
+        return managers
+
+    def isolated(self, steps: Steps[T], runs: Iterable[Run], seq: int) -> Steps[T]:
+        """Hide the partly applied entry ``seq`` now, and return steps that reveal it only while they run.
+
+        :param steps: the remaining steps of applying the entry.
+        :param runs: all of the entry's transactions.
+        """
+        managers = self._sliced_of(runs)
+        for manager in managers:
+            manager.suspend(seq)
+        return _isolated(steps, managers, seq)
+
+    def _sliced_of(self, runs: Iterable[Run]) -> list[Any]:
+        names = {run.rm.removeprefix(INTERNAL_PREFIX) for run in runs}
+        return [manager for name, manager in self._sliced.items() if name in names]
+
+    def apply_run(self, run: Run) -> Steps[Sequence[bytes]]:
+        """Apply a batch of transactions to its resource manager, and return one result for each transaction."""
+        name = run.rm.removeprefix(INTERNAL_PREFIX)
+        if name not in self._managers:
+            self._skip(name, run)
+            return [b""] * len(run)
+        if run.seq <= self._held_at_start[name]:
+            return [b""] * len(run)
+        if name in self._sliced:
+            try:
+                results = yield from self._sliced[name].commit_in_slices(run)
+            except Exception as error:
+                _add_run_position(error, run)
+                raise
+        else:
+            results = self._apply[name](run)
+        if len(results) != len(run):
+            raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
+        return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)
+
+    def _skip(self, name: str, run: Run) -> None:
+        """Handle transactions for a manager that this node does not have. Internal ones are kept for it."""
+        if name == NOBODY or name in self.missing:
+            return
+        if name == run.rm or not self.calls.add(InternalCall(run.seq, name, run.epoch, tuple(run.payloads))):
+            self.missing.add(name)
+            text = "no resource manager named {rm}: ignoring its transactions on this node"
+            log.warn(text, rm=name, flight=run.flight)
+
+    def _as_bytes(self, run: Run, results: Sequence[object]) -> list[bytes]:
+        """Convert a resource manager's results to bytes. A result of any other type becomes empty."""
+        invalid = [result for result in results if result is not None and not isinstance(result, (bytes, bytearray))]
+        if invalid and run.rm not in self._invalid_logged:
+            self._invalid_logged.add(run.rm)
+            log.error(
+                "resource manager {rm} returned a result of type {type} instead of bytes (seq {seq}); "
+                "sending empty results to its clients",
+                rm=run.rm, type=type(invalid[0]).__name__, seq=run.seq, flight=run.flight,
+            )  # fmt: skip
+        return [bytes(result) if isinstance(result, (bytes, bytearray)) else b"" for result in results]
+
+
+def _isolated(steps: Steps[T], managers: Sequence[Any], seq: int) -> Steps[T]:
+    while True:
+        for manager in managers:
+            manager.resume()
+        try:
+            next(steps)
+        except StopIteration as end:
+            for manager in managers:
+                manager.publish()
+            return cast(T, end.value)
+        for manager in managers:
+            manager.suspend(seq)
+        yield
+
+
+def _apply_function(manager: Any) -> _Apply:
+    """Return a function that applies a batch of transactions to ``manager``, adding the log position to any error."""
+    if IBatchResourceManager.providedBy(manager):
+        return partial(_apply_batch, manager)
+    return lambda run: [_apply_one(manager, tx) for tx in run]
+
+
+def _apply_batch(manager: Any, run: Run) -> list[bytes]:
+    try:
+        return cast(list[bytes], manager.commit_many(run))
+    except BaseException as error:
+        _add_run_position(error, run)
+        raise
+
+
+def _apply_one(manager: Any, tx: Tx) -> bytes:
+    try:
+        result = manager.commit(tx)
+        if isinstance(result, Awaitable):
+            kind = type(result).__name__
+            raise TypeError(f"commit() returned a {kind}; it must apply the transaction synchronously and return bytes")
+    except BaseException as error:
+        named = "" if tx.request_id is None else f" (request ID {tx.request_id})"
+        _add_position(error, tx, f"transaction {tx.index}{named}")
+        raise
+    return cast(bytes, result)
+
+
+def _add_run_position(error: BaseException, run: Run) -> None:
+    _add_position(error, run, f"one of the transactions {run.indices[0]} to {run.indices[-1]}")
+
+
+def _add_position(error: BaseException, what: Tx | Run, which: str) -> None:
+    error.add_note(
+        f"resource manager {what.rm} raised this {type(error).__name__} while applying {which} of flight "
+        f"{what.flight}, entry {what.seq} of the log; entries cannot be skipped, so the node stays down: fix the "
+        "resource manager and restart the node, which then applies that entry again"
+    )

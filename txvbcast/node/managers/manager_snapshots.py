@@ -1,0 +1,231 @@
+"""Capture the resource managers' data for a snapshot, and restore it from one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from reprlib import repr as shortened
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.logger import Logger
+
+from txvbcast.errors import StoreError, reason_of
+from txvbcast.interfaces import (
+    IIncrementalResourceManager,
+    IResourceManager,
+    IScannableRows,
+)
+from txvbcast.node.formats.snapshot_format import DEDUP_PART, FRAME_ROWS, Loaded, chunks, joined
+from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.manager_apply import Applier
+from txvbcast.node.managers.manager_calls import CALLS_PART, CallsRow
+from txvbcast.node.managers.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
+from txvbcast.wire.messages import SnapshotChecksum
+
+log = Logger("txvbcast.node.manager_snapshots")
+
+#: Separates a manager's name from that of one of its tables in the name of a snapshot part.
+OF_TABLE = "\0"
+
+
+@attrs.frozen
+class SnapshotPart:
+    """The rows that a snapshot holds for one resource manager or table, or for the deduplication table.
+
+    :ivar whole: whether these are all of its rows, rather than those changed since the previous snapshot.
+    :ivar most: the maximum number of rows to pack in one step.
+    :ivar fields: a description of the row type.
+    :ivar is_compared: whether nodes compare checksums of these rows.
+    """
+
+    name: str
+    whole: bool
+    rows: Iterable[Item]
+    most: int = FRAME_ROWS
+    fields: str = ""
+    is_compared: bool = False
+
+
+def _changed_rows(name: str, table: Any, is_compared: bool) -> SnapshotPart:
+    whole = getattr(table, "all_rows_changed", False)
+    return SnapshotPart(name, whole, drained(table.changed_rows()), fields=row_fields(table), is_compared=is_compared)
+
+
+def _tables_of(manager: IResourceManager) -> dict[str, Any]:
+    """Return a manager's tables by the names of their snapshot parts."""
+    return {f"{manager.name}{OF_TABLE}{name}": table for name, table in getattr(manager, "tables", {}).items()}
+
+
+@contextmanager
+def _restore_errors(name: str, seq: int) -> Iterator[None]:
+    """Convert an exception from restoring a resource manager to a StoreError."""
+    try:
+        yield
+    except Exception as error:
+        raise StoreError(
+            f"resource manager {name} cannot restore its snapshot at seq {seq}: {reason_of(error)}; "
+            "fix the resource manager and restart the node"
+        ) from error
+
+
+class ManagerSnapshots:
+    """The snapshot data of one node's resource managers and deduplication table.
+
+    :param managers: the resource managers, by name.
+    :param held_at_start: the seq that each manager had already applied at startup.
+    :ivar incremental: the managers that report their changed rows, by name.
+    :ivar skipped: the managers that have rows in the restored snapshot, but that this node does not have.
+    """
+
+    def __init__(
+        self,
+        managers: Mapping[str, IResourceManager],
+        held_at_start: Mapping[str, int],
+        dedup: DedupTable,
+        applier: Applier,
+    ) -> None:
+        self._managers = managers
+        self._held_at_start = held_at_start
+        self._dedup = dedup
+        self._applier = applier
+        self.skipped: set[str] = set()
+        self._caught_up: set[str] = set()  # managers whose next delta has rows that other nodes saved earlier
+        incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
+        self.incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
+        self._tables_of = {name: _tables_of(self._managers[name]) for name in incremental}
+        self._tables: dict[str, Any] = {
+            part: with_checksum(table) for tables in self._tables_of.values() for part, table in tables.items()
+        }
+        self._disabled_reason = ""  # why a manager cannot provide a snapshot, once that has been logged
+
+    def empty(self) -> Loaded:
+        """Return an empty snapshot that decodes rows into these managers' row types, and skips other managers."""
+        types = {name: rows.row_type for name, rows in (self.incremental | self._tables).items()}
+        types[CALLS_PART] = CallsRow
+        decoders = {name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()}  # type: ignore[valid-type]
+        return Loaded(decoders, wanted={*decoders, *self._managers, DEDUP_PART})
+
+    def capture_changes(self) -> tuple[SnapshotPart, ...]:
+        """Capture the resource managers' changes since the previous snapshot, as one part per manager or table.
+
+        The result is empty if a manager cannot provide its data. As an optimization, tables are captured before the
+        managers' own rows. A busy key-value store can then supply many of its rows without a lookup.
+        """
+        names = sorted(self._managers.keys() - self._unused)
+        parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
+        tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
+        self._caught_up.clear()
+        if calls := self._applier.calls.rows():
+            parts.append(SnapshotPart(CALLS_PART, True, calls.items()))
+        dedup = SnapshotPart(DEDUP_PART, True, self._dedup.rows(), most=1)
+        return () if self._disabled_reason else (*tables, *filter(None, parts), dedup)
+
+    @property
+    def _unused(self) -> set[str]:
+        """The names of the managers whose ``is_unused`` is true, because they have never had a row.
+
+        Snapshots and checksums leave them out, and so stay comparable with those of versions that lack these managers.
+        """
+        return {name for name, manager in self._managers.items() if getattr(manager, "is_unused", False)}
+
+    @property
+    def unscannable(self) -> str:
+        """The name of a resource manager that cannot list all its rows for a full snapshot, or an empty string."""
+        tables = (self.incremental | self._tables).items()
+        return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
+
+    def with_all_rows(self, parts: Iterable[SnapshotPart]) -> tuple[SnapshotPart, ...]:
+        """Convert the result of :meth:`capture_changes` to a full snapshot, which has every row.
+
+        It lacks the data that earlier snapshots held for managers that this node does not have.
+        """
+        self._applier.missing.update(self.skipped, self._applier.calls.foreign)
+        tables = self.incremental | self._tables
+        return tuple(
+            SnapshotPart(part.name, True, tables[part.name].all_rows()) if part.name in tables else part
+            for part in parts
+        )
+
+    def _changed(self, name: str) -> SnapshotPart | None:
+        held = self._held_at_start[name]
+        if held:
+            self._disable_snapshots(
+                name, f"it started with its own data as of seq {held}, whose rows this node has not seen"
+            )
+        return _changed_rows(name, self.incremental[name], is_compared=name not in self._caught_up)
+
+    def _snapshot(self, name: str) -> SnapshotPart | None:
+        if self._disabled_reason:
+            return None
+        try:
+            snapshot = self._managers[name].snapshot()
+        except Exception as error:  # noqa: BLE001 - earlier versions never called snapshot(), so it may be broken
+            self._disable_snapshots(name, reason_of(error))
+            return None
+        if not isinstance(snapshot, (bytes, bytearray)) or not snapshot:
+            self._disable_snapshots(name, f"snapshot() returned {shortened(snapshot)}")
+            return None
+        return SnapshotPart(name, True, chunks(bytes(snapshot)).items(), most=1)
+
+    def _disable_snapshots(self, name: str, reason: str) -> None:
+        if not self._disabled_reason:
+            log.error(
+                "cannot take a snapshot of resource manager {rm}, so this node keeps its whole log and replays it at "
+                "every start; snapshot() must return non-empty bytes that restore() accepts: {reason}",
+                rm=name, reason=reason,
+            )  # fmt: skip
+        self._disabled_reason = reason
+
+    def restore(self, loaded: Loaded) -> None:
+        """Replace the managers' data and the deduplication table with those of a snapshot.
+
+        A manager that was missing when the snapshot was taken then receives the calls that it has missed.
+
+        :raises StoreError: a manager rejects it.
+        """
+        seq, received = loaded.prefix.seq, self._applier.calls.last_seq
+        missed = self._applier.calls.restore_rows(loaded.parts.get(CALLS_PART, {}), seq)
+        self._caught_up = {name for name, calls in missed.items() if calls}
+        for name, table in self._tables.items():
+            with _restore_errors(name, seq):
+                table.restore_rows(loaded.parts.get(name, {}), seq)
+        for name, manager in self._managers.items():
+            if self._held_at_start[name] >= seq:
+                continue  # it persists its own data, which is at least as recent
+            rows = loaded.parts.get(name, {})
+            with _restore_errors(name, seq):
+                if name in self.incremental:
+                    self.incremental[name].restore_rows(rows, seq)
+                elif rows:
+                    manager.restore(joined(rows), seq)
+                else:  # it keeps its state
+                    missed[name] = [call for call in missed[name] if call.seq > received]
+                for call in missed[name]:
+                    self._applier.deliver(name, call)
+        self._dedup.restore_rows(loaded.parts.get(DEDUP_PART, {}))
+        owners = {each.part.partition(OF_TABLE)[0] for delta in loaded.deltas for each in delta.frame_ranges}
+        self.skipped = {name for name in owners if name and name not in self._managers}
+        for name in sorted(self.skipped):
+            log.warn("no resource manager named {rm}: ignoring its data in the snapshot on this node", rm=name)
+
+    def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
+        """Return an iterator that checksums all incremental managers' data as of entry ``seq``, in short steps.
+
+        A manager that started with data of its own is left out, because this node has not seen all of its rows. A table
+        can stop a node only if it provides IScannableRows, because version 0.1.0 allowed tables to differ. Neither can
+        the tables of a manager whose ``is_provisional`` is true, because its initial state is not agreed yet.
+        """
+        compared, unenforced = {}, []
+        for name, rows in self.incremental.items():
+            if self._held_at_start[name]:
+                continue
+            if name not in self._unused:
+                compared[name] = rows
+            for part, table in self._tables_of[name].items():
+                if getattr(table, "is_compared", True):
+                    compared[part] = self._tables[part]
+                    if not IScannableRows.providedBy(table) or getattr(self._managers[name], "is_provisional", False):
+                        unenforced.append(part)
+        return checksum_steps(compared, seq, unenforced)

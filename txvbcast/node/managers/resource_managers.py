@@ -1,0 +1,312 @@
+"""The resource managers of a node, behind one interface for the driver.
+
+The work is done in :mod:`txvbcast.node.managers.manager_votes`, :mod:`txvbcast.node.managers.manager_apply` and
+:mod:`txvbcast.node.managers.manager_snapshots`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, groupby, repeat
+from operator import attrgetter
+from typing import Any, Protocol, cast, runtime_checkable
+
+import msgspec
+from msgspec import UNSET
+from twisted.logger import Logger
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.errors import Committed, SubmissionError
+from txvbcast.interfaces import (
+    IBoundedResourceManager,
+    IResourceManager,
+    Run,
+)
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.manager_apply import Applier
+from txvbcast.node.managers.manager_snapshots import ManagerSnapshots, SnapshotPart
+from txvbcast.node.managers.manager_votes import UNLABELLED, VoteCollector
+from txvbcast.runtime import steps
+from txvbcast.runtime.steps import Steps
+from txvbcast.wire import arguments
+from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours, requests
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode, Refusal, SnapshotChecksum
+
+log = Logger("txvbcast.node.resource_managers")
+
+
+class ApplyResult(msgspec.Struct, frozen=True):
+    """The result of applying an entry.
+
+    :ivar results: one result for each of its transactions, in order.
+    :ivar repeats: the responses to retried requests that were already applied, by offset in the entry. They take
+        precedence over ``results``.
+    :ivar starts_check: whether the entry holds the marker of a corruption check.
+    """
+
+    results: Sequence[bytes] = ()
+    repeats: Mapping[int, Committed | SubmissionError] = msgspec.field(default_factory=dict)
+    starts_check: bool = False
+
+
+@runtime_checkable
+class Validator(Protocol):
+    """A built-in resource manager that keeps harmful transactions out of the log."""
+
+    def harmful_payloads(self, payloads: Sequence[bytes], origin: int, /) -> Mapping[int, str]:
+        """Return the reason for rejecting each harmful payload, by offset.
+
+        :param origin: the node that created or forwarded the payloads, or 0 for a client of this node.
+        """
+
+
+class ResourceManagers:
+    """All resource managers of a node.
+
+    :param managers: providers of :class:`~txvbcast.interfaces.IResourceManager`.
+    :param configured_modes: the modes that the configuration requires, by manager name.
+    :ivar required_modes: the weakest accepted mode of each manager that requires a vote, by name.
+    """
+
+    #: Hashes a payload, to detect a request ID that is reused for a different payload. It must be the same on every
+    #: node.
+    digest: Callable[[bytes], int] = staticmethod(crc32)
+
+    def __init__(
+        self, managers: Iterable[IResourceManager], configured_modes: Mapping[str, Mode] | None = None
+    ) -> None:
+        configured = configured_modes or {}
+        self._managers = {manager.name: manager for manager in managers}
+        self.required_modes = {
+            name: mode
+            for name, manager in self._managers.items()
+            if (mode := _stronger(arguments.required_mode(manager), configured.get(name, Mode.BROADCAST))).voted
+        }
+        self._names = tuple(sorted(self._managers))
+        held_at_start = {
+            name: arguments.count(f"applied_seq of resource manager {name}", getattr(manager, "applied_seq", None))
+            for name, manager in self._managers.items()
+        }
+        self._bounded: dict[str, Any] = {
+            name: each for name, each in self._managers.items() if IBoundedResourceManager.providedBy(each)
+        }
+        self._validating = {name: each for name, each in self._managers.items() if isinstance(each, Validator)}
+        self._dedup = DedupTable(self.digest)
+        self._votes = VoteCollector(self._managers)
+        self._applier = Applier(self._managers, held_at_start)
+        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup, self._applier)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names by which transactions may address a manager."""
+        return self._names
+
+    def check(self, labels: Iterable[Label], count: int) -> None:
+        """Raise ValueError unless ``labels`` cover ``count`` transactions and name only known managers."""
+        names, labelled = self.names, 0
+        for label in labels:
+            if label.rm.removeprefix(INTERNAL_PREFIX) not in names and label.rm != CHECK_MARKER:
+                raise ValueError(f"unknown resource manager {label.rm!r}; expected one of: {', '.join(names)}")
+            labelled += label.count
+        if labelled != count:
+            raise ValueError(f"the labels cover {labelled} transactions, but there are {count} payloads")
+
+    def rejections(self, payloads: Sequence[bytes], labels: Iterable[Label], origin: int) -> dict[int, str]:
+        """Return why managers reject payloads, by offset; see :class:`Validator`."""
+        found, end = {}, 0
+        for rm, group in groupby(labels, key=attrgetter("rm")):
+            begin, end = end, end + sum(map(attrgetter("count"), group))
+            if rm in self._validating:
+                for offset, reason in self._validating[rm].harmful_payloads(payloads[begin:end], origin).items():
+                    found[begin + offset] = reason
+        return found
+
+    def commit_mode(self, rm: str, mode: Mode) -> Mode:
+        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
+        return _stronger(mode, self.required_modes.get(rm, mode))
+
+    def overload(self, labels: Iterable[Label]) -> str:
+        """Return why a resource manager named in ``labels`` is rejecting new transactions, or an empty string."""
+        for label in labels:
+            if label.rm in self._bounded and (reason := self._bounded[label.rm].objection):
+                return str(reason)
+        return ""
+
+    def outcome(self, request_id: str, user: str = "") -> Committed | None:
+        """Return the result of the transaction with this request ID; see :meth:`DedupTable.result`."""
+        return self._dedup.result(Request.parse(request_id), user)
+
+    # --- snapshots -----------------------------------------------------------------
+
+    def empty(self) -> Loaded:
+        """Return an empty in-memory snapshot, into which snapshot files can be decoded."""
+        return self._snapshots.empty()
+
+    @property
+    def lacking(self) -> tuple[str, ...]:
+        """The names of the resource managers that appear in the log but are missing on this node."""
+        return tuple(sorted(self._applier.missing))
+
+    @property
+    def ignored(self) -> tuple[str, ...]:
+        """Like :attr:`lacking`, but including the managers that appear only in the snapshot."""
+        return tuple(sorted(self._applier.missing | self._snapshots.skipped))
+
+    def capture_changes(self) -> tuple[SnapshotPart, ...]:
+        """Capture the changes since the previous snapshot; see :meth:`ManagerSnapshots.capture_changes`."""
+        return self._snapshots.capture_changes()
+
+    @property
+    def unscannable(self) -> str:
+        """The name of a manager that prevents a :meth:`full_snapshot`, or an empty string."""
+        return self._snapshots.unscannable
+
+    def full_snapshot(self) -> tuple[SnapshotPart, ...]:
+        """Like :meth:`capture_changes`, but with all rows instead of the changed ones."""
+        return self._snapshots.with_all_rows(self.capture_changes())
+
+    def why_unusable(self, loaded: Loaded) -> str:
+        """Return why this node cannot use a snapshot, or an empty string if it can."""
+        if not loaded.deltas:
+            return "it is empty"
+        lacking = sorted(self._managers.keys() & set(loaded.deltas[-1].header.lacking))
+        return f"it was taken without resource manager {lacking[0]}, which this node has now" if lacking else ""
+
+    def restore(self, loaded: Loaded) -> None:
+        """Replace the managers' data and the deduplication table with those of a snapshot.
+
+        :raises StoreError: a manager rejects it.
+        """
+        self._snapshots.restore(loaded)
+        self._applier.missing.update(loaded.deltas[-1].header.lacking)
+
+    def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
+        """Checksum the managers' data after entry ``seq``, in steps; see :meth:`ManagerSnapshots.checksum`."""
+        return self._snapshots.checksum(seq)
+
+    # --- voting --------------------------------------------------------------------
+
+    def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
+        """Ask the resource managers to vote on a flight, and call ``done`` with the rejections once all have voted."""
+        labels = labels_of(flight)
+        duplicates = self._dedup.duplicates(labels)
+        self._votes.prepare(flight, runs_of(flight, 0, labels, duplicates), duplicates, done)
+
+    def release(self, fid: FlightId) -> None:
+        """Abort everything that was prepared for a flight that will never be applied."""
+        self._votes.settle(fid, frozenset())
+
+    # --- applying ------------------------------------------------------------------
+
+    def on_level(self, level: int, seq: int) -> None:
+        """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
+        self._applier.on_level(level, seq)
+
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
+        """Apply a log entry to the resource managers.
+
+        If ``skipped`` is true, the entry's flight is stale or a duplicate: it is aborted instead, and has no results.
+
+        :returns: the result or, if a manager applies the entry in slices, the remaining steps. No other method that
+            calls a manager may be used until they are finished.
+        """
+        flight = entry.flight
+        if flight is None:
+            if entry.members and entry.members.min_revision is not UNSET:
+                self._applier.jump_revisions(entry.members.min_revision, entry.seq, bool(entry.members.small_jump))
+            return ApplyResult()
+        if skipped:
+            self._votes.settle(flight.id, frozenset())
+            return ApplyResult()
+        labels = labels_of(flight)
+        if labels is not flight.labels and any(label.rm == NOBODY for label in labels):
+            text = "ignoring transactions at seq {seq}: {reason}"
+            log.warn(text, seq=entry.seq, reason=UNLABELLED, flight=flight_name(flight.id))
+        duplicates = self._dedup.take(labels)
+        grouped = tuple(runs_of(flight, entry.seq, labels, duplicates, entry.epoch))
+        if flight.id in self._votes.ballots:
+            self._votes.settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in grouped)))
+        deferred = self._applier.defer_notifications(run for _, run in grouped) if len(grouped) > 1 else ()
+        outcome = steps.begin(self._apply_runs(entry.seq, flight, grouped, labels, duplicates))
+        if isinstance(outcome, ApplyResult):
+            for manager in deferred:
+                manager.publish()
+            return outcome
+        return self._applier.isolated(outcome, [run for _, run in grouped], entry.seq)
+
+    def _apply_runs(
+        self,
+        seq: int,
+        flight: Flight,
+        grouped: Iterable[tuple[int, Run]],
+        labels: Sequence[Label],
+        duplicates: frozenset[int],
+    ) -> Steps[ApplyResult]:
+        results = [b""] * len(flight.items)
+        starts_check = False
+        for begin, run in grouped:
+            if run.rm == CHECK_MARKER:
+                starts_check = True
+            else:
+                results[begin : begin + len(run)] = yield from self._applier.apply_run(run)
+        self._dedup.keep(seq, results, flight.items)
+        return ApplyResult(
+            results, self._duplicate_results(labels, duplicates, flight.items) if duplicates else {}, starts_check
+        )
+
+    def _duplicate_results(
+        self, labels: Sequence[Label], duplicates: frozenset[int], payloads: Sequence[bytes]
+    ) -> dict[int, Committed | SubmissionError]:
+        """Return the response to each retried, already applied transaction, by its offset in the log entry."""
+        named = enumerate(zip(requests(labels), _label_of_each(labels), payloads, strict=True))
+        return {
+            offset: self._dedup.duplicate_response(cast(Request, request), label, payload)
+            for offset, (request, label, payload) in named
+            if offset in duplicates
+        }
+
+
+def _stronger(one: Mode, other: Mode) -> Mode:
+    return one if one is Mode.THREE_PHASE or not other.voted else other
+
+
+def _label_of_each(labels: Iterable[Label]) -> Iterator[Label]:
+    """Yield the label of each transaction."""
+    return chain.from_iterable(repeat(label, label.count) for label in labels)
+
+
+def runs_of(
+    flight: Flight, seq: int, labels: Sequence[Label], duplicates: frozenset[int], epoch: int = 0
+) -> Iterator[tuple[int, Run]]:
+    """Split a flight into batches of consecutive transactions for one resource manager, leaving out duplicates.
+
+    Yield each batch (a :class:`Run`) with its offset in the flight.
+    """
+    offsets = range(len(flight.items)) if flight.indices is None else flight.indices
+    name = flight_name(flight.id)
+    if len(labels) == 1 and not duplicates:  # a single client's flight, the usual case at low load
+        yield 0, Run(labels[0].rm, flight.mode, name, seq, offsets, flight.items, tuple(labels), epoch)
+        return
+    for begin, found in _without(duplicates, labels, len(offsets)):
+        for rm, group in groupby(found, key=attrgetter("rm")):
+            its_labels = tuple(group)
+            end = begin + sum([label.count for label in its_labels])
+            yield begin, Run(rm, flight.mode, name, seq, offsets[begin:end], flight.items[begin:end], its_labels, epoch)
+            begin = end
+
+
+def _without(duplicates: frozenset[int], labels: Sequence[Label], count: int) -> Iterable[tuple[int, Sequence[Label]]]:
+    """Split a batch of ``count`` transactions into ranges that exclude the duplicate requests.
+
+    Return the starting offset and the labels of each range.
+    """
+    if not duplicates:
+        return ((0, labels),)
+    ranges = tuple(neighbours(offset for offset in range(count) if offset not in duplicates))
+    return zip([each.start for each in ranges], cut(labels, ranges), strict=True)
+
+
+def flight_name(fid: FlightId) -> str:
+    """Format a flight ID as resource managers and log lines show it."""
+    return f"{fid.origin}.{fid.incarnation}.{fid.number}"

@@ -1,0 +1,78 @@
+"""The stand-in for resource managers on a witness, a voter that stores the log but no client data.
+
+It votes yes on every transaction, and applies only changes to users, roles and the runs of actions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from txvbcast.interfaces import IIncrementalResourceManager
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.manager_snapshots import SnapshotPart
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers, runs_of
+from txvbcast.runtime.steps import finish
+from txvbcast.wire.actions import ACTIONS_MANAGER
+from txvbcast.wire.labels import labels_of
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal
+
+
+class Witness(ResourceManagers):
+    """The resource managers of a witness, a node that stores the log without applying client data.
+
+    :param known: the resource managers that also run on a witness, such as the one for users. Clients cannot submit to
+        them through this node.
+    """
+
+    def __init__(self, known: Iterable[IIncrementalResourceManager] = ()) -> None:
+        super().__init__(known)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """An empty tuple, because clients cannot address any manager on a witness."""
+        return ()
+
+    def check(self, labels: Iterable[Label], count: int) -> None:
+        """Accept only the commands of actions, so that a run can be started or retried through a witness."""
+        labels = tuple(labels)
+        if any(label.rm != ACTIONS_MANAGER for label in labels):
+            super().check(labels, count)
+
+    def empty(self) -> Loaded:
+        """Return an empty in-memory snapshot that decodes only the data of a witness's own resource managers."""
+        loaded = super().empty()
+        loaded.wanted = self._managers.keys()
+        return loaded
+
+    def capture_changes(self) -> tuple[SnapshotPart, ...]:
+        """Return no snapshot data, because a witness takes no snapshots and only stores those of other members."""
+        return ()
+
+    def why_unusable(self, loaded: Loaded) -> str:
+        """Return an empty string, because a witness can use any snapshot."""
+        return ""
+
+    def restore(self, loaded: Loaded) -> None:
+        """Restore this witness's managers from a snapshot, and ignore the rest."""
+        for name, manager in self._snapshots.incremental.items():
+            manager.restore_rows(loaded.parts.get(name, {}), loaded.prefix.seq)
+
+    def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
+        """Vote yes on every transaction."""
+        done(())
+
+    def release(self, fid: FlightId) -> None:
+        """Do nothing, because a witness prepares nothing."""
+
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
+        """Apply only the transactions for this witness's managers. Other nodes apply the rest and reply to clients."""
+        flight = entry.flight
+        results: list[bytes] = []
+        if flight is None:
+            super().apply(entry, skipped)
+        elif not skipped and any(label.rm in self._managers for label in flight.labels):
+            results = [b""] * len(flight.items)
+            for begin, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
+                if run.rm in self._managers:
+                    results[begin : begin + len(run)] = finish(self._applier.apply_run(run))
+        return ApplyResult(results)

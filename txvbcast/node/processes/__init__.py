@@ -1,0 +1,1 @@
+"""Run hooks, and supervise the child processes of a node."""

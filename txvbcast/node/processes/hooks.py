@@ -1,0 +1,230 @@
+"""Hooks: commands that this node runs on cluster events."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, gatherResults, succeed
+from twisted.logger import Logger
+
+from txvbcast.config import ANY_EVENT, Config, HookConfig
+from txvbcast.node.event_log import Event, EventLog
+from txvbcast.node.processes.command_process import (
+    CommandProcess,
+    CommandSpec,
+    ProcessResult,
+    node_variables,
+    program_problem,
+)
+
+log = Logger("txvbcast.node.hooks")
+
+#: Maximum number of queued events per hook. Beyond that, the oldest are dropped.
+WAITING_MAX: Final = 1000
+#: Time that a stopping node gives its hooks before it terminates their commands.
+STOP_S: Final = 5.0
+
+
+class Hooks:
+    """All hooks of a node.
+
+    :param members: node IDs by member name, which the caller keeps up to date.
+    :param reactor: provides processes and timers.
+    """
+
+    def __init__(self, config: Config, members: Mapping[str, int], reactor: Any) -> None:
+        self._node_id = config.node_id
+        self._members = members
+        self._names: dict[int, str] = {}
+        self._reactor = reactor
+        self._variables = node_variables(config)
+        self._hooks = [self._make_hook(index, hook) for index, hook in enumerate(config.hooks)]
+        self._former: list[Hook] = []  # hooks removed by a reload that are still busy
+        self._unsubscribe: Callable[[], None] = lambda: None
+
+    def _make_hook(self, index: int, config: HookConfig) -> Hook:
+        return Hook(index, config, self._variables, self._reactor)
+
+    def start(self, events: EventLog) -> None:
+        """Subscribe to the node's events."""
+        self._warn()
+        self._unsubscribe = events.subscribe(self._on_event)
+
+    def use(self, hooks: Sequence[HookConfig]) -> None:
+        """Switch to a new list of hooks. Removed hooks still process the events that they have queued."""
+        before = self._hooks
+        same = {index for index, (hook, config) in enumerate(zip(before, hooks, strict=False)) if hook.config == config}
+        self._hooks = [
+            before[index] if index in same else self._make_hook(index, hook) for index, hook in enumerate(hooks)
+        ]
+        others = [hook for index, hook in enumerate(before) if index not in same]
+        self._former = [hook for hook in (*self._former, *others) if hook.is_busy]
+        self._warn()
+
+    def _warn(self) -> None:
+        for flaw in hook_problems([hook.config for hook in self._hooks]):
+            log.warn("{flaw}; the hook will still be tried on each event", flaw=flaw)
+
+    def _on_event(self, event: Event) -> None:
+        # Former members keep their names.
+        self._names.update({node_id: name for name, node_id in self._members.items()})
+        node_id = event["node_id"]
+        name = self._names.get(node_id, "") if isinstance(node_id, int) else ""
+        details = {**event, "node_name": name, "told_by": self._node_id}
+        for hook in self._hooks:
+            if hook.matches(event):
+                hook.enqueue(details)
+
+    async def stop(self) -> None:
+        """Process the queued events. After :data:`STOP_S`, drop the rest and terminate running commands."""
+        self._unsubscribe()
+        limit = self._reactor.callLater(STOP_S, self._abort_all)
+        await gatherResults([hook.idle() for hook in (*self._hooks, *self._former)])
+        if limit.active():
+            limit.cancel()
+
+    def _abort_all(self) -> None:
+        for hook in (*self._hooks, *self._former):
+            hook.abort()
+
+    def documents(self) -> list[Mapping[str, object]]:
+        """Return each hook's JSON object for ``status``."""
+        return [hook.to_json() for hook in self._hooks]
+
+
+class Hook:
+    """One configured hook, which runs its command for each matching event, one event at a time and in order."""
+
+    def __init__(self, index: int, config: HookConfig, variables: Mapping[str, str], reactor: Any) -> None:
+        self.config = config
+        self._name = f"hooks[{index}] ({config.command[0]})"
+        self._variables = variables
+        self._reactor = reactor
+        self._waiting: deque[Event] = deque()
+        self._process: CommandProcess | None = None
+        self._idle: Deferred[None] | None = None
+        self._done = self._failed = self._dropped = 0
+        self._dropped_in_a_row = 0
+        self._problem = program_problem(config.command[0], config.folder)
+        self._since_s = reactor.seconds()
+
+    def matches(self, event: Event) -> bool:
+        """Return whether the command should run for ``event``."""
+        config = self.config
+        is_kind = event["kind"] in config.events or ANY_EVENT in config.events
+        return is_kind and config.member in (None, event["node_id"])
+
+    def enqueue(self, event: Event) -> None:
+        """Queue an event. The command runs for it after the earlier events."""
+        if len(self._waiting) >= WAITING_MAX:
+            if not self._dropped_in_a_row:
+                log.warn(
+                    "{hook} is too slow: {count} events are queued; dropping the oldest",
+                    hook=self._name,
+                    count=WAITING_MAX,
+                )
+            self._waiting.popleft()
+            self._dropped_in_a_row += 1
+        self._waiting.append(event)
+        self._run_next_soon()
+
+    def _run_next_soon(self) -> None:
+        # Events are emitted during a step of the core, and starting a process takes a millisecond or two.
+        self._reactor.callLater(0, self._run_next)
+
+    def _run_next(self) -> None:
+        if self._process is not None:
+            return
+        if self._waiting:
+            event = self._waiting.popleft()
+            config, variables = self.config, {**_event_variables(event), **self._variables}
+            stdin = f"{_json(event)}\n".encode()
+            command = CommandSpec(config.command, config.folder, config.timeout_s, stdin, variables)
+            self._process = CommandProcess(self._reactor, command, partial(self._on_end, event))
+            self._process.start()
+            return
+        if self._dropped_in_a_row:
+            log.warn("{hook} skipped {count} events", hook=self._name, count=self._dropped_in_a_row)
+            self._dropped, self._dropped_in_a_row = self._dropped + self._dropped_in_a_row, 0
+        if self._idle is not None:
+            idle, self._idle = self._idle, None
+            idle.callback(None)
+
+    def _on_end(self, event: Event, ended: ProcessResult) -> None:
+        self._process = None
+        self._run_next_soon()
+        if not ended.problem:
+            self._done += 1
+            self._problem = ""
+            return
+        self._failed += 1
+        if not self._problem:
+            self._since_s = self._reactor.seconds()
+        self._problem = "; output: ".join([ended.problem, *ended.printed.splitlines()[-1:]])
+        log.warn(
+            "{hook} failed on {event[kind]} of node {event[node_id]} (event {event[id]}): {problem}; "
+            "output: {printed!r}",
+            hook=self._name,
+            event=event,
+            problem=ended.problem,
+            printed=ended.printed,
+        )
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a command is running or an event is queued."""
+        return self._process is not None or bool(self._waiting)
+
+    def idle(self) -> Deferred[None]:
+        """Return a Deferred that fires when no command is running and no event is queued."""
+        if not self.is_busy:
+            return succeed(None)
+        self._idle = Deferred()
+        return self._idle
+
+    def abort(self) -> None:
+        """Drop the queued events and terminate the running command."""
+        self._dropped_in_a_row += len(self._waiting)
+        self._waiting.clear()
+        if self._process is not None:
+            self._process.end("terminated because the node stopped")
+
+    def to_json(self) -> Mapping[str, object]:
+        """Return the JSON object for ``status``. It omits the command's arguments, which may contain secrets."""
+        since_ms = round((self._reactor.seconds() - self._since_s) * 1000)
+        return {
+            "events": list(self.config.events),
+            "member": self.config.member,
+            "program": self.config.command[0],
+            "running": self._process is not None,
+            "waiting": len(self._waiting),
+            "problem": self._problem,
+            "problem_ms": since_ms if self._problem else None,
+            "counters": {"done": self._done, "dropped": self._dropped + self._dropped_in_a_row, "failed": self._failed},
+        }
+
+
+def hook_problems(hooks: Sequence[HookConfig]) -> list[str]:
+    """Return the problems with the hooks' programs that can be detected without running them."""
+    found = [(index, program_problem(hook.command[0], hook.folder)) for index, hook in enumerate(hooks)]
+    return [f"hooks[{index}].command: {flaw}" for index, flaw in found if flaw]
+
+
+def _event_variables(event: Mapping[str, object]) -> dict[str, str]:
+    """Convert an event to environment variables. Strings are passed unchanged, and other values as JSON."""
+    named = {"event" if name == "kind" else name: value for name, value in event.items()}
+    return {f"VBCAST_{name.upper()}": _text(value) for name, value in named.items()}
+
+
+def _text(value: object) -> str:
+    if value is None:
+        return ""
+    return value if isinstance(value, str) else _json(value)
+
+
+def _json(value: object) -> str:
+    return json.dumps(value, default=str)

@@ -1,0 +1,1 @@
+"""Take, store, merge and transfer snapshots."""

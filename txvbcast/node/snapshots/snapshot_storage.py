@@ -1,0 +1,292 @@
+"""Manage a node's snapshot files: write them, verify them on reading, and delete those no longer in use.
+
+A snapshot is a sequence of deltas (:class:`~txvbcast.node.formats.snapshot_format.Delta`), each of which holds the
+rows that changed since the one before it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import attrs
+from twisted.internet.defer import Deferred, DeferredLock
+
+from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.effects import Persist
+from txvbcast.errors import CorruptStore
+from txvbcast.node.formats.snapshot_format import (
+    FRAMES,
+    Delta,
+    DeltaHeader,
+    FrameRange,
+    Loaded,
+    PackedRows,
+    Packer,
+    Rows,
+    Unpacker,
+    add_frame_range,
+)
+from txvbcast.node.pacer import Pacer
+from txvbcast.node.snapshots.block_checksums import BlockChecksums
+
+#: Bytes written per step.
+WRITE_BYTES: Final = 256 << 10
+
+
+class SnapshotFileStore(Protocol):
+    """The store's snapshot files.  Operations are executed in order."""
+
+    def write(
+        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+    ) -> None:
+        """Write at ``offset``, and call ``done`` once the data is durable.  Offset 0 starts the file afresh.
+
+        :param ends: False if more data follows; until then, the file's content after ``data`` is undefined.
+        """
+
+    def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
+        """Read up to ``count`` bytes and pass them to ``done``.
+
+        The result is empty if the file is missing or unreadable.
+        """
+
+    def keep(self, names: Collection[str]) -> None:
+        """Delete all snapshot files except those in ``names``."""
+
+    def discard(self, name: str) -> None:
+        """Delete a file that will never be finished."""
+
+
+@attrs.frozen
+class StoredSnapshot:
+    """A complete snapshot on disk: a sequence of consecutive deltas.
+
+    :ivar checksums: the block checksums of each of its files, by name.
+    """
+
+    deltas: tuple[Delta, ...] = ()
+    checksums: Mapping[str, BlockChecksums] = attrs.field(factory=dict)
+
+    @property
+    def corruption(self) -> CorruptStore | None:
+        """The corruption error from an earlier read of one of the snapshot's files, or None."""
+        return next((each.corruption for each in self.checksums.values() if each.corruption is not None), None)
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        """The names of the snapshot's files, in order.  One file may hold several deltas."""
+        return tuple(dict.fromkeys(delta.file for delta in self.deltas))
+
+    @property
+    def prefix(self) -> CompactedPrefix:
+        """The metadata of the log entries that the snapshot covers."""
+        return self.deltas[-1].header.prefix
+
+    @property
+    def size(self) -> int:
+        """The snapshot's size in bytes."""
+        return sum(delta.size for delta in self.deltas)
+
+    def find(self, offset: int) -> tuple[str, int, int]:
+        """Locate a byte offset of the snapshot on disk.
+
+        Return the file name, the offset in that file, and the number of bytes up to the end of the delta.
+        """
+        for delta in self.deltas:
+            if offset < delta.size:
+                return delta.file, delta.begin + offset, delta.size - offset
+            offset -= delta.size
+        return "", 0, 0
+
+
+class SnapshotStorage:
+    """Writes, verifies and deletes a node's snapshot files.
+
+    :param persist: writes to the log's database, and calls back when the write is durable.
+    :param start: a random number that identifies this process, used in file names; generated if None.
+    :param in_transfer: returns the names of the files that are being sent or received, which must not be deleted.
+    :param on_corrupt: called when a snapshot is unpinned, if it was found to be corrupt.
+    :ivar latest: the snapshot that the node would load if it restarted now.
+    """
+
+    def __init__(
+        self,
+        files: SnapshotFileStore,
+        persist: Callable[[Persist, Callable[[int], None]], None],
+        pacer: Pacer,
+        wall_s: Callable[[], float],
+        start: int | None,
+        in_transfer: Callable[[], Iterable[str]],
+        on_corrupt: Callable[[], None],
+    ) -> None:
+        self.files = files
+        self.latest = StoredSnapshot()
+        self._persist = persist
+        self._pacer = pacer
+        self._wall_s = wall_s
+        self._in_transfer = in_transfer
+        self._on_corrupt = on_corrupt
+        self._pinned: list[StoredSnapshot] = []
+        self._keeping = DeferredLock()
+        self._unfinished: set[str] = set()
+        self._start = secrets.randbits(64) if start is None else start
+        self._files_named = 0
+        self._checksums: dict[str, BlockChecksums] = {}
+
+    # --- reading -------------------------------------------------------------------------
+
+    def load(self, files: Iterable[tuple[str, Iterable[bytes]]], loaded: Loaded) -> None:
+        """Decode the named snapshot files into ``loaded``, and record their block checksums.
+
+        :raises CorruptStore: a file is corrupt, or there is none.
+        """
+        for name, chunks in files:
+            unpacker = Unpacker(FRAMES)
+            checksums = self._checksums[name] = BlockChecksums(name)
+            for chunk in chunks:
+                checksums.add(chunk)
+                for frame in unpacker.feed(chunk):
+                    loaded.add(frame, name, unpacker.position)
+            unpacker.finish()
+            if not unpacker.position:
+                raise CorruptStore(f"snapshot file {name} is empty")
+        if not loaded.deltas:
+            raise CorruptStore("no snapshot file is recorded in the database")
+
+    async def read(self, name: str, offset: int, count: int) -> bytes:
+        """Read a range of a file.
+
+        :raises CorruptStore: the data does not match its block checksums.
+        """
+        read: Deferred[bytes] = Deferred()
+        checksums = self._checksums[name]
+        self.files.read(name, *checksums.blocks(offset, count), read.callback)
+        return checksums.verified(offset, count, await self._pacer.wait(read))
+
+    def pin(self) -> StoredSnapshot:
+        """Return the latest snapshot, and protect its files from deletion until :meth:`unpin`.
+
+        The result is empty if the node has no snapshot.
+        """
+        self._pinned.append(self.latest)
+        return self.latest
+
+    def unpin(self, snapshot: StoredSnapshot) -> None:
+        """Release a snapshot that :meth:`pin` returned."""
+        self._pinned.remove(snapshot)
+        if snapshot.corruption is not None:
+            self._on_corrupt()
+
+    # --- writing -------------------------------------------------------------------------
+
+    def unique_suffix(self) -> str:
+        """Return a file name suffix that is unique, even across restarts of the node."""
+        self._files_named += 1
+        return f"{self._wall_s():.0f}-{self._start:x}.{self._files_named}"
+
+    def begin_file(self, name: str) -> None:
+        """Reset the block checksums of a file that is about to be written from its beginning."""
+        self._checksums[name] = BlockChecksums(name)
+
+    async def write(
+        self, header: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int
+    ) -> Delta:
+        """Write a snapshot delta to a new file, yielding to the reactor between steps.
+
+        :param of_seq: the last seq of the snapshot that the delta belongs to, for the file name.
+        """
+        name = f"{header.since}-{header.prefix.seq}-{of_seq}-{self.unique_suffix()}"
+        self._unfinished.add(name)
+        self.begin_file(name)
+        try:
+            return await self._write_frames(name, header, rows)
+        except Exception:
+            self.discard(name)
+            raise
+
+    def discard(self, name: str) -> None:
+        """Delete a file whose writing has failed or was cancelled."""
+        self._unfinished.discard(name)
+        self._checksums.pop(name, None)
+        self.files.discard(name)
+
+    async def _write_frames(
+        self, name: str, header: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]
+    ) -> Delta:
+        packer, size, frame_ranges = Packer(), 0, list[FrameRange]()
+        waiting = bytearray(packer.pack(header))
+        async for some in rows:
+            begin = size + len(waiting)
+            waiting += packer.pack(some)
+            add_frame_range(frame_ranges, some.part, begin, size + len(waiting))
+            if len(waiting) >= WRITE_BYTES:
+                count = len(waiting) - len(waiting) % WRITE_BYTES
+                rest, waiting[count:] = waiting[count:], b""
+                size, waiting = await self.append(name, size, waiting, ends=False), rest
+            else:
+                await self._pacer.pause()
+        return Delta(header, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), frame_ranges)
+
+    async def append(self, name: str, size: int, data: bytes | bytearray, ends: bool) -> int:
+        """Durably append to a file of ``size`` bytes, and return its new size.
+
+        :param ends: see :meth:`SnapshotFileStore.write`.
+        """
+        written: Deferred[None] = Deferred()
+        self._checksums[name].add(data)
+        self.files.write(name, size, data, partial(written.callback, None), ends)
+        await self._pacer.wait(written)
+        return size + len(data)
+
+    # --- changing the latest snapshot ------------------------------------------------------
+
+    def adopt(self, deltas: Sequence[Delta]) -> None:
+        """Use ``deltas``, which were loaded from disk or received, as the latest snapshot.
+
+        The database is not updated, and partly written snapshot files are abandoned.
+        """
+        self._unfinished.clear()
+        self.latest = self._stored(deltas)
+
+    async def keep(self, replaced: Sequence[Delta], delta: Delta) -> None:
+        """Durably add ``delta`` to the latest snapshot.
+
+        ``replaced`` lists the deltas that were merged into it, if any.
+        """
+        async with self._keeping:
+            deltas = self.latest.deltas if replaced or delta.header.since else ()  # a full snapshot replaces all
+            if not replaced or replaced[0] in deltas:  # otherwise a full snapshot has overtaken this merge
+                at = deltas.index(replaced[0]) if replaced else len(deltas)
+                snapshot = self._stored((*deltas[:at], delta, *deltas[at + len(replaced) :]))
+                await self._record(snapshot.files)
+                self.latest = snapshot
+            self._unfinished.discard(delta.file)
+            self._delete_unused()
+
+    async def keep_received(self, file: str, deltas: Sequence[Delta], on_durable: Callable[[], None]) -> None:
+        """Durably replace the latest snapshot with the deltas of a received file.
+
+        :param on_durable: called before unused files are deleted.
+        """
+        async with self._keeping:
+            await self._record((file,))
+            self.latest = self._stored(deltas)
+            on_durable()
+            self._delete_unused()
+
+    async def _record(self, files: Iterable[str]) -> None:
+        kept: Deferred[int] = Deferred()
+        self._persist(Persist(0, state=" ".join(files)), kept.callback)
+        await self._pacer.wait(kept)
+
+    def _stored(self, deltas: Sequence[Delta]) -> StoredSnapshot:
+        return StoredSnapshot(tuple(deltas), {delta.file: self._checksums[delta.file] for delta in deltas})
+
+    def _delete_unused(self) -> None:
+        names = {name for snapshot in (self.latest, *self._pinned) for name in snapshot.files}
+        names.update(self._unfinished, self._in_transfer())
+        self._checksums = {name: checksums for name, checksums in self._checksums.items() if name in names}
+        self.files.keep(names)

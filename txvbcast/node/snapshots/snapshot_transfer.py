@@ -1,0 +1,264 @@
+"""Send snapshots to members that lack the beginning of the log, and receive them from other members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from txvbcast.core.compacted_prefix import SnapshotInfo
+from txvbcast.core.effects import ReadSnapshot
+from txvbcast.core.inputs import (
+    Input,
+    SnapshotChunkStored,
+    SnapshotRead,
+    SnapshotUnreadable,
+)
+from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.node.formats.snapshot_format import (
+    FRAMES,
+    Frame,
+    Loaded,
+    Unpacker,
+)
+from txvbcast.node.pacer import Pacer
+from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage, StoredSnapshot
+from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.wire.messages import SnapshotChunk
+
+log = Logger("txvbcast.node.snapshot_transfer")
+
+#: Maximum size of one chunk of a transfer.
+CHUNK_BYTES: Final = 128 << 10
+#: A snapshot that is being sent is kept for this long after the last request for it.
+SERVED_S: Final = 60.0
+#: The delay before a request for a corrupt snapshot is rejected. Without it, a member that has no other source would
+#: retry in a tight loop.
+REJECT_DELAY_S: Final = 0.1
+
+
+class SnapshotSender:
+    """Reads the snapshot chunks that lagging members request from this node.
+
+    :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
+    :param step: passes an input to the replica.
+    :param on_corrupt: called when a request is rejected because the snapshot is corrupt.
+    """
+
+    def __init__(
+        self,
+        node_id: int,
+        storage: SnapshotStorage,
+        clock: Clock,
+        step: Callable[[Input], None],
+        on_corrupt: Callable[[], None],
+    ) -> None:
+        self._node_id = node_id
+        self._storage = storage
+        self._clock = clock
+        self._step = step
+        self._on_corrupt = on_corrupt
+        self._served: dict[str, tuple[StoredSnapshot, float]] = {}  # with the time of the last request
+        self._rejections: dict[int, Timer] = {}
+
+    def stop(self) -> None:
+        """Cancel the pending timers for delayed rejections of snapshot requests."""
+        while self._rejections:
+            self._rejections.popitem()[1].cancel()
+
+    def files_in_use(self) -> set[str]:
+        """Expire idle snapshot transfers, and return the names of the files that the active transfers still need."""
+        now_s = self._clock.seconds()
+        self._served = {name: asked for name, asked in self._served.items() if asked[1] + SERVED_S > now_s}
+        return {name for snapshot, _ in self._served.values() for name in snapshot.files}
+
+    def read(self, effect: ReadSnapshot) -> None:
+        """Read a requested chunk.  If that snapshot is no longer kept, start over with the latest one.
+
+        The request is rejected if the snapshot turns out to be corrupt.
+        """
+        name, offset = effect.name, effect.offset
+        served, _ = self._served.get(name, (StoredSnapshot(), 0.0))
+        if offset >= served.size or served.corruption is not None:
+            name, offset = f"{self._node_id}:{' '.join(self._storage.latest.files)}", 0
+        snapshot, _ = self._served.get(name, (self._storage.latest, 0.0))
+        self._served[name] = snapshot, self._clock.seconds()
+        file, begin, left = snapshot.find(offset)
+        prefix, checksums, count = snapshot.prefix, snapshot.checksums[file], min(left, CHUNK_BYTES)
+
+        def reject() -> None:
+            self._rejections[effect.token] = self._clock.callLater(REJECT_DELAY_S, self._reject, effect.token)
+            self._on_corrupt()
+
+        def done(data: bytes) -> None:
+            try:
+                chunk = checksums.verified(begin, count, data)
+            except CorruptStore:
+                reject()
+            else:
+                self._step(SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, snapshot.size, offset, chunk))
+
+        if snapshot.corruption is None:
+            self._storage.files.read(file, *checksums.blocks(begin, count), done)
+        else:
+            reject()
+
+    def _reject(self, token: int) -> None:
+        del self._rejections[token]
+        self._step(SnapshotUnreadable(token))
+
+
+@attrs.define(eq=False)
+class Incoming:
+    """A snapshot that is being received.
+
+    :ivar name: the sender's name for it.
+    :ivar file: the name of the local file.
+    :ivar seq: the last log entry that it covers.
+    :ivar read: the content decoded so far.
+    :ivar received: the number of bytes received.
+    :ivar loaded: the same as ``read`` once the transfer is complete, and None until then.
+    :ivar is_busy: whether a chunk is being processed.
+    """
+
+    name: str
+    file: str
+    seq: int
+    size: int
+    read: Loaded
+    unpacker: Unpacker[Frame]
+    received: int = 0
+    loaded: Loaded | None = None
+    is_busy: bool = False
+
+    def progress(self) -> SnapshotChunkStored:
+        """Return the input that reports the transfer's progress to the replica."""
+        if self.loaded is None:
+            return SnapshotChunkStored(self.name, self.received)
+        return SnapshotChunkStored(self.name, self.received, SnapshotInfo(self.loaded.prefix, self.file))
+
+
+class SnapshotReceiver:
+    """Stores and decodes the snapshot chunks that another member sends to this node.
+
+    :param empty: returns an empty snapshot to decode into.
+    :param check: raises StoreError if this node cannot use a completely received snapshot.
+    :param step: passes an input to the replica.
+    :param emit_event: emits an event about this node.
+    :ivar incoming: the snapshot that is being received, or that is complete but not yet installed.
+    """
+
+    def __init__(
+        self,
+        storage: SnapshotStorage,
+        pacer: Pacer,
+        empty: Callable[[], Loaded],
+        check: Callable[[Loaded], None],
+        step: Callable[[Input], None],
+        emit_event: Callable[[str, str, Mapping[str, object]], None],
+    ) -> None:
+        self.incoming: Incoming | None = None
+        self._storage = storage
+        self._pacer = pacer
+        self._empty = empty
+        self._check = check
+        self._step = step
+        self._emit_event = emit_event
+        self._loading: Deferred[None] | None = None
+        self._partial_file = ""  # of an incomplete transfer; the next transfer overwrites it
+
+    def stop(self) -> None:
+        """Cancel the processing of the current chunk."""
+        if self._loading is not None:
+            self._loading.cancel()
+        self._loading = None
+
+    def files_in_use(self) -> set[str]:
+        """Return the name of the file that is being received, if any."""
+        return set() if self.incoming is None else {self.incoming.file}
+
+    def discard_overtaken(self, applied: int) -> None:
+        """Give up an interrupted transfer if this node has meanwhile applied all entries that it covers."""
+        incoming = self.incoming
+        if incoming is not None and incoming.seq <= applied and incoming.loaded is None and not incoming.is_busy:
+            self._discard(incoming)
+
+    def _discard(self, incoming: Incoming) -> None:
+        self._storage.discard(incoming.file)
+        self.incoming = self._loading = None
+
+    def take(self, chunk: SnapshotChunk) -> None:
+        """Store and decode a received chunk.  The node's data does not change until the snapshot is installed."""
+        incoming = self.incoming
+        if incoming is None or incoming.name != chunk.name:
+            incoming = self._begin_transfer(chunk)
+        if incoming.is_busy:
+            return  # the chunk also arrived over an earlier link; its response is still to come
+        if chunk.offset == incoming.received < incoming.size:
+            incoming.is_busy = True
+            self._loading = self._pacer.start(self._store_chunk(incoming, chunk.data))
+        else:
+            self._step(incoming.progress())
+
+    def _begin_transfer(self, chunk: SnapshotChunk) -> Incoming:
+        if self._loading is not None:
+            self._loading.cancel()
+        file = self._partial_file = self._partial_file or f"0-{chunk.seq}-{self._storage.unique_suffix()}-sent"
+        self._storage.begin_file(file)
+        self.incoming = Incoming(chunk.name, file, chunk.seq, chunk.size, self._empty(), Unpacker(FRAMES))
+        return self.incoming
+
+    async def _store_chunk(self, incoming: Incoming, data: bytes) -> None:
+        """Write and decode a snapshot chunk in short steps.
+
+        The next chunk is requested only afterwards, which applies backpressure to the sender.
+        """
+        await self._storage.append(incoming.file, incoming.received, data, ends=True)
+        try:
+            if not data:  # from an earlier version whose file is truncated
+                incoming.unpacker.refuse_end()
+            for frame in incoming.unpacker.feed(data):
+                incoming.read.add(frame, incoming.file, incoming.unpacker.position)
+                await self._pacer.pause(0.0)  # no delay: no client depends on a node that is catching up
+            if incoming.received + len(data) == incoming.size:
+                incoming.unpacker.finish()
+        except StoreError as error:
+            log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
+            self._discard(incoming)
+            self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
+            return
+        self._on_stored(incoming, len(data))
+
+    def _on_stored(self, incoming: Incoming, count: int) -> None:
+        before, incoming.received, incoming.is_busy = incoming.received, incoming.received + count, False
+        self._report_progress(before, incoming)
+        if incoming.received == incoming.size:
+            self._check(incoming.read)
+            incoming.loaded, self._partial_file = incoming.read, ""
+        self._step(incoming.progress())
+
+    def _report_progress(self, before: int, incoming: Incoming) -> None:
+        """Emit a progress event for every 10% of the snapshot that is received."""
+        done, size = incoming.received, incoming.size
+        if 10 * done // size > 10 * before // size:
+            reason = f"receiving a snapshot because the missing entries were compacted: {100 * done // size} %"
+            self._emit_event("node_catching_up", reason, {"received_bytes": done, "receiving_bytes": size})
+
+    def pop(self) -> Loaded:
+        """End a complete transfer, and return its snapshot for installation."""
+        incoming, self.incoming = self.incoming, None
+        assert incoming is not None and incoming.loaded is not None
+        self._loading = None  # this method is called from within that task, so stop() must not cancel it
+        return incoming.loaded
+
+    async def retain(self) -> None:
+        """End a complete transfer by making its file the latest snapshot on disk, without installing it."""
+        incoming = self.incoming
+        assert incoming is not None and incoming.loaded is not None
+        await self._storage.keep_received(incoming.file, incoming.loaded.deltas, self._forget)
+
+    def _forget(self) -> None:
+        self.incoming = None

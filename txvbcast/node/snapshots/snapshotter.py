@@ -1,0 +1,278 @@
+"""Take snapshots while the node keeps running, and load or install them.
+
+Each snapshot after the first writes only a delta of the changed rows.  See :mod:`.snapshot_storage` for
+the files, :mod:`.snapshot_merge` for merging deltas, and :mod:`.snapshot_transfer` for
+sending and receiving snapshots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.effects import Persist
+from txvbcast.core.inputs import (
+    Input,
+    SnapshotCorrupt,
+    SnapshotImpossible,
+    SnapshotLoaded,
+    SnapshotRetained,
+)
+from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.node.formats.snapshot_format import (
+    VERSION,
+    DeltaHeader,
+    Loaded,
+    Rows,
+    pack_rows,
+)
+from txvbcast.node.managers.manager_snapshots import SnapshotPart
+from txvbcast.node.managers.resource_managers import ResourceManagers
+from txvbcast.node.pacer import Pacer
+from txvbcast.runtime.clock import Clock
+from txvbcast.wire.messages import SnapshotChecksum
+
+from .snapshot_merge import DeltaMerger
+from .snapshot_storage import SnapshotFileStore, SnapshotStorage, StoredSnapshot
+from .snapshot_transfer import SnapshotReceiver, SnapshotSender
+
+log = Logger("txvbcast.node.snapshotter")
+
+#: If capturing the resource managers' data blocks the reactor for longer than this, a warning is logged.
+SLOW_S: Final = 0.05
+#: Such slow snapshots are spaced out so that they take at most this fraction of the time.
+SNAPSHOTS_FRACTION: Final = 0.01
+
+
+@attrs.define(eq=False)
+class DeltaChecksum:
+    """An order-independent checksum of the rows changed since the last snapshot.
+
+    Nodes compare these checksums to detect divergence.
+    """
+
+    checksum: int = 0
+    count: int = 0
+    rows: int = 0
+
+    def pack(self, part: SnapshotPart) -> Iterator[Rows]:
+        """Pack the rows of ``part`` into frames, and add them to the checksum."""
+        self.rows = crc32(f"{part.name}: {part.fields}; ".encode(), self.rows)
+        return pack_rows(part.name, part.rows, part.most, self._count)
+
+    def _count(self, pairs: list[bytes]) -> None:
+        self.count += len(pairs)
+        self.checksum += sum(map(crc32, pairs))
+
+    def result(self, header: DeltaHeader) -> SnapshotChecksum | None:
+        """Return the checksum of the delta, or None if it had no rows to compare."""
+        return SnapshotChecksum(header.since, header.prefix.seq, self.rows, self.checksum) if self.count else None
+
+
+class Snapshotter:
+    """Takes, loads, installs and transfers the snapshots of one node.
+
+    :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
+    :param persist: writes to the log's database, and calls back when the write is durable.
+    :param step: passes an input to the replica.
+    :param emit_event: emits an event about this node.
+    :param failed: called with an error after which the node cannot continue.
+    :param start: a random number that identifies this process, used in file names; generated if None.
+    :ivar sender: sends snapshots to other members.
+    :ivar receiver: receives snapshots from other members.
+    """
+
+    def __init__(
+        self,
+        node_id: int,
+        resource_managers: ResourceManagers,
+        files: SnapshotFileStore,
+        persist: Callable[[Persist, Callable[[int], None]], None],
+        clock: Clock,
+        wall_s: Callable[[], float],
+        step: Callable[[Input], None],
+        emit_event: Callable[[str, str, Mapping[str, object]], None],
+        failed: Callable[[BaseException], None],
+        start: int | None = None,
+    ) -> None:
+        self._resource_managers = resource_managers
+        self._clock = clock
+        self._wall_s = wall_s
+        self._step = step
+        self._emit_event = emit_event
+        self._pacer = Pacer(clock, failed)
+        self._storage = SnapshotStorage(
+            files, persist, self._pacer, wall_s, start, self._files_in_transfer, self._replace_if_corrupt
+        )
+        self._merger = DeltaMerger(self._storage, self._pacer)
+        self.sender = SnapshotSender(node_id, self._storage, clock, step, self._replace_if_corrupt)
+        self.receiver = SnapshotReceiver(
+            self._storage, self._pacer, resource_managers.empty, self._check, step, emit_event
+        )
+        self._made = 0
+        self._last_seq = 0  # the next delta holds the changes after this seq
+        self._writing: Deferred[None] | None = None
+        self._rests_until_s = float("-inf")
+        self._reported: CorruptStore | None = None
+
+    def stop(self) -> None:
+        """Cancel all background work."""
+        if self._writing is not None:
+            self._writing.cancel()
+        self._merger.stop()
+        self.receiver.stop()
+        self.sender.stop()
+        self._writing = None
+
+    def to_json(self) -> dict[str, object]:
+        """Return the ``state_on_disk`` field of the node's status.
+
+        It describes the latest snapshot, the progress of an incoming one, and the longest time for which snapshot work
+        has blocked the reactor.
+        """
+        incoming = self.receiver.incoming
+        return {
+            "seq": self._storage.latest.prefix.seq if self._storage.latest.deltas else 0,
+            "size_bytes": self._storage.latest.size,
+            "made": self._made,
+            "received_bytes": None if incoming is None else incoming.received,
+            "receiving_bytes": None if incoming is None else incoming.size,
+            "longest_step_ms": round(self._pacer.longest_s * 1000, 3),
+        }
+
+    def pin_snapshot(self) -> StoredSnapshot:
+        """Return the latest snapshot, and protect its files from deletion while a backup reads them.
+
+        The result is empty if the node has no snapshot.
+        """
+        return self._storage.pin()
+
+    def unpin_snapshot(self, snapshot: StoredSnapshot) -> None:
+        """Release a snapshot that :meth:`pin_snapshot` returned, and replace it if it was found to be corrupt."""
+        self._storage.unpin(snapshot)
+
+    def _files_in_transfer(self) -> set[str]:
+        return self.sender.files_in_use() | self.receiver.files_in_use()
+
+    # --- loading and installing ------------------------------------------------------------
+
+    def load(self, files: Iterable[tuple[str, Iterable[bytes]]]) -> Loaded:
+        """Read the snapshot on disk.
+
+        :raises CorruptStore: it is corrupt.
+        :raises StoreError: this node cannot use it.
+        """
+        loaded = self._resource_managers.empty()
+        self._storage.load(files, loaded)
+        self._check(loaded)
+        return loaded
+
+    def _check(self, loaded: Loaded) -> None:
+        reason = self._resource_managers.why_unusable(loaded)
+        if reason:
+            raise StoreError(f"cannot use the snapshot: {reason}")
+
+    def begin_with(self, loaded: Loaded) -> SnapshotLoaded:
+        """Restore the resource managers from a loaded snapshot, before they have applied any entry.
+
+        :raises StoreError: a resource manager rejects it.
+        """
+        self._restore(loaded)
+        return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.deltas[-1].header.made_unix_s))
+
+    def install(self) -> None:
+        """Replace this node's data with the snapshot that was received last."""
+        loaded = self.receiver.pop()
+        self.stop()
+        self._restore(loaded)
+
+    def _restore(self, loaded: Loaded) -> None:
+        self._resource_managers.restore(loaded)
+        self._storage.adopt(loaded.deltas)
+        self._last_seq = loaded.prefix.seq
+
+    def retain_received(self) -> None:
+        """Keep the snapshot just received as this node's snapshot on disk, without installing it.
+
+        A witness does this, because it applies no transactions and so cannot take snapshots itself.
+        """
+        self._writing = self._pacer.start(self._retain_received())
+
+    async def _retain_received(self) -> None:
+        await self.receiver.retain()
+        self._writing = None
+        self._step(SnapshotRetained(self._storage.latest.prefix.seq))
+
+    # --- taking snapshots ----------------------------------------------------------------
+
+    def take_snapshot(self, prefix: CompactedPrefix) -> None:
+        """Take a snapshot of the current data, unless an earlier one is still being written.
+
+        A corrupt snapshot on disk is replaced with a full one, provided that the resource managers can list all their
+        rows.
+        """
+        self.receiver.discard_overtaken(prefix.seq)
+        began_s = self._clock.seconds()
+        self._pacer.begin_step()
+        is_full = self._storage.latest.corruption is not None and not self._resource_managers.unscannable
+        if self._writing is not None or (began_s < self._rests_until_s and not is_full):
+            return
+        parts = self._resource_managers.full_snapshot() if is_full else self._resource_managers.capture_changes()
+        self._throttle_if_slow(self._clock.seconds() - began_s)
+        if parts:
+            whole = tuple(part.name for part in parts if part.whole)
+            since = 0 if is_full else self._last_seq
+            header = DeltaHeader(VERSION, prefix, since, whole, self._resource_managers.lacking, self._wall_s())
+            self._last_seq = prefix.seq
+            self._writing = self._pacer.start(self._write_delta(header, parts))
+        else:
+            self._step(SnapshotImpossible())
+
+    def _throttle_if_slow(self, took_s: float) -> None:
+        if took_s > SLOW_S:
+            self._rests_until_s = self._clock.seconds() + took_s / SNAPSHOTS_FRACTION
+            log.warn(
+                "capturing the resource managers' snapshots blocked this node for {ms} ms; taking snapshots less "
+                "often, which lengthens the log; implement IIncrementalResourceManager to avoid the pause",
+                ms=round(took_s * 1000),
+            )
+
+    async def _write_delta(self, header: DeltaHeader, parts: Sequence[SnapshotPart]) -> None:
+        self._merger.start()  # merge any deltas left from before the last restart
+        checksum = DeltaChecksum()
+        delta = await self._storage.write(header, _packed(parts, checksum), header.prefix.seq)
+        await self._storage.keep((), delta)
+        self._writing = None
+        self._made += 1
+        self._step(SnapshotRetained(header.prefix.seq, checksum.result(header)))
+        self._replace_if_corrupt()
+        self._merger.start()
+
+    def _replace_if_corrupt(self) -> None:
+        """Ask the core for a new snapshot if a read has found the latest one corrupt.
+
+        The node keeps running if it cannot take one: its memory may hold the only intact copy of the data.
+        """
+        corruption, unscannable = self._storage.latest.corruption, self._resource_managers.unscannable
+        if corruption is None:
+            return
+        if corruption is not self._reported:
+            self._reported = corruption
+            restart = f"resource manager {unscannable} cannot list its rows; restart this node to repair it"
+            reason = f"{corruption}; {restart if unscannable else 'replacing the snapshot'}"
+            log.warn("{reason}", reason=reason)
+            self._emit_event("disk_corrupt", reason, {})
+        if not unscannable:
+            self._step(SnapshotCorrupt())
+
+
+async def _packed(parts: Iterable[SnapshotPart], checksum: DeltaChecksum) -> AsyncIterator[Rows]:
+    for part in parts:
+        for some in checksum.pack(part) if part.is_compared else pack_rows(part.name, part.rows, part.most):
+            yield some
