@@ -13,6 +13,7 @@ from txvbcast import client, errors, interfaces
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.client import blocking, connect
 from txvbcast.interfaces import Go, IChangeAdapter, Surroundings
+from txvbcast.runtime.moved_modules import MOVED
 from txvbcast.sim.world import World
 
 #: The names that the first release's documentation and public docstrings mention, by module.
@@ -58,6 +59,11 @@ class NameTests(unittest.TestCase):
         for module, names in NAMED.items():
             found = import_module(module)
             self.assertEqual([name for name in names.split() if not hasattr(found, name)], [], module)
+
+    def test_moved_modules_can_be_imported_by_their_former_names(self) -> None:
+        for former, current in MOVED.items():
+            self.assertIs(import_module(former), import_module(current))
+            self.assertEqual(import_module(former).__name__, current)
 
     def test_former_names_are_the_same_objects(self) -> None:
         """This keeps ``isinstance`` and ``except`` working."""

@@ -32,6 +32,7 @@ BASICS = {
     "txvbcast.config.addresses",
     "txvbcast.config.units",
     "txvbcast.runtime",
+    "txvbcast.runtime.moved_modules",
     "txvbcast.runtime.text",
     "txvbcast.runtime.version",
 }

@@ -1,0 +1,63 @@
+"""Keep the import paths of version 0.2.0 working for the modules that have moved since."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Final
+
+#: The modules that have left a package, by that package and their new one.
+_MOVES: Final = {
+    "cli": {
+        "admin_client": "exit_codes http_client local_node local_tcp local_trust",
+        "deploy": "init_files init_join local_cluster unit",
+        "cli.absences": "hook inactive",
+        "cli.access": "accounts cert invite renew role user",
+        "cli.backups": "backup backup_from_etcd backup_source etcd_accounts",
+        "cli.child": "command_run",
+        "cli.cluster": "force_quorum master members",
+        "cli.connection": "credentials failover signer",
+        "cli.diagnostics": "check_corruption doctor events status status_watch support",
+        "cli.hosts": "check_config create generation host init join new_disk reload reset",
+        "cli.output": "action_text status_text tables",
+    },
+    "node": {
+        "node.absence": "absence_records absences deferrable_changes drain",
+        "node.formats": "backup_format restored_log snapshot_format",
+        "node.managers": "dedup manager_apply manager_snapshots manager_votes resource_managers row_checksums witness",
+        "node.processes": "command_launcher command_process hooks",
+        "node.snapshots": "block_checksums snapshot_merge snapshot_storage snapshot_transfer snapshotter",
+    },
+}
+
+#: The current name of each moved module, by its former name.
+MOVED: Final = {
+    f"txvbcast.{source}.{name}": f"txvbcast.{target}.{name}"
+    for source, targets in _MOVES.items()
+    for target, names in targets.items()
+    for name in names.split()
+} | {"txvbcast.cli.subprocesses": "txvbcast.cli.absences.absence_end"}
+
+
+class _Aliases:
+    """An import finder and loader that resolves a former name to the moved module itself."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+
+
+_ALIASES: Final = _Aliases()
+
+
+def keep_former_paths() -> None:
+    """Make the names in :data:`MOVED` importable. The finder comes last, so it sees only imports that would fail."""
+    if _ALIASES not in sys.meta_path:
+        sys.meta_path.append(_ALIASES)
