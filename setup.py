@@ -1,8 +1,8 @@
 """The parts of the build that pyproject.toml cannot express.
 
-``twisted.plugins`` is not a package of ours (it has no ``__init__.py``, and must not get one): naming it
-here makes the plugin file land in Twisted's own plugins folder.  ``package_dir`` makes an editable
-install put this folder on the path, so that Twisted finds the plugin there too.
+``twisted.plugins`` belongs to Twisted, so it must not have an ``__init__.py`` here. Listing it as a package installs
+the plugin file into Twisted's plugin directory. ``package_dir`` makes an editable install add the checkout to
+``sys.path``, so that Twisted also finds the plugin there.
 """
 
 import re
@@ -12,10 +12,10 @@ from setuptools import find_packages, setup
 
 
 def description() -> str:
-    """README.md for readers elsewhere, as on PyPI: pictures and pages of this folder are not there."""
+    """Return README.md without relative links and images, which would be broken on PyPI."""
     text = Path(__file__).with_name("README.md").read_text(encoding="utf-8")
-    without_pictures = re.sub(r"!\[[^]]*\]\((?!https?:)[^)]*\)\n*", "", text)
-    return re.sub(r"\[([^]]+)\]\((?!https?:)[^)]*\)", r"\1", without_pictures)
+    without_images = re.sub(r"!\[[^]]*\]\((?!https?:)[^)]*\)\n*", "", text)
+    return re.sub(r"\[([^]]+)\]\((?!https?:)[^)]*\)", r"\1", without_images)
 
 
 setup(
