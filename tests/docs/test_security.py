@@ -51,7 +51,7 @@ def permissions_page() -> str:
 
 
 def _routes() -> list[tuple[tuple[str, str], Requirement]]:
-    return sorted(HttpApi.route.needs.items(), key=lambda each: each[0][1])
+    return sorted(HttpApi.routes.needs.items(), key=lambda each: each[0][1])
 
 
 def _upper(name: re.Match[str]) -> str:

@@ -252,7 +252,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         actions=node.actions,
         enrolment=EnrolmentRequests(node.driver, enrolment, lambda: components.config, components.reactor),
         reload=context.reload,
-        pages=node.viewer_tokens,
+        viewer_tokens=node.viewer_tokens,
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),
         by_authorization=context.authenticator.by_header,
         stalled=lambda: node.progress.problem,

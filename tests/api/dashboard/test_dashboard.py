@@ -46,8 +46,10 @@ class DashboardCase(HttpCase):
         self.api.start()
 
     def make(self) -> HttpApi:
-        pages = ViewerTokens("own key", lambda: self.others)
-        return HttpApi(self.node, 1, self.clock, self.node.service(self.clock), limits=self.limits, pages=pages)
+        viewer_tokens = ViewerTokens("own key", lambda: self.others)
+        return HttpApi(
+            self.node, 1, self.clock, self.node.service(self.clock), limits=self.limits, viewer_tokens=viewer_tokens
+        )
 
     async def watch(self, query: str = "") -> Raw:
         client = await self.raw(f"GET /page/live{query} HTTP/1.1\r\nHost: n\r\n\r\n".encode())
@@ -198,7 +200,7 @@ class ViewerTokenTests(UsersCase):
     """Viewers that fail over from another node."""
 
     def make(self) -> HttpApi:
-        self.pages = ViewerTokens("own key")
+        self.viewer_tokens = ViewerTokens("own key")
         return HttpApi(
             self.node,
             1,
@@ -207,7 +209,7 @@ class ViewerTokenTests(UsersCase):
             limits=self.limits,
             users=None,
             access=self.node.users,
-            pages=self.pages,
+            viewer_tokens=self.viewer_tokens,
         )
 
     async def ask_with(self, key: str, auth: AuthContext) -> tuple[int, Any, Any]:
@@ -343,7 +345,7 @@ class BrowserTests(DashboardCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.second = HttpApi(SecondNode(), 2, reactor, pages=ViewerTokens(OTHER_KEY))
+        self.second = HttpApi(SecondNode(), 2, reactor, viewer_tokens=ViewerTokens(OTHER_KEY))
         port = reactor.listenTCP(0, self.second.site, interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         self.addCleanup(self.second.close)

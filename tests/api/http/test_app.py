@@ -916,7 +916,7 @@ class EventRouteTests(HttpCase):
         client.transport.abortConnection()
         await until(lambda: not self.node.events.callbacks)
         self.node.events.add("node_normal")
-        self.assertEqual(self.api._streams, set())
+        self.assertEqual(self.api._events._streams, set())
 
     async def test_closing_the_api_ends_the_stream(self) -> None:
         client = await self.follow()

@@ -197,7 +197,7 @@ class WatchRouteTests(Revisions, HttpCase):
         clients = [await self.watch() for _ in range(3)]
         await self.refused(429, "overloaded", "GET", "/v1/kv?watch=1")
         clients[0].transport.abortConnection()
-        await until(lambda: len(self.api._kv.watches) == 2)
+        await until(lambda: len(self.api._keys._kv.watches) == 2)
         await self.watch()
         self.api.close()
         await until(lambda: clients[1].got.endswith(b"0\r\n\r\n"))

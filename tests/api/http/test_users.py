@@ -137,7 +137,7 @@ class RoutePermissionTests(UsersCase):
         declared = {
             (method, rule.rule) for rule in HttpApi.app.url_map.iter_rules() for method in rule.methods - {"HEAD"}
         }
-        self.assertEqual(set(HttpApi.route.needs), declared)
+        self.assertEqual(set(HttpApi.routes.needs), declared)
         self.assertEqual(set(REQUESTS), declared)
 
     async def statuses(self, *roles: str) -> dict[tuple[str, str], int]:
@@ -166,7 +166,7 @@ class RoutePermissionTests(UsersCase):
         self.node.submit("kv", encode_command(PutOp(b"k", b"")))
         self.node.submit("kv", encode_command(GrantLease(LEASE, 60)))
         self.authenticate_as(EVE)
-        needs = HttpApi.route.needs
+        needs = HttpApi.routes.needs
         of_keys, free = (
             {READ_KEYS, WRITE_KEYS, KEYS, KEEP, TRANSACTION},
             {route for route, need in needs.items() if need in (NOTHING, INVITED)},

@@ -9,10 +9,12 @@ from twisted.web.server import Request
 from txvbcast.api.http import parsing
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.security.requirements import ANY, OPERATE
 
 
 class AbsenceRequests:
@@ -21,11 +23,13 @@ class AbsenceRequests:
     def __init__(self, node: ApiHost) -> None:
         self._node = node
 
+    @route("GET", "/v1/inactive", ANY)
     def list_all(self, request: Request) -> bytes:
         """List this node's absences, newest last."""
         read_query(request.uri)
         return respond(request, {"changes": self._node.absences.documents()})
 
+    @route("POST", "/v1/inactive", OPERATE)
     async def announce(self, request: Request) -> bytes:
         """Announce an absence and wait for the cluster's response, or only check whether it would be safe."""
         read_query(request.uri)
@@ -48,11 +52,13 @@ class AbsenceRequests:
         }
         return respond(request, {**document, **({"unsafe": clearance.unsafe} if clearance.unsafe else {})})
 
+    @route("GET", "/v1/inactive/history", ANY)
     def history(self, request: Request) -> bytes:
         """List past absences, including those before a restart, with the accuracy of their duration estimates."""
         read_query(request.uri)
         return respond(request, self._node.history())
 
+    @route("PATCH", "/v1/inactive/<int:change_id>", OPERATE)
     def estimate(self, request: Request, change_id: int) -> bytes:
         """Set the expected remaining time of an absence."""
         read_query(request.uri)
@@ -65,6 +71,7 @@ class AbsenceRequests:
             raise bad_field("expected_ms", str(error)) from error
         return respond(request, {"change_id": change_id, "expected_ms": body.expected_ms})
 
+    @route("DELETE", "/v1/inactive/<int:change_id>", OPERATE)
     def end(self, request: Request, change_id: int) -> bytes:
         """End an absence."""
         query = read_query(request.uri, "outcome")

@@ -13,11 +13,13 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import is_local
 from txvbcast.api.http.parsing import TIMEOUT_MS_DEFAULT, TimeoutMs, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.errors import SubmissionError
 from txvbcast.security.access import Access, Action
+from txvbcast.security.requirements import ANY, RUN, SEE_RUNS
 from txvbcast.wire.actions import INPUT_BYTES_MAX, RunRecord, RunRequest
 
 #: The maximum number of runs in a listing, which must not block the node for long.
@@ -85,11 +87,13 @@ class ActionRequests:
             raise Problem("not-found", detail, {"id": run_id})
         return run
 
+    @route("GET", "/v1/actions", ANY)
     async def list_actions(self, request: Request) -> bytes:
         """List the actions, with each host's pending runs and failures."""
         await self._wait_until_current(request)
         return respond(request, {"actions": self._actions.to_json()})
 
+    @route("GET", "/v1/runs", SEE_RUNS)
     async def list_runs(self, request: Request) -> bytes:
         """List the latest runs that the caller may see, oldest first, without the commands' results."""
         query = await self._wait_until_current(request, "action")
@@ -104,14 +108,16 @@ class ActionRequests:
         listed = [self._actions.run_to_json(run, has_results=False) for run in runs[-RUNS_LISTED_MAX:]]
         return respond(request, {"runs": listed})
 
-    async def look_up(self, request: Request, run_id: str) -> bytes:
+    @route("GET", "/v1/runs/<run>", SEE_RUNS)
+    async def look_up(self, request: Request, run: str) -> bytes:
         """Return a run, with the exit status and output of each host's commands."""
         await self._wait_until_current(request)
-        run = self._run(run_id)
-        if not self._may_see(request, run.action):
-            self._access.check_run(auth_of(request), run.action)
-        return respond(request, self._actions.run_to_json(run))
+        record = self._run(run)
+        if not self._may_see(request, record.action):
+            self._access.check_run(auth_of(request), record.action)
+        return respond(request, self._actions.run_to_json(record))
 
+    @route("POST", "/v1/actions/<name>/runs", RUN)
     async def start(self, request: Request, name: str) -> bytes:
         """Propose a run, and respond as soon as the proposal has committed."""
         read_query(request.uri)
@@ -134,15 +140,17 @@ class ActionRequests:
             raise Problem("too-large", f"input: {error}") from error
         return respond(request, self._actions.run_to_json(self._run(wanted.id)))
 
-    async def retry(self, request: Request, run_id: str) -> bytes:
+    @route("POST", "/v1/runs/<run>/retry", RUN)
+    async def retry(self, request: Request, run: str) -> bytes:
         """Repeat a run on the hosts where it has failed, and respond as soon as the retry has committed."""
         query = read_query(request.uri, "timeout_ms", "hosts")
         timeout_s, only = parsing.timeout_s(query), query["hosts"].split(",") if "hosts" in query else ()
         await self._node.read_barrier(timeout_s)
-        self._access.check_run(auth_of(request), self._run(run_id).action)
-        await self._actions.retry(run_id, timeout_s, only)
-        return respond(request, self._actions.run_to_json(self._run(run_id)))
+        self._access.check_run(auth_of(request), self._run(run).action)
+        await self._actions.retry(run, timeout_s, only)
+        return respond(request, self._actions.run_to_json(self._run(run)))
 
+    @route("POST", "/v1/actions/<name>/dismiss", RUN)
     async def dismiss(self, request: Request, name: str) -> bytes:
         """Stop reporting the failures of an action that was removed from the configuration, or of former hosts."""
         timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))

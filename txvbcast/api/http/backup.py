@@ -11,8 +11,13 @@ from twisted.python.failure import Failure
 from twisted.web.server import Request
 from zope.interface import implementer
 
+from txvbcast.api.http.parsing import read_query
+from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import abort_connection
-from txvbcast.api.interfaces import BackupStreamSource
+from txvbcast.api.interfaces import ApiHost, BackupProvider, BackupStreamSource, HttpLimits
+from txvbcast.errors import NoQuorum
+from txvbcast.security.requirements import OPERATE
 
 _log = Logger()
 
@@ -103,3 +108,57 @@ class BackupStream:
             self._finished = True
             self._cancel_stall_timer()
             self._backup.close()
+
+
+class BackupRequests:
+    """The handler of ``GET /v1/backup``.
+
+    :param backups: None if this node has no data directory.
+    """
+
+    def __init__(self, node: ApiHost, backups: BackupProvider | None, limits: HttpLimits, clock: IReactorTime) -> None:
+        self._node = node
+        self._backups = backups
+        self._limits = limits
+        self._clock = clock
+        self._streams: set[BackupStream] = set()
+
+    def close(self) -> None:
+        """Abort all backups."""
+        for stream in tuple(self._streams):
+            stream.close()
+
+    @route("GET", "/v1/backup", OPERATE)
+    async def back_up(self, request: Request) -> bytes | None:
+        """Stream a backup of everything that this node has applied."""
+        read_query(request.uri)
+        if self._backups is None:
+            raise Problem("not-found", "cannot back up: this node has no data directory")
+        try:
+            await self._node.read_barrier(self._limits.backup_quorum_s)
+        except NoQuorum:
+            without_quorum = True
+        else:
+            without_quorum = False
+        if not self._node.applied:
+            raise Problem(
+                "not-found",
+                "this node has not applied any entries yet, so there is nothing to back up; use another node",
+            )
+        if without_quorum and not self._node.has_caught_up:
+            raise NoQuorum("this node has a new disk, and has fetched only a part of the data; use another node")
+        if len(self._streams) >= self._limits.backups_max:
+            raise Problem("overloaded", f"too many backups in progress ({len(self._streams)}); retry later")
+        request.setHeader(b"Content-Type", b"application/octet-stream")
+        request.setHeader(b"Vbcast-Applied", b"%d" % self._node.applied)
+        request.setHeader(b"Vbcast-Quorum", b"false" if without_quorum else b"true")
+        if request.method == b"HEAD":
+            return b""
+        stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_stall_s, self._clock)
+        self._streams.add(stream)
+        try:
+            stream.start()
+            await stream.done
+        finally:
+            self._streams.discard(stream)
+        return None

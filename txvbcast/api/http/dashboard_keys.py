@@ -11,6 +11,7 @@ from twisted.web.server import Request
 from txvbcast.api.http.kv import KeyRequests
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, respond
 from txvbcast.kv.reader import KvReader, Row
 from txvbcast.security.access import Access, Action
@@ -37,6 +38,7 @@ class KeyBrowser:
         self._keys = keys
         self._access = access
 
+    @route("GET", "/page/keys", READ_SOME)
     async def list_keys(self, request: Request) -> bytes:
         """List one page of the readable keys that have ``prefix``, starting at the key ``from``."""
         query = read_query(request.uri, "prefix", "from")
@@ -53,6 +55,7 @@ class KeyBrowser:
         following = _after(page[PAGE_KEYS - 1][0]) if len(page) > PAGE_KEYS else None
         return respond(request, {"items": items, "next": following and following.hex()})
 
+    @route("GET", "/page/key", READ_KEYS)
     async def get(self, request: Request) -> bytes:
         """Return the metadata and the start of the value of the key ``id``."""
         key = _from_hex(read_query(request.uri, "id"), "id")

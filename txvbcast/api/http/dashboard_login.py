@@ -12,10 +12,11 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, presents_password, respond
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, AuthContext
-from txvbcast.security.requirements import Requirement
+from txvbcast.security.requirements import ANY, Requirement
 
 
 def _check_user(access: Access, auth: AuthContext) -> None:
@@ -26,23 +27,30 @@ def _check_user(access: Access, auth: AuthContext) -> None:
 SESSION: Final = Requirement("nothing for an anonymous caller, and any permission for a user", _check_user)
 
 
-def describe_session(request: Request) -> bytes:
-    """Tell the dashboard who its user is, and whether it has to show the login form.
+class LoginRequests:
+    """The handlers that begin and describe a dashboard session."""
 
-    An anonymous caller also gets status 200, because 401 would open the browser's own password dialog.
-    """
-    read_query(request.uri)
-    auth = auth_of(request)
-    return respond(request, {"user": auth.user, "needs_login": not auth.user and not auth.has_all_permissions})
+    def __init__(self, users: UserAdmin | None) -> None:
+        self._users = users
 
+    @route("GET", "/page/session", SESSION)
+    def describe_session(self, request: Request) -> bytes:
+        """Tell the dashboard who its user is, and whether it has to show the login form.
 
-def log_in(request: Request, users: UserAdmin | None) -> bytes:
-    """Exchange the password in the ``Authorization`` header for a session token.
+        An anonymous caller also gets status 200, because 401 would open the browser's own password dialog.
+        """
+        read_query(request.uri)
+        auth = auth_of(request)
+        return respond(request, {"user": auth.user, "needs_login": not auth.user and not auth.has_all_permissions})
 
-    :raises Problem: if the caller was authenticated in another way.
-    """
-    read_query(request.uri)
-    name = auth_of(request).user
-    if users is None or not name or not presents_password(request, name):
-        raise Problem("bad-request", "logging in needs TLS, and Basic authorization with a user name and password")
-    return respond(request, {"token": users.users.begin_session(name)})
+    @route("POST", "/page/session", ANY)
+    def log_in(self, request: Request) -> bytes:
+        """Exchange the password in the ``Authorization`` header for a session token.
+
+        :raises Problem: if the caller was authenticated in another way.
+        """
+        read_query(request.uri)
+        name = auth_of(request).user
+        if self._users is None or not name or not presents_password(request, name):
+            raise Problem("bad-request", "logging in needs TLS, and Basic authorization with a user name and password")
+        return respond(request, {"token": self._users.users.begin_session(name)})

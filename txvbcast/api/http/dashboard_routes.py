@@ -13,10 +13,12 @@ from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http.dashboard_stream import Viewer
 from txvbcast.api.http.parsing import choice, read_query
 from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of
 from txvbcast.api.http.sse import CONTENT_TYPE
 from txvbcast.api.interfaces import ApiHost, HttpLimits
 from txvbcast.security.access import Access, Unauthenticated
+from txvbcast.security.requirements import NOTHING, WATCH
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_range import EVERYTHING
 
@@ -56,6 +58,12 @@ class DashboardRequests:
         for viewer in tuple(self._viewers):
             viewer.close()
 
+    @route("GET", "/", NOTHING)
+    def index(self, request: Request) -> bytes:
+        """Serve the dashboard's page, which has no data of its own."""
+        return self.file(request, "index.html")
+
+    @route("GET", "/page/<name>", NOTHING)
     def file(self, request: Request, name: str) -> bytes:
         """Serve a static file of the dashboard.
 
@@ -72,6 +80,7 @@ class DashboardRequests:
         request.setHeader(b"Referrer-Policy", b"no-referrer")
         return body
 
+    @route("GET", "/page/live", WATCH)
     async def watch(self, request: Request) -> bytes | None:
         """Stream dashboard updates as server-sent events.
 

@@ -19,6 +19,7 @@ from twisted.web.server import Request
 from txvbcast.api.http.members import MemberId, listed, reachable_address
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.api.listeners.authentication import Attempts, Paused
@@ -33,6 +34,7 @@ from txvbcast.security.files import encode_certificates
 from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.invitations import TTL_S_MAX
 from txvbcast.security.join_token import JoinToken, Secret, fingerprint
+from txvbcast.security.requirements import ADMIN, INVITED, NODE, NOTHING
 from txvbcast.security.signing_requests import requested_key
 from txvbcast.wire.messages import Role
 
@@ -94,6 +96,7 @@ class EnrolmentRequests:
         self._attempts = Attempts(clock)
         self._joins = 0
 
+    @route("GET", "/v1/ca", NOTHING)
     def authorities(self, request: Request) -> bytes:
         """Return the cluster's CA certificates, and whether this node is a signer."""
         read_query(request.uri)
@@ -102,6 +105,7 @@ class EnrolmentRequests:
         document = {"ca": encode_certificates(credentials.authorities), "signer": credentials.issuer is not None}
         return respond(request, document)
 
+    @route("GET", "/v1/settings", ADMIN)
     def settings(self, request: Request) -> bytes:
         """Return the cluster-wide settings, including the options of plugins."""
         read_query(request.uri)
@@ -111,11 +115,13 @@ class EnrolmentRequests:
         # msgspec rejects subclasses of float, and the options of an embedded node can be any objects.
         return json.loads(json.dumps(shared_settings(self._config()), default=str))
 
+    @route("GET", "/v1/invitations", ADMIN)
     async def list_all(self, request: Request) -> bytes:
         """List the invitations."""
         read_query(request.uri)
         return respond(request, {"invitations": await self._enrolment.list_all()})
 
+    @route("POST", "/v1/invitations", ADMIN)
     async def invite(self, request: Request) -> bytes:
         """Create an invitation. Its token is returned only in this response."""
         read_query(request.uri)
@@ -135,18 +141,20 @@ class EnrolmentRequests:
         status = self._node.status()
         return next(str(each["http"]) for each in status["members"] if each["node_id"] == status["node_id"])
 
-    async def revoke(self, request: Request, node_id: int) -> bytes:
+    @route("DELETE", "/v1/invitations/<int:member>", ADMIN)
+    async def revoke(self, request: Request, member: int) -> bytes:
         """Revoke an invitation."""
         read_query(request.uri)
         try:
             with _as_problems():
-                await self._enrolment.revoke(node_id)
+                await self._enrolment.revoke(member)
         except KeyError:
-            detail = f"there is no invitation for node {node_id}; see 'vbcast members invitations'"
-            raise Problem("not-found", detail, {"node_id": node_id}) from None
-        is_member = any(each["node_id"] == node_id for each in self._node.status()["members"])
-        return respond(request, {"node_id": node_id, "is_member": is_member})
+            detail = f"there is no invitation for node {member}; see 'vbcast members invitations'"
+            raise Problem("not-found", detail, {"node_id": member}) from None
+        is_member = any(each["node_id"] == member for each in self._node.status()["members"])
+        return respond(request, {"node_id": member, "is_member": is_member})
 
+    @route("POST", "/v1/join", INVITED)
     async def join(self, request: Request) -> bytes:
         """Admit an invited host, and return its certificate and the cluster's settings."""
         body = self._read_join(request)
@@ -190,6 +198,7 @@ class EnrolmentRequests:
             raise Problem("overloaded", str(error), {"retry_after_s": error.wait_s}) from None
         self._attempts.fail(address)
 
+    @route("POST", "/v1/certificates", NODE)
     async def renew(self, request: Request) -> bytes:
         """Issue a new certificate to the member whose certificate authenticates the connection."""
         read_query(request.uri)

@@ -9,10 +9,18 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.web.server import Request
 
-from txvbcast.api.http.site import abort_connection
-from txvbcast.api.http.sse import ServerSentEvents, gap
-from txvbcast.api.interfaces import Event, EventSource, HttpLimits
+from txvbcast.api.http import parsing
+from txvbcast.api.http.parsing import read_query
+from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.routing import route
+from txvbcast.api.http.site import abort_connection, auth_of
+from txvbcast.api.http.sse import CONTENT_TYPE, ServerSentEvents, gap, last_event_id
+from txvbcast.api.interfaces import ApiHost, Event, EventSource, HttpLimits
+from txvbcast.security.access import Access
+from txvbcast.security.requirements import ANY
 from txvbcast.security.visibility import Visibility
+from txvbcast.wire.key_range import EVERYTHING
+from txvbcast.wire.messages import U64_MAX
 
 _log = Logger()
 
@@ -87,3 +95,52 @@ class EventStream(ServerSentEvents):
             self._request.write(frame(self._visibility.event(event)))
         if not self._follow:
             self.close()
+
+
+class EventRequests:
+    """The handler of ``GET /v1/events``."""
+
+    def __init__(self, node: ApiHost, limits: HttpLimits, clock: IReactorTime, access: Access) -> None:
+        self._node = node
+        self._limits = limits
+        self._clock = clock
+        self._access = access
+        self._streams: set[EventStream] = set()
+
+    def close(self) -> None:
+        """End all event streams."""
+        for stream in tuple(self._streams):
+            stream.close()
+
+    @route("GET", "/v1/events", ANY)
+    async def stream(self, request: Request) -> bytes | None:
+        """Stream events, starting at ``from``, or after ``Last-Event-ID``, or with the next event."""
+        query = read_query(request.uri, "from", "follow")
+        follow = parsing.choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
+        last_id = self._last_id(request, query)
+        if len(self._streams) >= self._limits.event_streams_max:
+            raise Problem("overloaded", f"too many event streams ({len(self._streams)}); use another node")
+        if request.method == b"HEAD":
+            request.setHeader(b"Content-Type", CONTENT_TYPE)
+            return b""
+        visibility = Visibility(self._access, auth_of(request))
+        stream = EventStream(request, self._node.events, last_id, self._limits, self._clock, visibility)
+        release = self._access.hold(auth_of(request), None, EVERYTHING, lambda error: stream.close())
+        self._streams.add(stream)
+        try:
+            stream.start(follow)
+            await stream.done
+        finally:
+            release()
+            self._streams.discard(stream)
+        return None
+
+    def _last_id(self, request: Request, query: dict[str, str]) -> int:
+        """Return the ID of the event after which the stream starts."""
+        first = parsing.number(query, "from", 0, U64_MAX)
+        if first == 0:
+            return max(self._node.events.oldest_id - 1, 0)
+        if first is not None:
+            return first - 1
+        last = last_event_id(request)
+        return self._node.events.newest_id if last is None else last

@@ -16,6 +16,7 @@ from txvbcast.api.http.kv_watch import KeyWatch
 from txvbcast.api.http.large_responses import ChunkProducer, budget_of, in_pieces, stream_within_budget, within_budget
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond, respond_bytes
 from txvbcast.api.http.sse import CONTENT_TYPE, last_event_id
 from txvbcast.api.http.submit import PARAMETERS, Submitter
@@ -24,7 +25,7 @@ from txvbcast.errors import Committed, NoQuorum
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService, checked
 from txvbcast.security.access import Access, Action
-from txvbcast.security.requirements import check_lease, check_operation
+from txvbcast.security.requirements import KEYS, READ_KEYS, WRITE_KEYS, check_lease, check_operation
 from txvbcast.wire.key_names import range_of
 from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv import delete_payload, mismatch, put_payload
@@ -103,6 +104,7 @@ class KeyRequests:
 
     # --- multiple keys ---
 
+    @route("GET", "/v1/kv", READ_KEYS)
     async def list_or_watch(self, request: Request) -> bytes | None:
         """List the keys that start with ``prefix``, or stream their changes if ``watch=1``."""
         query = read_query(
@@ -155,6 +157,7 @@ class KeyRequests:
             self._watches.discard(watch)
         return None
 
+    @route("POST", "/v1/kv", KEYS)
     async def transact(self, request: Request) -> bytes | None:
         """Run a transaction: evaluate its conditions, and atomically execute the ``then`` or ``else`` branch."""
         query = read_query(request.uri, *PARAMETERS)
@@ -191,6 +194,7 @@ class KeyRequests:
 
     # --- one key ---
 
+    @route("GET", "/v1/kv/<anything:key>", READ_KEYS)
     async def get(self, request: Request, key: str) -> bytes | None:
         """Return the value of a key."""
         query = read_query(request.uri, "consistency", "timeout_ms")
@@ -204,6 +208,7 @@ class KeyRequests:
         # The body is the store's own copy of the value, so it needs no memory from the budget.
         return await in_pieces(request, respond_bytes(request, value, self._versions(version)))
 
+    @route("PUT", "/v1/kv/<anything:key>", WRITE_KEYS)
     async def put(self, request: Request, key: str) -> bytes:
         """Set a key to the request body."""
         query = read_query(request.uri, "lease", "if_version", *PARAMETERS)
@@ -215,6 +220,7 @@ class KeyRequests:
         payload = put_payload(key, body_of(request), _if_version(query))
         return await self._write(request, kv, key, payload, query)
 
+    @route("DELETE", "/v1/kv/<anything:key>", WRITE_KEYS)
     async def delete(self, request: Request, key: str) -> bytes:
         """Delete a key.  Respond with not-found if it did not exist."""
         query = read_query(request.uri, "if_version", *PARAMETERS)

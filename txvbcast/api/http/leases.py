@@ -16,13 +16,14 @@ from txvbcast.api.http.kv import KeyRequests
 from txvbcast.api.http.large_responses import within_budget
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.kv.sorted_keys import RUN_KEYS
 from txvbcast.runtime.steps import Steps
 from txvbcast.security.access import Access, Action
-from txvbcast.security.requirements import check_lease, check_renewal
+from txvbcast.security.requirements import ANY, KEEP, READ_KEYS, WRITE_KEYS, WRITE_SOME, check_lease, check_renewal
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease, encode_command
@@ -50,6 +51,7 @@ class LeaseRequests:
         self._submitter = submitter
         self._access = access
 
+    @route("GET", "/v1/leases", ANY)
     async def list(self, request: Request) -> bytes | None:
         """List the leases that the caller may see, in order of expiry."""
         query = read_query(request.uri, "timeout_ms")
@@ -63,6 +65,7 @@ class LeaseRequests:
 
         return await within_budget(request, LEASE_BYTES * len((await kv.reader()).lease_ids()), build)
 
+    @route("POST", "/v1/leases", WRITE_SOME)
     async def grant(self, request: Request) -> bytes:
         """Grant a lease."""
         query = read_query(request.uri, "timeout_ms")
@@ -74,6 +77,7 @@ class LeaseRequests:
         )
         return respond(request, _lease_json(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
 
+    @route("GET", "/v1/leases/<int:lease>", READ_KEYS)
     async def look_up(self, request: Request, lease: int) -> bytes | None:
         """Return a lease's remaining time and its keys."""
         _check_id(lease)
@@ -90,6 +94,7 @@ class LeaseRequests:
 
         return await within_budget(request, LEASE_BYTES * len(kv.lease_keys(lease)), build)
 
+    @route("POST", "/v1/leases/<int:lease>/keep", KEEP)
     async def keep(self, request: Request, lease: int) -> bytes:
         """Renew a lease for its full TTL."""
         _check_id(lease)
@@ -99,6 +104,7 @@ class LeaseRequests:
         time = await kv.keep(lease, parsing.timeout_s(query))
         return respond(request, _existing(lease, time))
 
+    @route("DELETE", "/v1/leases/<int:lease>", WRITE_KEYS)
     async def revoke(self, request: Request, lease: int) -> bytes:
         """Revoke a lease and delete its keys."""
         _check_id(lease)

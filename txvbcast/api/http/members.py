@@ -9,12 +9,14 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.parsing import MasterBody, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Address
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.names import check_name
 from txvbcast.errors import Unsafe
+from txvbcast.security.requirements import ADMIN, ANY, OPERATE
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role
 
@@ -52,32 +54,38 @@ class MemberRequests:
     def __init__(self, node: ApiHost) -> None:
         self._node = node
 
+    @route("GET", "/v1/members", ANY)
     def list_all(self, request: Request) -> bytes:
         """List the members, with the settings that a joining node needs."""
         read_query(request.uri)
         return respond(request, listed(self._node.status()))
 
+    @route("POST", "/v1/members", ADMIN)
     async def add(self, request: Request) -> bytes:
         """Add a member."""
         read_query(request.uri)
         return await self._change_member(request, addition(read_body(body_of(request), MemberBody)))
 
+    @route("PATCH", "/v1/members/<int:member>", ADMIN)
     async def set_address(self, request: Request, member: int) -> bytes:
         """Change a member's peer address."""
         read_query(request.uri)
         return await self._change_member(request, relocation(member, read_body(body_of(request), AddressBody)))
 
+    @route("DELETE", "/v1/members/<int:member>", ADMIN)
     async def remove(self, request: Request, member: int) -> bytes:
         """Remove a member permanently."""
         read_query(request.uri)
         return await self._change_member(request, ChangeMember(MemberChange.REMOVE, member))
 
+    @route("POST", "/v1/members/<int:member>/promote", ADMIN)
     async def promote(self, request: Request, member: int) -> bytes:
         """Promote a learner to a voter."""
         read_query(request.uri)
         read_body(body_of(request) or b"{}", NoBody)
         return await self._change_member(request, ChangeMember(MemberChange.PROMOTE, member))
 
+    @route("POST", "/v1/members/<int:member>/replace", ADMIN)
     async def replace_disk(self, request: Request, member: int) -> bytes:
         """Declare a member's disk lost, so that the member can rejoin with a new one."""
         read_query(request.uri)
@@ -93,6 +101,7 @@ class MemberRequests:
             request, {"member": member, "master": status["master"], "hindrance": status["quorum"]["hindrance"]}
         )
 
+    @route("POST", "/v1/master", OPERATE)
     async def move_master(self, request: Request) -> bytes:
         """Hand mastership over to another node."""
         read_query(request.uri)

@@ -10,10 +10,15 @@ from typing import Any, Final
 
 import attrs
 from twisted.internet.threads import deferToThread
+from twisted.web.server import Request
 
+from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.redaction import REDACTED, Redactor
+from txvbcast.api.http.routing import route
+from txvbcast.api.http.site import respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Config
+from txvbcast.security.requirements import ADMIN
 
 #: Maximum number of recent events to include.
 EVENTS_MAX: Final = 2000
@@ -42,6 +47,12 @@ class Support:
         self._config = config
         self._recent_log = recent_log
         self._built_in = built_in
+
+    @route("GET", "/v1/support", ADMIN)
+    async def collect(self, request: Request) -> bytes:
+        """Return this node's data for a diagnostic bundle."""
+        read_query(request.uri)
+        return respond(request, await self.to_json())
 
     async def to_json(self) -> Any:
         """Collect the diagnostic data, and return it as a redacted JSON object."""

@@ -12,6 +12,7 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import is_local
 from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
@@ -20,6 +21,7 @@ from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Action
 from txvbcast.security.identity import check_user
 from txvbcast.security.permissions import BUILT_IN
+from txvbcast.security.requirements import ADMIN, OWN_PASSWORD
 from txvbcast.security.users import Token, User, Users
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
@@ -175,11 +177,13 @@ class UserRequests:
 
     # --- users ---
 
+    @route("GET", "/v1/users", ADMIN)
     async def list_users(self, request: Request) -> bytes:
         """List all users, sorted by name."""
         found = sorted((await self._wait_until_current(request)).users.users.items())
         return respond(request, {"users": [_user(name, user) for name, user in found]})
 
+    @route("GET", "/v1/users/<anything:name>", ADMIN)
     async def look_up_user(self, request: Request, name: str) -> bytes:
         """Return one user."""
         await self._wait_until_current(request)
@@ -191,6 +195,7 @@ class UserRequests:
             raise Problem("not-found", f"user {name} not found", {"user": name})
         return respond(request, _user(name, user))
 
+    @route("POST", "/v1/users", ADMIN)
     async def add_user(self, request: Request) -> bytes:
         """Add a user."""
         body = read_body(body_of(request), UserBody)
@@ -202,6 +207,7 @@ class UserRequests:
         await self._submit(request, AddUser(body.name, password, body.roles))
         return self._respond_user(request, body.name)
 
+    @route("PUT", "/v1/users/<anything:name>", OWN_PASSWORD)
     async def change_user(self, request: Request, name: str) -> bytes:
         """Grant or revoke a user's roles, or set the password.
 
@@ -215,11 +221,13 @@ class UserRequests:
         await self._submit(request, ChangeUser(name, body.grant, body.revoke, password))
         return self._respond_user(request, name)
 
+    @route("DELETE", "/v1/users/<anything:name>", ADMIN)
     async def remove_user(self, request: Request, name: str) -> bytes:
         """Remove a user."""
         await self._submit(request, RemoveUser(name))
         return respond(request, {"name": name})
 
+    @route("POST", "/v1/tokens", ADMIN)
     async def add_token(self, request: Request) -> bytes:
         """Create a token.  Its secret is returned only in this response."""
         body = read_body(body_of(request), TokenBody)
@@ -230,6 +238,7 @@ class UserRequests:
             raise _problem(error) from error
         return respond(request, {"user": body.user, "token": secret, **_token(token)})
 
+    @route("DELETE", "/v1/tokens/<token_id>", ADMIN)
     async def remove_token(self, request: Request, token_id: str) -> bytes:
         """Revoke a token."""
         await self._submit(request, RemoveToken(token_id))
@@ -237,11 +246,13 @@ class UserRequests:
 
     # --- roles ---
 
+    @route("GET", "/v1/roles", ADMIN)
     async def list_roles(self, request: Request) -> bytes:
         """List the built-in roles, followed by the custom ones."""
         users = (await self._wait_until_current(request)).users
         return respond(request, {"roles": [_role(name, users) for name in (*BUILT_IN, *sorted(users.roles))]})
 
+    @route("GET", "/v1/roles/<anything:name>", ADMIN)
     async def look_up_role(self, request: Request, name: str) -> bytes:
         """Return one role with its permissions."""
         await self._wait_until_current(request)
@@ -253,6 +264,7 @@ class UserRequests:
             raise Problem("not-found", f"role {name} not found", {"role": name})
         return respond(request, _role(name, users))
 
+    @route("POST", "/v1/roles", ADMIN)
     async def add_role(self, request: Request) -> bytes:
         """Add a role."""
         body = read_body(body_of(request), RoleBody)
@@ -263,11 +275,13 @@ class UserRequests:
         await self._submit(request, AddRole(body.name, _allowed(body.allow)))
         return self._respond_role(request, body.name)
 
+    @route("PUT", "/v1/roles/<anything:name>", ADMIN)
     async def change_role(self, request: Request, name: str) -> bytes:
         """Grant or revoke a role's permissions."""
         await self._submit(request, read_body(body_of(request), RoleChangeBody).command(name))
         return self._respond_role(request, name)
 
+    @route("DELETE", "/v1/roles/<anything:name>", ADMIN)
     async def remove_role(self, request: Request, name: str) -> bytes:
         """Remove a role, and revoke it from all users."""
         await self._submit(request, RemoveRole(name))

@@ -1,0 +1,81 @@
+"""The HTTP handlers for a node's status, metrics and health checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.web.server import Request
+
+from txvbcast.api.http.kv import WITNESS
+from txvbcast.api.http.metrics import Metrics
+from txvbcast.api.http.parsing import read_query
+from txvbcast.api.http.routing import route
+from txvbcast.api.http.site import auth_of, respond, respond_text
+from txvbcast.api.interfaces import ApiHost
+from txvbcast.security.access import Access
+from txvbcast.security.requirements import ANY, NOTHING
+from txvbcast.security.visibility import Visibility
+
+#: The reason that ``/readyz`` gives for each state other than normal.
+_NOT_NORMAL = {
+    "leaving": "this node is announcing an absence; use another node until it returns",
+    "inactive": "this node is inactive for an announced absence; use another node until it returns",
+    "returning": "this node is returning from an absence and checking for missed entries; use another node",
+    "catching_up": "this node is catching up after an absence; use another node",
+}
+
+
+class HealthRequests:
+    """The handlers that monitoring systems and load balancers call.
+
+    :param stalled: returns why the node makes no progress, or an empty string.
+    :ivar leaving: the reason why the node is shutting down, or an empty string.
+    """
+
+    def __init__(self, node: ApiHost, metrics: Metrics, access: Access, stalled: Callable[[], str]) -> None:
+        self._node = node
+        self._metrics = metrics
+        self._access = access
+        self._stalled = stalled
+        self.leaving = ""
+
+    @route("GET", "/v1/status", ANY)
+    def status(self, request: Request) -> bytes:
+        """Return this node's view of the cluster."""
+        read_query(request.uri)
+        return respond(request, Visibility(self._access, auth_of(request)).status(self._node.status()))
+
+    @route("GET", "/metrics", ANY)
+    async def metrics(self, request: Request) -> bytes:
+        """Return the metrics for Prometheus."""
+        read_query(request.uri)
+        return respond_text(request, *await self._metrics.render(request.getHeader("accept") or ""))
+
+    @route("GET", "/healthz", NOTHING)
+    def health(self, request: Request) -> bytes:
+        """Report that the process is alive."""
+        read_query(request.uri)
+        return respond(request, {"alive": True})
+
+    @route("GET", "/readyz", NOTHING)
+    def readiness(self, request: Request) -> bytes:
+        """Report whether the node is ready: its standing is ``normal``, and it has a master and a quorum.
+
+        If it is not ready, respond with 503 and the reason.
+        """
+        read_query(request.uri)
+        reason = self.leaving or self._stalled() or _why_not_ready(self._node.status())
+        return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
+
+
+def _why_not_ready(status: dict[str, Any]) -> str:
+    if status["witness"]:
+        return WITNESS
+    if status["quorum"]["hindrance"]:
+        return str(status["quorum"]["hindrance"])
+    if status["master"] is None:
+        return "this node knows of no master"
+    if not status["quorum"]["ok"]:
+        return "no quorum: cannot reach a majority of the voters"
+    return _NOT_NORMAL.get(status["state"], "")

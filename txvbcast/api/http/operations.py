@@ -1,0 +1,49 @@
+"""The HTTP handlers for corruption checks and configuration reloads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from twisted.web.server import Request
+
+from txvbcast.api.http import parsing
+from txvbcast.api.http.parsing import read_query
+from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.routing import route
+from txvbcast.api.http.site import respond
+from txvbcast.api.interfaces import ApiHost
+from txvbcast.config.reloading import Reloaded
+from txvbcast.errors import ConfigError
+from txvbcast.security.requirements import OPERATE
+
+#: Default time to wait for the checksums of a corruption check.
+CHECK_TIMEOUT_MS = 60_000
+
+
+class OperationRequests:
+    """The handlers that run maintenance tasks.
+
+    :param reload: reloads the configuration file, or None if the node has none.
+    """
+
+    def __init__(self, node: ApiHost, reload: Callable[[], Reloaded] | None) -> None:
+        self._node = node
+        self._reload = reload
+
+    @route("POST", "/v1/corruption-check", OPERATE)
+    async def check_corruption(self, request: Request) -> bytes:
+        """Run a corruption check and return each member's result."""
+        timeout_s = parsing.timeout_s({"timeout_ms": str(CHECK_TIMEOUT_MS), **read_query(request.uri, "timeout_ms")})
+        return respond(request, await self._node.check_corruption(timeout_s))
+
+    @route("POST", "/v1/reload", OPERATE)
+    def reload(self, request: Request) -> bytes:
+        """Reload this node's configuration."""
+        read_query(request.uri)
+        if self._reload is None:
+            raise Problem("not-found", "this node has no configuration file to reload")
+        try:
+            found = self._reload()
+        except ConfigError as error:
+            raise Problem("aborted", str(error)) from error
+        return respond(request, {"changed": list(found.changed), "waiting": list(found.waiting)})
