@@ -1,11 +1,59 @@
-"""Read the fields of a node's status that older versions do not report."""
+"""Read the status of a node that may run another version."""
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cache
+from types import UnionType
+from typing import Any, Final, cast, get_args, get_origin, get_type_hints, is_typeddict
+
+from txvbcast.admin_client.http_client import Api
+from txvbcast.wire.status import ActionStatus, NodeStatus
+
+#: The flags that are true unless a node reports otherwise.
+_TRUE_IF_MISSING: Final = frozenset({"has_joined", "has_named_disk", "linked", "voter"})
+
+_fields_of = cache(get_type_hints)
 
 
-def kv_stores(document: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the key-value stores in a node's status. Older versions report none."""
-    found = document.get("kv_stores")
-    return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
+def read_status(api: Api) -> NodeStatus:
+    """Request a node's status, and :func:`complete` it.
+
+    :raises CommandError: if the request fails, or the response has no list of members.
+    """
+    response = api.get("/v1/status")
+    response.objects("members")
+    return complete(response.to_json())
+
+
+def complete(document: object) -> NodeStatus:
+    """Return a copy of a status that has every declared field, with the declared type.
+
+    A field that is missing or has another type becomes None if it may be None, and otherwise empty or zero.
+    """
+    return cast(NodeStatus, _conform(document, NodeStatus))
+
+
+def complete_actions(documents: list[dict[str, Any]]) -> list[ActionStatus]:
+    """Do the same as :func:`complete` for a list of actions, as ``GET /v1/actions`` returns it."""
+    return cast(list[ActionStatus], _conform(documents, list[ActionStatus]))
+
+
+def _conform(value: Any, kind: Any) -> Any:
+    if isinstance(kind, UnionType):
+        kind, _ = get_args(kind)
+        return _conform(value, kind) if _has_shape(value, kind) else None
+    if not _has_shape(value, kind):
+        value = kind()
+    if is_typeddict(kind):
+        fields = _fields_of(kind).items()
+        return {name: _conform(value.get(name, name in _TRUE_IF_MISSING or None), each) for name, each in fields}
+    if get_origin(kind) is list:
+        (item,) = get_args(kind)
+        return [_conform(each, item) for each in value if _has_shape(each, item)]
+    return value
+
+
+def _has_shape(value: object, kind: Any) -> bool:
+    if kind in (int, float):
+        return isinstance(value, int | float)
+    return isinstance(value, dict if is_typeddict(kind) else get_origin(kind) or kind)

@@ -12,6 +12,7 @@ import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.api.native.session import OUTSTANDING_MAX
 from txvbcast.bench import runner
 from txvbcast.bench.clusters import LocalNodes, local_nodes
@@ -257,12 +258,12 @@ def _run_absence(cluster: LocalCluster, plan: AbsencePlan) -> Timeline:
     node = cluster[home if plan.who == "master" else max(cluster.nodes)]
     left_s = time.monotonic()
     change_id = announce(node, plan.freeze_s) if plan.how == "announced" else None
-    applied_before = _field(node, "applied")
+    applied_before = read_status(node.api)["applied"]
     node.freeze()
     frozen_s = time.monotonic()
     sleep_until(frozen_s + plan.freeze_s)
     observer = cluster[next(k for k in cluster.nodes if k != node.node_id)]
-    committed = _field(observer, "committed")
+    committed = read_status(observer.api)["committed"]
     thawed_s = time.monotonic()
     node.thaw()
     if change_id is not None:
@@ -286,18 +287,13 @@ def announce(node: LocalNode, freeze_s: float) -> int:
     return response.field("change_id", int)
 
 
-def _field(node: LocalNode, name: str) -> int:
-    return node.api.get("/v1/status").field(name, int)
-
-
 def _wait_until_normal(node: LocalNode, since_s: float) -> tuple[int, float]:
     """Wait until the node is normal again. Return its applied seq and the time at which it became normal."""
     while time.monotonic() < since_s + RETURN_S:
         time.sleep(POLL_INTERVAL_S)
-        document = node.status() or {}
-        normal_s = _normal_since_s(node) if document.get("state") == "normal" else 0.0
-        if normal_s > since_s:
-            return int(document["applied"]), normal_s
+        document = node.status()
+        if document and document["state"] == "normal" and (normal_s := _normal_since_s(node)) > since_s:
+            return document["applied"], normal_s
     raise CommandError(
         "unreachable", f"node {node.node_id} did not become normal within {RETURN_S:.0f} s of its return"
     )

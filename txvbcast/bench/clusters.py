@@ -14,6 +14,7 @@ import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import DEFAULT_PORT, Api
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.bench.baselines import BaselineCluster, wait_for_leader
 from txvbcast.bench.conditions import NODES
 from txvbcast.bench.load import LoadSpec
@@ -104,15 +105,14 @@ class Nodes:
 
         :raises CommandError: if a node is unreachable, or the nodes do not agree on a master.
         """
-        responses = [(endpoint, endpoint[0].get("/v1/status")) for endpoint in self._endpoints]
-        masters = {response.to_json().get("master") for _, response in responses}
+        statuses = [(endpoint, read_status(endpoint[0])) for endpoint in self._endpoints]
+        masters = {status["master"] for _, status in statuses}
         master = masters.pop()
-        if masters or not isinstance(master, int):
+        if masters or master is None:
             raise CommandError("no-quorum", "the nodes do not agree on a master; check each node's status")
-        endpoints = {response.field("node_id", int): endpoint for endpoint, response in responses}
-        epoch, committed = (
-            max(response.field(name, int) for _, response in responses) for name in ("epoch", "committed")
-        )
+        endpoints = {status["node_id"]: endpoint for endpoint, status in statuses}
+        epoch = max(status["epoch"] for _, status in statuses)
+        committed = max(status["committed"] for _, status in statuses)
         return ClusterSample(endpoints, master, epoch, committed)
 
     def _address(self, endpoint: tuple[Api, str], way: str) -> str:

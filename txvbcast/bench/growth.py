@@ -137,9 +137,9 @@ class _PeakDiskUse:
 
 
 def longest_step_ms(nodes: LocalNodes) -> float | None:
-    """Return the longest time that one snapshot step blocked any node, or None if the nodes do not report it."""
-    snapshots = [(node.status() or {}).get("state_on_disk") or {} for node in nodes.cluster.nodes.values()]
-    return max([snapshot["longest_step_ms"] for snapshot in snapshots if "longest_step_ms" in snapshot], default=None)
+    """Return the longest time that one snapshot step blocked any node, or None if no node responds."""
+    statuses = [node.status() for node in nodes.cluster.nodes.values()]
+    return max((status["state_on_disk"]["longest_step_ms"] for status in statuses if status), default=None)
 
 
 def _size_of(directory: Path) -> int:
@@ -159,7 +159,9 @@ def _restart(nodes: LocalNodes) -> float:
     node.stop()
     began_s = time.monotonic()
     node.start()
-    nodes.cluster.wait("the node is normal", lambda: (node.status() or {}).get("standing") == "normal")
+    nodes.cluster.wait(
+        "the node is normal", lambda: (status := node.status()) is not None and status["standing"] == "normal"
+    )
     took_s = time.monotonic() - began_s
     nodes.wait_until_settled()
     return took_s

@@ -151,7 +151,7 @@ class _PeakMemory:
     def _poll(self) -> None:
         while self.normal_s is None and not self._over.wait(POLL_INTERVAL_S):
             self.most_bytes = max(self.most_bytes, host_info.memory_bytes(self._pid) or 0)
-            if (self._member.status() or {}).get("standing") == "normal":
+            if (status := self._member.status()) and status["standing"] == "normal":
                 self.normal_s = time.monotonic()
 
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Literal
 
 import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import ExitCode
-from txvbcast.admin_client.status_fields import kv_stores
 from txvbcast.bench import host_info
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.conditions import on_this_machine
@@ -30,6 +29,7 @@ from txvbcast.core import epochs
 from txvbcast.deploy.init_files import DEFAULT_HOST, PORTS_PER_NODE, QUOTA_BYTES
 from txvbcast.deploy.init_join import JoinRequest, join
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
+from txvbcast.wire.status import NodeStatus
 
 KEYS = 524_288
 PAYLOAD_BYTES = 4096
@@ -43,8 +43,6 @@ MIB = 1 << 20
 PHASE_ROW = "{:<8}  {:>8}  {:>8}  {:>6}  {:>9}  {:>8}"
 PHASE_HEADINGS = ("phase", "seconds", "writes/s", "failed", "elections", "peak MiB")
 MEMORY_HEADINGS = ("node", ">empty MiB", ">filled MiB", ">peak MiB", ">final MiB", ">bytes/key")
-
-Status = dict[str, Any]
 
 
 @attrs.frozen
@@ -252,7 +250,7 @@ class _Run:
         self._writer.stop()  # the last phase also counts the writes that are still outstanding
 
     def _wait_until_caught_up(self) -> None:
-        def is_normal(status: Status) -> bool:
+        def is_normal(status: NodeStatus) -> bool:
             voters = [each for each in status["members"] if each["voter"] and each["standing"] == "normal"]
             return status["state"] == "normal" and len(voters) == len(self._cluster.nodes)
 
@@ -260,7 +258,7 @@ class _Run:
         committed = self._highest("committed")
         self._wait("every node has caught up", lambda status: is_normal(status) and status["applied"] >= committed)
 
-    def _wait(self, what: str, holds: Callable[[Status], bool]) -> None:
+    def _wait(self, what: str, holds: Callable[[NodeStatus], bool]) -> None:
         """Wait until ``holds`` is true for every node's status, and report progress meanwhile.
 
         :raises TimeoutError: if that takes too long for the store's size.
@@ -280,11 +278,11 @@ class _Run:
 
         self._cluster.wait(what, condition, self._store.timeout_s, POLL_INTERVAL_S)
 
-    def _highest(self, field: str) -> int:
+    def _highest(self, field: Literal["epoch", "committed"]) -> int:
         """Return the highest value of a status field among the nodes."""
         found: dict[int, int] = {}
 
-        def record(status: Status) -> bool:
+        def record(status: NodeStatus) -> bool:
             found[status["node_id"]] = status[field]
             return True
 
@@ -299,11 +297,11 @@ class _Run:
             memory.peak_bytes = max(peaks)
 
 
-def _keys(status: Status) -> int:
-    return sum(store["keys"] for store in kv_stores(status))
+def _keys(status: NodeStatus) -> int:
+    return sum(store["keys"] for store in status["kv_stores"])
 
 
-def _summary(status: Status | None) -> str:
+def _summary(status: NodeStatus | None) -> str:
     if status is None:
         return "no response"
     received = status["state_on_disk"]["received_bytes"]

@@ -15,6 +15,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.admin_client.status_fields import complete_actions
 from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.output.action_text import Document, alarms, backlog, failed_hosts, host_lines, verdict
 from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
@@ -134,7 +135,7 @@ def dismiss(session: CommandSession, name: str, timeout: float) -> None:
 def list_actions(session: CommandSession, timeout: float) -> None:
     """List the actions, with their latest run and the hosts that have failed or are behind."""
     response = session.nodes.get("/v1/actions", {"timeout_ms": to_ms(timeout)}, timeout)
-    actions = response.objects("actions")
+    actions = complete_actions(response.objects("actions"))
     rows = (
         (
             each["name"],

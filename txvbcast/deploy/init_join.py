@@ -16,6 +16,7 @@ import attrs
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import CERTS, PORTS_PER_NODE, NodeSpec, bare, certify, write_nodes
 from txvbcast.deploy.join_settings import fetch_settings, joined_cluster
@@ -108,8 +109,8 @@ def _data_of_others(directory: Path) -> Path | None:
 
 def _mode(api: Api, insecure: bool) -> str:
     """Return the new node's security mode: ``plain`` with ``--insecure``, otherwise the contacted node's mode."""
-    security = api.get("/v1/status").to_json().get("security")  # older versions do not report it
-    mode = str(security["mode"]) if isinstance(security, dict) else "plain"
+    security = read_status(api)["security"]  # older versions do not report it
+    mode = security["mode"] if security else "plain"
     if insecure and mode == "tls":
         raise ConfigError(f"{api.url} is TLS-only: omit --insecure")
     if not insecure and mode == "plain":
@@ -123,7 +124,7 @@ def _mode(api: Api, insecure: bool) -> str:
 def _wait_for_master(api: Api) -> None:
     """Wait for the cluster to elect a master. If it does not, the membership request will report the reason."""
     until_s = time.monotonic() + MASTER_S
-    while api.get("/v1/status").to_json().get("master") is None and time.monotonic() < until_s:
+    while read_status(api)["master"] is None and time.monotonic() < until_s:
         time.sleep(POLL_INTERVAL_S)
 
 

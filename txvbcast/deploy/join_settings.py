@@ -9,13 +9,14 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api, ApiResponse
-from txvbcast.admin_client.status_fields import kv_stores
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.api.http.redaction import REDACTED
 from txvbcast.config import KvConfig
 from txvbcast.config.shared import shared_settings
 from txvbcast.config.units import format_size, parse_size
 from txvbcast.deploy.init_files import ClusterSpec, MemberSpec, NodeSpec
 from txvbcast.runtime.text import printable
+from txvbcast.wire.status import NodeStatus
 
 #: Time that a node gets to report its settings. An older version collects a whole diagnostic bundle for that.
 SETTINGS_S = 30.0
@@ -50,17 +51,17 @@ def fetch_settings(api: Api, known_managers: object = None) -> dict[str, Any]:
     :param known_managers: that member's complete ``resource_managers``, if the caller already has them.
     :raises CommandError: if that member is unreachable or rejects the request.
     """
-    status = api.get("/v1/status").to_json()
+    status = read_status(api)
     members = {each["node_id"]: each for each in status["members"]}
-    if members.get(status["node_id"], {}).get("role") == "witness":  # it ignores most settings, so it may lack them
+    if status["witness"]:  # it ignores most settings, so it may lack them
         try:
-            return _settings_of(api.for_address(members[status["master"]]["http"] or ""), status)
+            return _settings_of(api.for_address(members[status["master"] or 0]["http"] or ""), status)
         except (CommandError, KeyError, ValueError):
             warn_not_copied(f"{api.url} is a witness, and the master's settings are not available")
     return _settings_of(api, status, known_managers)
 
 
-def _settings_of(api: Api, status: dict[str, Any], known_managers: object = None) -> dict[str, Any]:
+def _settings_of(api: Api, status: NodeStatus, known_managers: object = None) -> dict[str, Any]:
     try:
         settings = api.get("/v1/settings", wait_s=SETTINGS_S).field("settings", dict)
     except CommandError as failed:
@@ -84,11 +85,11 @@ def _of_older_version(api: Api, known_managers: object) -> dict[str, Any]:
     return settings
 
 
-def limits_in_effect(status: dict[str, Any]) -> dict[str, Any]:
+def limits_in_effect(status: NodeStatus) -> dict[str, Any]:
     """Return the ``kv`` section with the limits in the log, so that they stay when the new node becomes master."""
-    for store in kv_stores(status):
-        if changes := store.get("history_changes"):
-            quota, size = format_size(store["quota_bytes"] or 0), format_size(store["history_bytes"])
+    for store in status["kv_stores"]:
+        if changes := store["history_changes"]:
+            quota, size = format_size(store["quota_bytes"] or 0), format_size(store["history_bytes"] or 0)
             return {"kv": {"quota": quota, "history_changes": changes, "history_bytes": size}}
     return {}
 

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import attrs
 
@@ -24,6 +24,7 @@ from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.store.sqlite import dump
 from txvbcast.wire.messages import Entry
+from txvbcast.wire.status import NodeStatus
 
 #: Signals other than SIGINT that terminate the process.
 ENDS = (signal.SIGTERM, signal.SIGHUP)
@@ -180,17 +181,17 @@ class LocalNode:
             self.process.wait(TIMEOUT_S)
             self.process = None
 
-    def status(self) -> dict[str, Any] | None:
+    def status(self) -> NodeStatus | None:
         """Return the node's status, or None if it is not running or not reachable."""
         if self.process is None or self.process.poll() is not None:
             return None  # any response on that port would come from another process
         try:
-            return self.api.get("/v1/status").to_json()
+            return cast(NodeStatus, self.api.get("/v1/status").to_json())
         except CommandError:
             return None
 
 
-def is_settled(documents: Sequence[dict[str, Any] | None]) -> bool:
+def is_settled(documents: Sequence[NodeStatus | None]) -> bool:
     """Return whether all nodes see each other as normal, agree on a master, and have applied the same entries.
 
     :param documents: the status of each node, or None for a node that did not respond.

@@ -21,6 +21,7 @@ import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.absences.absence_end import end_change
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
@@ -241,8 +242,8 @@ class LibvirtHook:
 
     def _has_quorum(self) -> bool:
         """Return whether the node has a master and a quorum, so that its response reflects the cluster's state."""
-        status = self.session.api.get("/v1/status")
-        return status.to_json().get("master") is not None and status.field("quorum", dict).get("ok") is True
+        status = read_status(self.session.api)
+        return status["master"] is not None and status["quorum"]["ok"]
 
     def _body(self, guest: str) -> dict[str, Any]:
         wait_ms = max(to_ms(self.bound_s * (1 - _OVERHEAD)), 1)

@@ -6,6 +6,7 @@ import datetime
 
 import click
 
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.hosts.init import role_of
 from txvbcast.cli.output.tables import console, table
@@ -35,9 +36,9 @@ def invite(session: CommandSession, ttl_s: float, node_id: int | None, witness: 
     if ttl_s > TTL_S_MAX:
         raise click.BadParameter(f"expected at most {format_duration(TTL_S_MAX)}", param_hint="--ttl")
     ca = session.nodes.get("/v1/ca")
-    status = session.nodes.get("/v1/status")
-    nodes = http_addresses(status.objects("members"))
-    own = [address for address, each in nodes.items() if each == status.field("node_id", int)]
+    status = session.nodes.call(read_status)
+    nodes = http_addresses(status["members"])
+    own = [address for address, each in nodes.items() if each == status["node_id"]]
     is_signer = ca.field("signer", bool)
     signer = own[0] if own and is_signer else find_signer(nodes, certificates_in(ca, "ca"))
     body = {"node_id": node_id, "role": role, "ttl_ms": to_ms(ttl_s), "signer": signer}

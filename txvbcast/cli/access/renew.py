@@ -11,6 +11,7 @@ from cryptography import x509
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.access.invite import WAIT_S
 from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.config import Address, Config, SecurityConfig
@@ -102,7 +103,7 @@ def _member_addresses(config: Config) -> list[str]:
     """Return the other members' HTTP addresses: as the running node knows them, and as its configuration suggests."""
     known = []
     with suppress(CommandError):
-        members = local_api(config).get("/v1/status").objects("members")
+        members = read_status(local_api(config))["members"]
         known = list(http_addresses(each for each in members if each["linked"] and each["node_id"] != config.node_id))
     hosts = [member.peer.host for member in config.members if member.id != config.node_id]
     return [*known, *(str(Address(host, config.listen.http.port)) for host in hosts)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.output.status_text import fetch
 from txvbcast.cli.session import NODE_ID, CommandSession, node_command
 
@@ -21,10 +22,10 @@ def master() -> None:
 @node_command
 def show(session: CommandSession) -> int:
     """Show which node is master. Exits with 3 if there is none."""
-    document = fetch(session).to_json()
-    found = document.get("master")
-    shown = {"master": found, "epoch": document.get("epoch"), "epoch_text": document.get("epoch_text")}
-    session.emit(shown, "no master is known" if found is None else f"node {found}, epoch {document.get('epoch_text')}")
+    document = complete(fetch(session).to_json())
+    found = document["master"]
+    shown = {"master": found, "epoch": document["epoch"], "epoch_text": document["epoch_text"]}
+    session.emit(shown, "no master is known" if found is None else f"node {found}, epoch {document['epoch_text']}")
     return ExitCode.UNREACHABLE if found is None else ExitCode.DONE
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.access.invite import invitations, invite, revoke
 from txvbcast.cli.cluster.force_quorum import force_quorum
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
@@ -17,6 +16,7 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.deploy.init_join import CHANGE_S
 from txvbcast.runtime.text import printable
 from txvbcast.security.expiry import renewal_advice
+from txvbcast.wire.status import MemberStatus
 
 #: Client timeout for the election after a disk is replaced. The node's own timeout is shorter.
 ELECTION_S = 60.0
@@ -32,22 +32,22 @@ def members() -> None:
 def list_members(session: CommandSession) -> None:
     """List the members and their standing."""
     response = fetch(session)
-    found = response.field("members", list)
     if session.json:
-        session.emit({"members": found}, "")
+        session.emit({"members": response.field("members", list)}, "")
         return
-    master = master_of(response.to_json())
+    status = complete(response.to_json())
+    master = master_of(status)
     rows = [
         (
-            each.get("node_id"),
-            each.get("name"),
-            each.get("peer"),
+            each["node_id"],
+            each["name"],
+            each["peer"],
             standing(each, master),
             _vote_text(each),
             absence_text(each),
-            ", ".join(map(str, each["vms"] or ())),
+            ", ".join(each["vms"]),
         )
-        for each in found
+        for each in status["members"]
     ]
     console().print(table((">id", "name", "address", "standing", "vote", "absence", "vms"), rows))
 
@@ -56,11 +56,11 @@ for command in (invite, invitations, revoke, force_quorum):
     members.add_command(command)
 
 
-def _vote_text(member: dict[str, Any]) -> str:
+def _vote_text(member: MemberStatus) -> str:
     """Return the text of the "vote" column: ``learner`` or ``witness`` for those roles, otherwise yes or no."""
-    if member.get("role") in ("learner", "witness"):
-        return str(member["role"])
-    return "yes" if member.get("voter") else "no"
+    if member["role"] in ("learner", "witness"):
+        return member["role"]
+    return "yes" if member["voter"] else "no"
 
 
 @members.command()

@@ -6,7 +6,7 @@ import http.client
 import ssl
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from cryptography import x509
 
@@ -16,6 +16,7 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.security.client_credentials import check_server, client_context
 from txvbcast.security.files import decode_certificates
 from txvbcast.security.tls_errors import explain
+from txvbcast.wire.status import MemberStatus
 
 #: Time that each member gets to report whether it is a signer.
 PROBE_S: Final = 2.0
@@ -84,9 +85,9 @@ def certificates_in(response: ApiResponse, name: str) -> tuple[x509.Certificate,
         raise response.not_understood(f"the response field {name!r} {error}") from error
 
 
-def http_addresses(members: Iterable[dict[str, Any]]) -> dict[str, int]:
+def http_addresses(members: Iterable[MemberStatus]) -> dict[str, int]:
     """Map each member's HTTP address to its node id. Members without that address are omitted."""
-    return {member["http"]: member["node_id"] for member in members if member.get("http")}
+    return {member["http"]: member["node_id"] for member in members if member["http"]}
 
 
 def find_signer(addresses: Iterable[str], authorities: Sequence[x509.Certificate]) -> str:

@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 import attrs
 from rich.console import Console, Group, RenderableType
@@ -17,8 +16,10 @@ from rich.text import Text
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.status_fields import complete, read_status
 from txvbcast.cli.demo.load import DemoLoad
 from txvbcast.cli.output.tables import standing_text, table
+from txvbcast.wire.status import MemberStatus, NodeStatus
 
 #: Interval between two status requests to a node.
 POLL_INTERVAL_S = 0.15
@@ -41,7 +42,7 @@ class StatusSample:
     """A node's status, with the monotonic time at which it was requested."""
 
     requested_s: float
-    document: Mapping[str, Any]
+    document: NodeStatus
 
     @property
     def is_fresh(self) -> bool:
@@ -56,7 +57,7 @@ class StatusPoller:
     """
 
     def __init__(self, apis: Mapping[int, Api]) -> None:
-        self.samples = dict.fromkeys(apis, StatusSample(-math.inf, {}))
+        self.samples = dict.fromkeys(apis, StatusSample(-math.inf, complete({})))
         self._ended = threading.Event()
         self._threads = [threading.Thread(target=self._poll, args=pair, daemon=True) for pair in apis.items()]
 
@@ -69,7 +70,7 @@ class StatusPoller:
         """Stop polling."""
         self._ended.set()
 
-    def fresh(self, since_s: float = 0.0) -> dict[int, Mapping[str, Any]]:
+    def fresh(self, since_s: float = 0.0) -> dict[int, NodeStatus]:
         """Return, by node id, the statuses that are recent and were requested after ``since_s``."""
         return {k: seen.document for k, seen in self.samples.items() if seen.is_fresh and seen.requested_s > since_s}
 
@@ -83,7 +84,7 @@ class StatusPoller:
             while not self._ended.wait(POLL_INTERVAL_S):
                 requested_s = time.monotonic()
                 try:
-                    document = node.get("/v1/status").to_json()
+                    document = read_status(node)
                 except CommandError:
                     continue  # the node's last sample goes stale
                 self.samples[node_id] = StatusSample(requested_s, document)
@@ -161,25 +162,24 @@ class View:
         fresh = self._poller.fresh()
         return [self._row(node_id, process, fresh) for node_id, process in self.processes.items()]
 
-    def _row(self, node_id: int, process: str, fresh: Mapping[int, Mapping[str, Any]]) -> list[object]:
-        member = _member_entry(node_id, fresh)
-        own = fresh.get(node_id, {})
-        master = own.get("master")
+    def _row(self, node_id: int, process: str, fresh: Mapping[int, NodeStatus]) -> list[object]:
+        member, is_master = _member_entry(node_id, fresh)
+        own = fresh.get(node_id)
         return [
             node_id,
             process,
-            standing_text(member.get("standing", "")),
-            "master" if member.get("is_master") else _time_left(member),
-            master if master else "",
-            own.get("committed", ""),
+            standing_text(member["standing"] if member else ""),
+            "master" if is_master else _time_left(member),
+            (own["master"] or "") if own else "",
+            own["committed"] if own else "",
             f"{self._rate(node_id):.0f}",
             self._load.waiting(node_id),
         ]
 
 
-def _time_left(member: Mapping[str, Any]) -> str:
+def _time_left(member: MemberStatus | None) -> str:
     """Format the remaining time of a member's announced absence, or return an empty string."""
-    remaining_ms = member.get("remaining_ms")
+    remaining_ms = member["remaining_ms"] if member else None
     return "" if remaining_ms is None else f"{remaining_ms / 1000:.1f}s left"
 
 
@@ -189,8 +189,8 @@ def _in_words(row: Sequence[object]) -> str:
     return f"node {node_id} {process}{', ' if standing else ''}{text}"
 
 
-def _member_entry(node_id: int, fresh: Mapping[int, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return the most authoritative information about a member from the nodes' status responses.
+def _member_entry(node_id: int, fresh: Mapping[int, NodeStatus]) -> tuple[MemberStatus | None, bool]:
+    """Return the most authoritative information about a member, and whether it is the master.
 
     The response with the newest epoch is used. Among those, the master's response is preferred.
     """
@@ -200,5 +200,5 @@ def _member_entry(node_id: int, fresh: Mapping[int, Mapping[str, Any]]) -> Mappi
     for document in reversed(documents):
         for member in document["members"]:
             if member["node_id"] == node_id:
-                return {**member, "is_master": document["master"] == node_id}
-    return {}
+                return member, document["master"] == node_id
+    return None, False

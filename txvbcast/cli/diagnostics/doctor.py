@@ -16,7 +16,7 @@ import msgspec
 from txvbcast.adapters.pause import Clocks
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
-from txvbcast.admin_client.status_fields import kv_stores
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
     absence_text,
@@ -29,7 +29,6 @@ from txvbcast.cli.output.status_text import (
     refusals,
     repairs,
     store_size,
-    voters,
 )
 from txvbcast.cli.output.tables import percent, short_duration, standing_text
 from txvbcast.cli.session import CommandSession, single_node_command
@@ -43,6 +42,19 @@ from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
 from txvbcast.security.expiry import renewal_advice
 from txvbcast.store.space import format_approximate_size
+from txvbcast.wire.status import (
+    ActionStatus,
+    AdapterStatus,
+    CorruptionCheckStatus,
+    DiskStatus,
+    HookStatus,
+    KvStoreStatus,
+    MemberStatus,
+    NodeStatus,
+    QuorumStatus,
+    SecurityStatus,
+    SettingValue,
+)
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 
@@ -124,40 +136,40 @@ def lines(finding: Finding) -> Iterator[str]:
 def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
     """Return the findings about the session's node, and whether the node responded."""
     try:
-        status = fetch(session).to_json()
+        status = complete(fetch(session).to_json())
     except CommandError as failed:
         advice = "start the node, or specify its HTTP address with --node"
         return [Finding(PROBLEM, "node", failed.message, advice)], False
     return of_status(session.api.url, status) + of_history(lambda: session.api.get("/v1/inactive/history")), True
 
 
-def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
+def of_status(url: str, status: NodeStatus) -> list[Finding]:
     """Run the doctor's checks on a node's status (cluster, security, disk, stores, adapters, hooks), and return the
     findings.
     """
-    identity = f"node {status['node_id']} ({status.get('name')})"
+    identity = f"node {status['node_id']} ({status['name']})"
     findings = [Finding(OK, "node", f"{url} is {identity}")]
     findings += _cluster(status)
-    findings += _security(status.get("security"))
+    findings += _security(status["security"])
     findings += _plaintext_clients(status)
-    findings += _disk(status.get("disk"))
-    findings += map(_store, kv_stores(status))
-    findings += _memory(kv_stores(status), status.get("memory_bytes"))
+    findings += _disk(status["disk"])
+    findings += map(_store, status["kv_stores"])
+    findings += _memory(status["kv_stores"], status["memory_bytes"])
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
-    findings += _corruption_check(status.get("corruption_check"))
-    findings += _adapters(status.get("adapters"))
-    findings += _hooks(status.get("hooks"))
+    findings += _corruption_check(status["corruption_check"])
+    findings += _adapters(status["adapters"])
+    findings += _hooks(status["hooks"])
     settings = list(of_settings(status))
     differing = {each.about for each in settings}
     findings += settings
-    findings += [each for each in _actions(status.get("actions")) if each.state != OK or each.about not in differing]
+    findings += [each for each in _actions(status["actions"]) if each.state != OK or each.about not in differing]
     return findings
 
 
 # --- the cluster ------------------------------------------------------------------------------
 
 
-def _cluster(status: dict[str, Any]) -> list[Finding]:
+def _cluster(status: NodeStatus) -> list[Finding]:
     """Check the master, the quorum and the members.
 
     The members are skipped if there is no master to report their status.
@@ -165,14 +177,14 @@ def _cluster(status: dict[str, Any]) -> list[Finding]:
     master, refused = master_of(status), refusals(status)
     findings = [_refusal(node_id, reason, node_id in diverged(status)) for node_id, reason in refused.items()]
     findings += [_difference(node_id, reason) for node_id, reason in differences(status).items()]
-    if status.get("configuration_differs"):
+    if status["configuration_differs"]:
         advice = "update members in the configuration: if this node loses its disk, it finds the others only from there"
-        findings.append(Finding(WARNING, "members", str(status["configuration_differs"]), advice))
+        findings.append(Finding(WARNING, "members", status["configuration_differs"], advice))
     if master is None:
         return [_no_master(status), *findings]
-    master_finding = Finding(OK, "master", f"node {master}, epoch {status.get('epoch_text')}")
+    master_finding = Finding(OK, "master", f"node {master}, epoch {status['epoch_text']}")
     known = {status["node_id"], *refused}
-    others = [member for member in status["members"] if member.get("node_id") not in known]
+    others = [member for member in status["members"] if member["node_id"] not in known]
     return [master_finding, _quorum(status["quorum"]), _own(status), *findings, *map(_member, others)]
 
 
@@ -189,54 +201,54 @@ def _difference(node_id: object, reason: str) -> Finding:
     return Finding(WARNING, f"settings of node {node_id}", reason, _COMPARE)
 
 
-def _no_master(status: dict[str, Any]) -> Finding:
+def _no_master(status: NodeStatus) -> Finding:
     quorum = status["quorum"]
-    if quorum.get("hindrance"):
+    if quorum["hindrance"]:
         advice = "start the missing nodes"
-        if status.get("epoch"):  # this node has a log
+        if status["epoch"]:  # this node has a log
             advice += "; if one has permanently lost its disk, run against this node: vbcast members replace ID"
         return Finding(PROBLEM, "master", f"no master can be elected: {quorum['hindrance']}", advice)
-    if status.get("master") is None:
+    if status["master"] is None:
         advice = "check that a majority of the voters are running and can reach this node; see vbcast events"
         return Finding(PROBLEM, "master", "this node knows of no master, so it cannot commit", advice)
     detail = f"no quorum: {needed(quorum)}"
     return Finding(PROBLEM, "quorum", detail, "start the missing voters, or restore their network")
 
 
-def _quorum(quorum: dict[str, Any]) -> Finding:
-    if quorum.get("needed") == voters(quorum):
+def _quorum(quorum: QuorumStatus) -> Finding:
+    if quorum["needed"] == len(quorum["voters"]):
         advice = "bring back the absent members; a cluster of three or more tolerates one failure"
         return Finding(WARNING, "quorum", f"{needed(quorum)}: the cluster cannot tolerate another failure", advice)
     return Finding(OK, "quorum", needed(quorum))
 
 
-def _own(status: dict[str, Any]) -> Finding:
-    state = status.get("state") or status.get("standing")
+def _own(status: NodeStatus) -> Finding:
+    state = status["state"] or status["standing"]
     if state == "normal":
         return Finding(OK, "standing", "this node is normal")
     advice = "if this persists, find the change with vbcast inactive list, and end it with vbcast inactive end"
     return Finding(WARNING, "standing", f"this node is {standing_text(state)}", advice)
 
 
-def _member(member: dict[str, Any]) -> Finding:
-    about = f"node {member.get('node_id')}"
-    standing, activity = member.get("standing"), absence_text(member)
-    detail = f"{member.get('name')} is {standing_text(standing)}{f': {activity}' if activity else ''}"
-    if member.get("has_joined") is False:
-        advice = f"start it with an empty data directory, or remove it: vbcast members remove {member.get('node_id')}"
-        return Finding(WARNING, about, f"{member.get('name')} is a member, but has not joined yet", advice)
-    if member.get("has_named_disk") is False:
+def _member(member: MemberStatus) -> Finding:
+    about = f"node {member['node_id']}"
+    standing, activity = member["standing"], absence_text(member)
+    detail = f"{member['name']} is {standing_text(standing)}{f': {activity}' if activity else ''}"
+    if not member["has_joined"]:
+        advice = f"start it with an empty data directory, or remove it: vbcast members remove {member['node_id']}"
+        return Finding(WARNING, about, f"{member['name']} is a member, but has not joined yet", advice)
+    if not member["has_named_disk"]:
         advice = (
             "it is re-admitted automatically once all nodes are up and run the same version; until then it cannot vote"
         )
-        return Finding(WARNING, about, f"{member.get('name')} is not running on its registered disk", advice)
+        return Finding(WARNING, about, f"{member['name']} is not running on its registered disk", advice)
     if standing == "failed":
         return Finding(WARNING, about, detail, "start it, or check its machine and network")
-    if member.get("linked") is False and standing != "inactive":
+    if not member["linked"] and standing != "inactive":
         return Finding(
             WARNING, about, f"{detail}, but there is no link to it", "check the network between the two nodes"
         )
-    if member.get("voter") is False and standing != "inactive" and member.get("role") != "learner":
+    if not member["voter"] and standing != "inactive" and member["role"] != "learner":
         advice = "it becomes a voter once it has the whole log; if that takes long, see that node's log file"
         return Finding(WARNING, about, f"{detail}, and is not a voter", advice)
     return Finding(OK, about, detail)
@@ -245,14 +257,14 @@ def _member(member: dict[str, Any]) -> Finding:
 # --- cluster-wide settings ---------------------------------------------------------------------
 
 
-def of_settings(status: dict[str, Any]) -> Iterator[Finding]:
+def of_settings(status: NodeStatus) -> Iterator[Finding]:
     """Check that the members have the same settings, resource managers and actions. Older versions do not compare."""
-    if "settings" not in status:
+    if status["settings"] is None:
         return
     compared, found = status["settings"]["compared"], status["settings"]["differences"]
     yield from (_differing_setting(each["key"], each["values"]) for each in found)
-    unknown = [each for each in status["members"] if each["node_id"] not in compared and each.get("role") != "witness"]
-    if older := [each["node_id"] for each in unknown if each.get("linked")]:
+    unknown = [each for each in status["members"] if each["node_id"] not in compared and each["role"] != "witness"]
+    if older := [each["node_id"] for each in unknown if each["linked"]]:
         detail = f"not compared with {_nodes(older)}: older versions do not report their settings"
         yield Finding(WARNING, "settings", detail, "finish the upgrade, or compare the configuration files")
     elif compared and not found:
@@ -264,7 +276,7 @@ def of_settings(status: dict[str, Any]) -> Iterator[Finding]:
         yield Finding(PROBLEM if may_be_used else WARNING, f"resource manager {name}", detail, advice)
 
 
-def _differing_setting(key: str, values: list[dict[str, Any]]) -> Finding:
+def _differing_setting(key: str, values: list[SettingValue]) -> Finding:
     by_value: dict[str, list[int]] = {}
     for each in values:
         by_value.setdefault(each["value"] or "missing", []).append(each["node_id"])
@@ -286,30 +298,30 @@ def _nodes(ids: list[int]) -> str:
 # --- security ----------------------------------------------------------------------------------
 
 
-def _security(document: object) -> list[Finding]:
+def _security(document: SecurityStatus | None) -> list[Finding]:
     """Check whether the node requires TLS, and whether its certificate expires soon or lacks its address.
 
     The check is skipped for older versions, which do not report this information.
     """
-    if not isinstance(document, dict):
+    if document is None:
         return []
     found = [_tls_mode(document)]
-    valid_ms = document.get("valid_ms")
-    if isinstance(valid_ms, int) and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
+    valid_ms = document["valid_ms"]
+    if valid_ms is not None and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
         has_expired = valid_ms <= 0
-        detail = f"{'expired' if has_expired else 'expires'} on {document.get('valid_until')}"
+        detail = f"{'expired' if has_expired else 'expires'} on {document['valid_until']}"
         advice = "run vbcast cert renew on the node's host; see docs/operations/security.md"
-        if document.get("expiring_ca"):
+        if document["expiring_ca"]:
             detail, advice = f"its CA, {document['expiring_ca']}, {detail}", REPLACE_CA
         found.append(Finding(PROBLEM if has_expired else WARNING, "certificate", detail, advice))
-    if missing := document.get("missing_hosts"):
+    if missing := document["missing_hosts"]:
         detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject this node"
         found.append(Finding(WARNING, "certificate", detail, renewal_advice(missing)))
     return found
 
 
-def _tls_mode(document: dict[str, Any]) -> Finding:
-    mode, plain = document.get("mode"), document.get("plain_members") or []
+def _tls_mode(document: SecurityStatus) -> Finding:
+    mode, plain = document["mode"], document["plain_members"]
     if mode == "tls":
         return Finding(OK, "security", "TLS-only: nodes must present a certificate")
     if mode == "plain":
@@ -322,51 +334,51 @@ def _tls_mode(document: dict[str, Any]) -> Finding:
     return Finding(WARNING, "security", detail, "once every node has a certificate, remove 'insecure: true'")
 
 
-def _plaintext_clients(status: dict[str, Any]) -> list[Finding]:
+def _plaintext_clients(status: NodeStatus) -> list[Finding]:
     """Report clients that recently connected without TLS, which a TLS-only node rejects."""
-    security, found = status.get("security"), status.get("plain_programs")
-    is_tls_only = isinstance(security, dict) and security.get("mode") == "tls"
+    security, found = status["security"], status["plain_programs"]
+    is_tls_only = security is not None and security["mode"] == "tls"
     detail = "rejected {} ago for connecting without TLS" if is_tls_only else "connected without TLS {} ago"
     advice = "configure it to use TLS with a certificate, token or password: see docs/operations/security.md"
     return [
         Finding(
             WARNING,
-            f"client at {each.get('address')} ({each.get('port')})",
+            f"client at {each['address']} ({each['port']})",
             detail.format(short_duration(each["since_ms"])),
             advice,
         )
-        for each in (found if isinstance(found, list) else ())
-        if isinstance(each, dict) and isinstance(each.get("since_ms"), int) and each["since_ms"] <= RECENT_MS
+        for each in found
+        if each["since_ms"] <= RECENT_MS
     ]
 
 
 # --- disk --------------------------------------------------------------------------------------
 
 
-def _disk(disk: object) -> list[Finding]:
+def _disk(disk: DiskStatus | None) -> list[Finding]:
     """Check that the disk responds and has free space. Older versions do not report on their disk."""
-    if not isinstance(disk, dict):
+    if disk is None:
         return []
-    if disk.get("standing_ms"):
+    if disk["standing_ms"]:
         detail = f"stalled: a write has taken {short_duration(disk['standing_ms'])} so far"
         advice = "check the disk that holds data_dir; the node is absent until the disk responds"
         return [Finding(PROBLEM, "disk", detail, advice)]
-    if disk.get("shortage"):
+    if disk["shortage"]:
         advice = "free up space, or move data_dir to a larger disk; a node stops when its disk is full"
         return [Finding(WARNING, "disk", f"low on space: {disk['shortage']}", advice)]
-    detail = f"{format_approximate_size(disk.get('free_bytes') or 0)} free; SQLite {disk.get('sqlite')}"
+    detail = f"{format_approximate_size(disk['free_bytes'])} free; SQLite {disk['sqlite']}"
     return [Finding(OK, "disk", detail)]
 
 
-def _corruption_check(check: object) -> list[Finding]:
+def _corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
     """Report the result of the latest corruption check, if the node's status includes one."""
-    if not isinstance(check, dict):
+    if check is None:
         return []
-    if check.get("reason"):
+    if check["reason"]:
         advice = "see docs/operations/repair.md; after the repair, run vbcast check-corruption"
-        return [Finding(PROBLEM, "data", str(check["reason"]), advice)]
-    detail = f"the corruption check at seq {check.get('seq')} found no difference"
-    if check.get("result") == "ok":
+        return [Finding(PROBLEM, "data", check["reason"], advice)]
+    detail = f"the corruption check at seq {check['seq']} found no difference"
+    if check["result"] == "ok":
         return [Finding(OK, "data", detail)]
     advice = "run vbcast check-corruption when all nodes are up and have the same resource managers"
     return [Finding(WARNING, "data", f"{detail}, but could not compare every node", advice)]
@@ -375,9 +387,9 @@ def _corruption_check(check: object) -> list[Finding]:
 # --- key-value stores --------------------------------------------------------------------------
 
 
-def _store(store: dict[str, Any]) -> Finding:
+def _store(store: KvStoreStatus) -> Finding:
     """Check a key-value store's alarms, and its size against its quota."""
-    about = f"store {store.get('name')}"
+    about = f"store {store['name']}"
     if found := alarms(store):
         details, advice = zip(*found, strict=True)
         return Finding(PROBLEM, about, "; ".join([store_size(store), *details]), "; ".join(dict.fromkeys(advice)))
@@ -387,9 +399,9 @@ def _store(store: dict[str, Any]) -> Finding:
     return Finding(OK, about, store_size(store))
 
 
-def _memory(stores: list[dict[str, Any]], memory_bytes: object) -> list[Finding]:
+def _memory(stores: list[KvStoreStatus], memory_bytes: int | None) -> list[Finding]:
     """Check that the key-value stores fit in the memory of the node's machine."""
-    if not stores or not isinstance(memory_bytes, int):
+    if not stores or memory_bytes is None:
         return []
     used = sum(each["size_bytes"] + each["history_size_bytes"] + KEY_OVERHEAD_BYTES * each["keys"] for each in stores)
     detail = f"keys and their history need about {format_approximate_size(used)}"
@@ -403,56 +415,54 @@ def _memory(stores: list[dict[str, Any]], memory_bytes: object) -> list[Finding]
 # --- adapters ----------------------------------------------------------------------------------
 
 
-def _adapters(documents: object) -> list[Finding]:
-    found = [document for document in documents if isinstance(document, dict)] if isinstance(documents, list) else []
+def _adapters(found: list[AdapterStatus]) -> list[Finding]:
     findings = [_adapter(document) for document in found]
-    if not any(document.get("kinds") for document in found):
+    if not any(document["kinds"] for document in found):
         advice = "configure one under adapters, or call vbcast inactive run from your scripts"
         findings.append(Finding(WARNING, "adapters", "no adapter gives this node advance notice of VM changes", advice))
     return findings
 
 
-def _adapter(document: dict[str, Any]) -> Finding:
-    about = f"adapter {document.get('adapter')}"
-    state, where = document.get("state"), document.get("where")
-    since = short_duration(document.get("since_ms"))
+def _adapter(document: AdapterStatus) -> Finding:
+    about = f"adapter {document['adapter']}"
+    state, where = document["state"], document["where"]
+    since = short_duration(document["since_ms"])
     if state == "connected":
-        in_progress = document.get("under_way") or ()
+        in_progress = document["under_way"]
         activity = f", changes in progress: {len(in_progress)}" if in_progress else ""
         return Finding(OK, about, f"connected to {where or 'its platform'} for {since}{activity}")
     if state == "lost":
         advice = "it reconnects automatically; until then VM changes are unannounced. See its page in docs/adapters"
-        return Finding(PROBLEM, about, f"not connected for {since}: {document.get('problem')}", advice)
+        return Finding(PROBLEM, about, f"not connected for {since}: {document['problem']}", advice)
     return Finding(WARNING, about, f"{state} for {since}", "if this persists, see the node's log")
 
 
 # --- hooks -------------------------------------------------------------------------------------
 
 
-def _hooks(documents: object) -> list[Finding]:
-    hooks = documents if isinstance(documents, list) else []
-    return [_hook(f"hooks[{index}]", hook) for index, hook in enumerate(hooks) if isinstance(hook, dict)]
+def _hooks(hooks: list[HookStatus]) -> list[Finding]:
+    return [_hook(f"hooks[{index}]", hook) for index, hook in enumerate(hooks)]
 
 
-def _hook(about: str, document: dict[str, Any]) -> Finding:
+def _hook(about: str, document: HookStatus) -> Finding:
     """Check that a hook's latest run succeeded and that the hook keeps up with the events."""
-    program, counters = document.get("program"), document.get("counters") or {}
-    if document.get("problem"):
-        detail = f"{program} has been failing for {short_duration(document.get('problem_ms'))}: {document['problem']}"
+    program, counters = document["program"], document["counters"]
+    if document["problem"]:
+        detail = f"{program} has been failing for {short_duration(document['problem_ms'])}: {document['problem']}"
         advice = "see the node's log for the hook's output; the node's user must be able to run the command"
         return Finding(PROBLEM, about, detail, advice)
-    if counters.get("dropped"):
+    if counters["dropped"]:
         detail = f"{program} is too slow; events dropped: {counters['dropped']}"
         return Finding(WARNING, about, detail, "make it faster, or run it for fewer kinds of events")
-    return Finding(OK, about, f"{program}: successful runs: {counters.get('done', 0)}")
+    return Finding(OK, about, f"{program}: successful runs: {counters['done']}")
 
 
 # --- actions -----------------------------------------------------------------------------------
 
 
-def _actions(documents: object) -> Iterator[Finding]:
+def _actions(actions: list[ActionStatus]) -> Iterator[Finding]:
     """Check that no host has failed to apply an action."""
-    for action in documents if isinstance(documents, list) else ():
+    for action in actions:
         about, pending = f"action {action['name']}", action_text.backlog(action)
         problems = [Finding(PROBLEM, about, detail, advice) for _, detail, advice in action_text.alarms([action])]
         yield from problems or [Finding(OK, about, f"runs pending on {pending}" if pending else "no failed runs")]

@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import attrs
 from rich.console import Console, Group, RenderableType
@@ -15,11 +15,13 @@ from rich.text import Text
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.connection.failover import Failover
 from txvbcast.cli.output.status_text import bar, fetch_from, master_of, needed, notes, others, queue_text, standing
 from txvbcast.cli.output.tables import short_duration, table
 from txvbcast.deploy.local_cluster import signals_as_interrupt
 from txvbcast.runtime.text import printable
+from txvbcast.wire.status import MemberStatus, NodeStatus
 
 #: Refresh rate. Countdowns keep running between two polls.
 DRAWS_PER_S: Final = 4
@@ -35,7 +37,7 @@ _HEADINGS: Final = (">id", "name", "standing", "absence", ">queue", "vms")
 class PolledStatus:
     """A status response, with the node that sent it and the monotonic time at which it arrived."""
 
-    document: dict[str, Any]
+    document: NodeStatus
     api: Api
     at_s: float
 
@@ -53,10 +55,10 @@ class Rate:
     def record(self, seen: PolledStatus) -> str:
         """Record a status sample, and return the current rate as text."""
         incarnation, applied = (
-            (seen.document["node_id"], seen.document.get("incarnation")),
-            seen.document.get("performed"),
+            (seen.document["node_id"], seen.document["incarnation"]),
+            seen.document["performed"],
         )
-        if not isinstance(applied, int):
+        if applied is None:
             return "this node's version reports no transaction rate"
         if incarnation != self._incarnation:
             self._incarnation = incarnation
@@ -103,7 +105,7 @@ class StatusScreen:
         self._requested_s = None
 
     def _fetch(self, api: Api) -> PolledStatus:
-        document = fetch_from(api, STALE_AFTER_S if self._nodes.has_others else None).to_json()
+        document = complete(fetch_from(api, STALE_AFTER_S if self._nodes.has_others else None).to_json())
         return PolledStatus(document, api, self._clock())
 
     def _follow_master(self, seen: PolledStatus) -> None:
@@ -111,24 +113,22 @@ class StatusScreen:
 
         Only the master reports how far each member lags behind. The switch is attempted once for each new master.
         """
-        master = seen.document.get("master")
+        master = seen.document["master"]
         if master in (seen.document["node_id"], self._tried):
             return
         self._tried = master
-        api = others(seen.api, seen.document).get(master) if isinstance(master, int) else None
+        api = others(seen.api, seen.document).get(master) if master is not None else None
         if api is not None:
             with suppress(CommandError):
                 fetch_from(api, STALE_AFTER_S)
                 self._nodes.prefer(api)
 
-    def _note_backlogs(self, members: list[dict[str, Any]]) -> None:
+    def _note_backlogs(self, members: list[MemberStatus]) -> None:
         """Record the peak backlog of each member that is catching up, to scale the member's progress bar."""
         self._peak_backlog = {
-            member.get("node_id"): max(
-                member.get("queue_entries") or 0, self._peak_backlog.get(member.get("node_id"), 0)
-            )
+            member["node_id"]: max(member["queue_entries"] or 0, self._peak_backlog.get(member["node_id"], 0))
             for member in members
-            if member.get("standing") == "catching_up"
+            if member["standing"] == "catching_up"
         }
 
     # --- drawing -----------------------------------------------------------------------------
@@ -152,14 +152,10 @@ class StatusScreen:
         document = seen.document
         quorum = document["quorum"]
         if master is None:
-            headline = Text(printable(f"NO QUORUM: {quorum.get('hindrance') or needed(quorum)}"), style="bold red")
+            headline = Text(printable(f"NO QUORUM: {quorum['hindrance'] or needed(quorum)}"), style="bold red")
         else:
-            headline = Text(
-                f"master is node {master}, epoch {document.get('epoch_text')}; {needed(quorum)}", style="bold"
-            )
-        summary = (
-            f"{document.get('cluster')}: {self._speed}; as node {document['node_id']} ({document.get('name')}) sees it"
-        )
+            headline = Text(f"master is node {master}, epoch {document['epoch_text']}; {needed(quorum)}", style="bold")
+        summary = f"{document['cluster']}: {self._speed}; as node {document['node_id']} ({document['name']}) sees it"
         why = self._stale_reason()
         if not why:
             return [headline, Text(printable(summary))]
@@ -179,30 +175,28 @@ class StatusScreen:
             return f"{self._nodes.api.url} has not responded yet"
         return ""
 
-    def _row(self, member: dict[str, Any], master: object, seen: PolledStatus) -> list[object]:
-        node_id = member.get("node_id")
-        unknown = "" if member.get("queue_entries") is not None else "?"
+    def _row(self, member: MemberStatus, master: object, seen: PolledStatus) -> list[object]:
+        node_id = member["node_id"]
+        unknown = "" if member["queue_entries"] is not None else "?"
         return [
             f"{'*' if node_id == master else ''}{node_id}",
-            member.get("name"),
+            member["name"],
             standing(member, master),
             self._progress(member, seen),
             queue_text(member) or unknown,
-            ", ".join(map(str, member.get("vms") or ())),
+            ", ".join(member["vms"]),
         ]
 
-    def _progress(self, member: dict[str, Any], seen: PolledStatus) -> str:
+    def _progress(self, member: MemberStatus, seen: PolledStatus) -> str:
         """Render the progress of a member's absence, or of its catch-up afterwards."""
-        expected_ms, entries = member.get("expected_ms"), member.get("queue_entries")
-        if member.get("kind") and expected_ms:
-            left_ms = max(member.get("remaining_ms", 0) - (self._clock() - seen.at_s) * 1000, 0)
+        expected_ms, entries = member["expected_ms"], member["queue_entries"]
+        if member["kind"] and expected_ms:
+            left_ms = max((member["remaining_ms"] or 0) - (self._clock() - seen.at_s) * 1000, 0)
             left = f"{short_duration(left_ms)} left" if left_ms else "expected back by now"
             return f"{bar(1 - left_ms / expected_ms)} {member['kind']}, {left}"
-        if member.get("standing") == "catching_up" and entries is not None:
-            return (
-                f"{bar(1 - entries / max(self._peak_backlog.get(member.get('node_id'), 0), 1))} {entries} entries to go"
-            )
-        return str(member.get("kind") or "")
+        if member["standing"] == "catching_up" and entries is not None:
+            return f"{bar(1 - entries / max(self._peak_backlog.get(member['node_id'], 0), 1))} {entries} entries to go"
+        return member["kind"] or ""
 
 
 def show(nodes: Failover, interval_s: float, out: Console) -> None:

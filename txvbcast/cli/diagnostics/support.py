@@ -16,10 +16,12 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
+from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.diagnostics.doctor import Finding, lines, of_history, of_machine, of_status
 from txvbcast.cli.output.status_text import others
 from txvbcast.cli.session import CommandSession, node_command
+from txvbcast.wire.status import NodeStatus
 
 #: Number of nodes queried concurrently.
 CONCURRENCY: Final = 8
@@ -50,10 +52,9 @@ class NodeReport:
         return "" if self.failed is None else self.failed.message
 
     @property
-    def status(self) -> dict[str, Any]:
-        """The node's status, or an empty dict if the request failed."""
-        status: dict[str, Any] = self.node.get("status", {})
-        return status
+    def status(self) -> NodeStatus:
+        """The node's status. If the request failed, it is empty and its ``node_id`` is 0."""
+        return complete(self.node.get("status"))
 
 
 @click.command(short_help="Collect a diagnostic bundle for a bug report.")
@@ -93,10 +94,10 @@ def _gather(named: Sequence[Api]) -> list[NodeReport]:
     """Collect a diagnostic report from each given node, and from the other members that their statuses list."""
     reports = _fetch_all(named)
     found = {node_id: api for report in reports for node_id, api in others(report.api, report.status).items()}
-    reported = {report.status.get("node_id") for report in reports}
+    reported = {report.status["node_id"] for report in reports}
     asked = {report.api.url for report in reports}
     reports += _fetch_all([api for node_id, api in found.items() if node_id not in reported and api.url not in asked])
-    return list({report.status.get("node_id", report.api.url): report for report in reports}.values())
+    return list({report.status["node_id"] or report.api.url: report for report in reports}.values())
 
 
 def _fetch_all(apis: Sequence[Api]) -> list[NodeReport]:
@@ -115,14 +116,14 @@ def _fetch(api: Api) -> NodeReport:
 
 
 def _name(report: NodeReport) -> str:
-    return f"node {report.status.get('node_id')}"
+    return f"node {report.status['node_id']}"
 
 
 def _missing(reports: Iterable[NodeReport]) -> dict[str, str]:
     """Return the reason why each unreachable address or member is missing from the diagnostic bundle."""
     documents = [report.status for report in reports]
-    members = {member.get("node_id") for document in documents for member in document.get("members") or ()}
-    silent = members - {document.get("node_id") for document in documents}
+    members = {member["node_id"] for document in documents for member in document["members"]}
+    silent = members - {document["node_id"] for document in documents}
     return {
         **{report.api.url: report.reason for report in reports if not report.node},
         **{f"node {node_id}": "no response" for node_id in sorted(silent)},

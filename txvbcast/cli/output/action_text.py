@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from txvbcast.runtime.text import printable
+from txvbcast.wire.status import ActionStatus
 
 Document = Mapping[str, Any]
 
@@ -99,18 +100,15 @@ def verdict(run: Document) -> str:
     return printable(f"{subject} {words.get(outcome, 'is still running')}")
 
 
-def alarms(actions: object) -> Iterator[tuple[str, str, str]]:
-    """Yield the action's name, a description and advice for each host that has failed to apply an action.
-
-    :param actions: the ``actions`` field of a node's status, which older versions lack.
-    """
-    for action in actions if isinstance(actions, list) else ():
+def alarms(actions: Iterable[ActionStatus]) -> Iterator[tuple[str, str, str]]:
+    """Yield the action's name, a description and advice for each host that has failed to apply an action."""
+    for action in actions:
         name = action["name"]
         if_removed = "" if action["configured"] else f"; if the action was removed, run vbcast action dismiss {name}"
         for host in action["hosts"]:
             if run := host["failed_run"]:
                 advice = f"see vbcast action show {run}; fix the cause, then run vbcast action retry {run}"
-                if host.get("former"):
+                if "former" in host and host["former"]:
                     advice = _former_advice(name, run)
                 elif NODE_STOPPED in host["problem"]:
                     advice = f"see vbcast action show {run}; {_AFTER_STOP}"
@@ -121,6 +119,6 @@ def alarms(actions: object) -> Iterator[tuple[str, str, str]]:
                 yield name, detail, advice + if_removed
 
 
-def backlog(action: Document) -> str:
+def backlog(action: ActionStatus) -> str:
     """Describe the committed runs of an action that hosts have yet to apply, or return an empty string."""
     return ", ".join(f"{host['name']}: {host['pending']}" for host in action["hosts"] if host["pending"])

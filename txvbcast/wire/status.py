@@ -1,0 +1,343 @@
+"""The type of a node's status, the JSON object of ``GET /v1/status``. ``docs/reference/http-api.md`` explains it.
+
+Read a field by subscript, never with ``get``: the type checker accepts any name there. Commands pass a response
+through :func:`txvbcast.admin_client.status_fields.complete`, which adds the fields that older versions lack.
+"""
+
+from typing import NotRequired, TypedDict
+
+
+class NodeReason(TypedDict):
+    """A problem with another member."""
+
+    node_id: int
+    reason: str
+
+
+class QueueStatus(TypedDict):
+    """A member's progress. Only the master knows that of other members."""
+
+    stored: int | None
+    applied: int | None
+    queue_entries: int | None
+    queue_bytes: int | None
+
+
+class MemberStatus(QueueStatus):
+    """A member, as the reporting node sees it."""
+
+    node_id: int
+    name: str
+    peer: str
+    client: str | None
+    http: str | None
+    etcd: str | None
+    version: str | None
+    lag: int | None
+    role: str
+    standing: str
+    voter: bool
+    kind: str | None
+    source: str | None
+    expected_ms: int | None
+    remaining_ms: int | None
+    heartbeat_timeout_ms: int
+    response_timeout_ms: int
+    has_joined: bool
+    has_named_disk: bool
+    linked: bool
+    vms: list[str]
+
+
+class QuorumStatus(TypedDict):
+    """The voters, and whether enough of them are reachable."""
+
+    voters: list[int]
+    needed: int
+    ok: bool
+    hindrance: str
+
+
+class ReplicaStatus(TypedDict):
+    """The fields that come from the protocol core."""
+
+    node_id: int
+    epoch: int
+    epoch_text: str
+    master: int | None
+    standing: str
+    state: str
+    role: str
+    witness: bool
+    incarnation: int
+    disk_id: str
+    level: int
+    log_begin: int
+    log_bytes: int
+    committed: int
+    everywhere: int
+    applied: int
+    pending: int
+    heartbeat_interval_ms: int
+    heartbeat_timeout_ms: int
+    records: list[int]
+    removed: list[int]
+    diverged: list[NodeReason]
+    members: list[MemberStatus]
+    quorum: QuorumStatus
+
+
+class HeldLeases(TypedDict):
+    """The leases that are suspended while one member is absent."""
+
+    member: int
+    kind: str
+    leases: int
+    keys: list[str]
+
+
+class LeasesStatus(TypedDict):
+    """The number of leases and, on the master, the suspended ones."""
+
+    count: int
+    held: list[HeldLeases]
+
+
+class AlarmStatus(TypedDict):
+    """An alarm of a key-value store."""
+
+    alarm: str
+    member: int
+    manual: bool
+
+
+class KvStoreStatus(TypedDict):
+    """A key-value store's size, limits and alarms."""
+
+    name: str
+    keys: int
+    size_bytes: int
+    quota_bytes: int | None
+    history_size_bytes: int
+    history_changes: int | None
+    history_bytes: int | None
+    alarms: list[AlarmStatus]
+
+
+class ExternalManagerStatus(TypedDict):
+    """An external resource manager."""
+
+    name: str
+    connected: int
+    guests: int
+    kept_bytes: int
+    state_seq: int
+
+
+class AdapterStatus(TypedDict):
+    """An adapter's connection to its platform."""
+
+    adapter: str
+    state: str
+    where: str
+    problem: str
+    since_ms: int
+    kinds: list[str]
+    under_way: list[str]
+    counters: dict[str, int]
+
+
+class HookCounters(TypedDict):
+    """The number of a hook's events, by outcome."""
+
+    done: int
+    dropped: int
+    failed: int
+
+
+class HookStatus(TypedDict):
+    """A hook's queue and latest result."""
+
+    events: list[str]
+    member: int | None
+    program: str
+    running: bool
+    waiting: int
+    problem: str
+    problem_ms: int | None
+    counters: HookCounters
+
+
+class ActionHostStatus(TypedDict):
+    """The runs of an action that one host has yet to apply, or has failed to apply."""
+
+    node_id: int
+    name: str
+    pending: int
+    dropped: int
+    failed_run: str | None
+    problem: str
+    former: NotRequired[bool]
+
+
+class ActionStatus(TypedDict):
+    """An action that this node has configured, or that has runs."""
+
+    name: str
+    configured: bool
+    missed: str | None
+    args: dict[str, str]
+    last_run: str | None
+    last_outcome: str | None
+    hosts: list[ActionHostStatus]
+
+
+class SetAsideStatus(TypedDict):
+    """A folder of corrupt files that a repair has moved aside."""
+
+    path: str
+    reason: str
+    size_bytes: int
+
+
+class DiskStatus(TypedDict):
+    """The disk that holds the data directory."""
+
+    sqlite: str
+    free_bytes: int
+    size_bytes: int
+    filled_bytes_per_s: int
+    full_in_ms: int | None
+    shortage: str
+    standing_ms: int
+    set_aside: list[SetAsideStatus]
+
+
+class SettingValue(TypedDict):
+    """One node's value of a cluster-wide setting."""
+
+    node_id: int
+    value: str | None
+
+
+class SettingDifference(TypedDict):
+    """A cluster-wide setting on which nodes disagree."""
+
+    key: str
+    values: list[SettingValue]
+
+
+class SettingsStatus(TypedDict):
+    """The comparison of the members' cluster-wide settings."""
+
+    compared: list[int]
+    differences: list[SettingDifference]
+
+
+class HttpAddress(TypedDict):
+    """Another member's HTTP address."""
+
+    node_id: int
+    address: str
+
+
+class PlaintextClient(TypedDict):
+    """A client that connected without TLS although TLS is configured."""
+
+    address: str
+    port: str
+    since_ms: int
+
+
+class CertificateStatus(TypedDict):
+    """The validity of the node's certificate chain. Without a certificate, the fields are None or missing."""
+
+    valid_until: str | None
+    valid_ms: int | None
+    expiring_ca: NotRequired[str | None]
+    missing_hosts: NotRequired[list[str]]
+
+
+class SecurityStatus(CertificateStatus):
+    """The node's use of TLS."""
+
+    mode: str
+    plain_members: list[int]
+
+
+class NodeDetails(TypedDict):
+    """The fields that come from the configuration, plugins, disk, network and client-facing ports."""
+
+    name: str
+    cluster: str
+    cluster_id: str
+    generation: int
+    version: str
+    vms: list[str]
+    leases: LeasesStatus | None
+    kv_stores: list[KvStoreStatus]
+    memory_bytes: int | None
+    programs: list[ExternalManagerStatus]
+    adapters: list[AdapterStatus]
+    hooks: list[HookStatus]
+    actions: list[ActionStatus]
+    disk: DiskStatus | None
+    configuration_differs: str | None
+    settings: SettingsStatus | None  # None if the version does not compare settings
+    missing_managers: list[str]
+    stopped: list[int]
+    objections: list[NodeReason]
+    http: list[HttpAddress]
+    plain_programs: list[PlaintextClient]
+    security: SecurityStatus | None  # None if the version has no TLS
+    clients: dict[str, int]
+
+
+class CheckedNode(TypedDict):
+    """One member's part in a corruption check."""
+
+    node_id: int
+    checksum: str | None
+    result: str
+
+
+class CorruptionCheckStatus(TypedDict):
+    """The result of a corruption check."""
+
+    seq: int
+    result: str
+    reason: str
+    nodes: list[CheckedNode]
+
+
+class SnapshotStatus(TypedDict):
+    """The latest snapshot, and the progress of an incoming one."""
+
+    seq: int
+    size_bytes: int
+    made: int
+    received_bytes: int | None
+    receiving_bytes: int | None
+    longest_step_ms: float
+
+
+class AbsenceCounters(TypedDict):
+    """Totals of the completed absences of one kind and source."""
+
+    kind: str
+    source: str
+    ended: int
+    confirmed: int
+    unsafe: int
+    overdue: int
+    announced_s_total: float
+    actual_s_total: float
+
+
+class NodeStatus(NodeDetails, ReplicaStatus):
+    """A node's complete status."""
+
+    corruption_check: CorruptionCheckStatus | None
+    state_on_disk: SnapshotStatus
+    absences: list[AbsenceCounters]
+    performed: int | None  # None if the version does not count transactions
