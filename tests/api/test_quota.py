@@ -92,7 +92,7 @@ class EtcdTests(ServicesCase):
 
     def test_status_has_the_size_the_quota_and_the_alarms(self) -> None:
         self.driver.fill_store()
-        vars(self.driver.replica.journal).update(committed=3, applied=3, table=SimpleNamespace(members=()))
+        vars(self.driver.view).update(committed=3, applied=3, table=SimpleNamespace(members=()))
         status = self.ask(STATUS)
         self.assertEqual((status.dbSize, status.dbSizeInUse, status.dbSizeQuota), (10, 10, 5))
         self.assertEqual(list(status.errors), ["memberID:0 alarm:NOSPACE "])

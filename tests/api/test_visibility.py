@@ -154,7 +154,7 @@ class EtcdTests(VisibilityCase):
     def call(self, name: str, **fields: Any) -> Deferred[Any]:
         """Call a method of the Lease service as eve."""
         self.patch(Backend, "header", lambda backend: None)
-        self.node.replica = SimpleNamespace(master=1)
+        self.node.view = SimpleNamespace(master=1)
         kv, access = self.node.service(Clock()), self.node.users
         backend = Backend(driver=self.node, kv=kv, cluster_id=5, node_id=1, addresses=dict, access=access)
         service = LeaseService(backend, Clock(), ResponseBudget(Clock()))

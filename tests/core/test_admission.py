@@ -23,28 +23,28 @@ class AdmissionCase(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.context = context(limits=LimitsConfig(wait_s=WAIT_S, flights=2))
-        self.submissions = Coordinator(self.context, journal(self.context))
-        self.submissions.on_master(1)
+        self.coordinator = Coordinator(self.context, journal(self.context))
+        self.coordinator.on_master(1)
         self.tickets = 0
         self.worst_s = 0.0
 
     def submit(self, count: int) -> str:
         """Submit ``count`` transactions. Return the reason for their rejection, or an empty string."""
         self.tickets += 1
-        self.submissions.submit(Submitted(self.tickets, Mode.BROADCAST, (b"x",) * count, TIMEOUT_S))
-        self.submissions.dispatch()
+        self.coordinator.submit(Submitted(self.tickets, Mode.BROADCAST, (b"x",) * count, TIMEOUT_S))
+        self.coordinator.dispatch()
         refused = [effect.reason for effect in effects(self.context) if isinstance(effect, ReplyOverloaded)]
         return refused[0] if refused else ""
 
     def answer(self) -> int:
         """Apply the oldest outstanding flight, and return the number of transactions that it completes."""
-        if not self.submissions.in_progress:
+        if not self.coordinator.in_progress:
             return 0
-        flight = next(iter(self.submissions.in_progress.values())).core
+        flight = next(iter(self.coordinator.in_progress.values())).core
         self.worst_s = max(self.worst_s, self.context.now_s - (flight.deadline_s - TIMEOUT_S))
         count = flight.waiting_clients
-        self.submissions.on_applied(flight.flight, 1)
-        self.submissions.dispatch()
+        self.coordinator.on_applied(flight.flight, 1)
+        self.coordinator.dispatch()
         effects(self.context)
         return count
 
@@ -54,7 +54,7 @@ class AdmissionCase(unittest.SynchronousTestCase):
         for _ in range(rounds):
             self.context.now_s += ROUND_S
             credit = min(credit + capacity, capacity)
-            while credit > 0 and self.submissions.in_progress:
+            while credit > 0 and self.coordinator.in_progress:
                 credit -= self.answer()
             if self.submit(due):
                 refused += due
@@ -69,7 +69,7 @@ class OverloadTests(AdmissionCase):
         refused = self.run_open(1000, 2 * capacity, capacity)
         self.assertGreater(refused, 1000 * capacity // 2)
         self.assertLess(self.worst_s, 4 * WAIT_S)
-        self.assertLess(self.submissions.pending, 6 * OVERLOAD_PENDING_MIN)
+        self.assertLess(self.coordinator.pending, 6 * OVERLOAD_PENDING_MIN)
 
     def test_nothing_is_rejected_at_half_load_or_soon_after_an_overload(self) -> None:
         capacity = OVERLOAD_PENDING_MIN // 5
@@ -108,7 +108,7 @@ class NoOverloadTests(AdmissionCase):
             self.context.now_s += stop_s / 80
             if self.context.now_s > STALL_WAITS * WAIT_S:
                 self.assertEqual(self.submit(110), "")
-        self.assertGreater(self.submissions.pending, 4 * OVERLOAD_PENDING_MIN)
+        self.assertGreater(self.coordinator.pending, 4 * OVERLOAD_PENDING_MIN)
         self.answer()
         self.context.now_s += 0.9 * stop_s
         self.answer()
@@ -122,7 +122,7 @@ class NoOverloadTests(AdmissionCase):
     def test_delay_is_not_an_overload_while_there_is_no_master(self) -> None:
         self.submit(OVERLOAD_PENDING_MIN)
         self.context.now_s += 2 * WAIT_S
-        self.submissions.on_master(0)
+        self.coordinator.on_master(0)
         self.assertEqual(self.submit(1), "")
-        self.submissions.on_master(2)
+        self.coordinator.on_master(2)
         self.assertIn("limits.wait", self.submit(1))

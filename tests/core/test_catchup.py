@@ -39,6 +39,7 @@ from txvbcast.core.inputs import (
 )
 from txvbcast.core.participant import LAGGING_BYTES_MAX
 from txvbcast.core.replica import Replica
+from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,
@@ -188,7 +189,7 @@ class FollowerTests(CatchupCase):
         for number in range(1, 9):
             later = msgspec.structs.replace(flight(number, origin=3, items=(item,)), seen=6)
             self.take(3, Propose(later))
-        proposals = self.replica.proposals
+        proposals = self.replica.participant
         self.assertEqual(([fid.number for fid in proposals.held], proposals.held_bytes), ([1, 2, 3, 4], 4 * len(item)))
         self.take(3, Committed(SECOND, 7, 0))
         self.take(3, Entries(SECOND, SECOND, self.entries(1, 6)))
@@ -287,7 +288,7 @@ class SnapshotTests(CatchupCase):
 
     def test_prepared_flight_after_the_snapshot_is_not_released(self) -> None:
         self.own(8)
-        self.replica.own.core.state = "normal"
+        self.replica.own.core.state = OwnState.NORMAL
         voted = flight(100, origin=3, mode=Mode.TWO_PHASE)
         self.assertEqual(len(only(Prepare, self.take(3, Propose(voted)))), 1)
         self.replica.step(0.0, Prepared(voted.id, ()))
@@ -296,7 +297,7 @@ class SnapshotTests(CatchupCase):
         after = (entry(7, voted, SECOND), *self.entries(8, 8, SECOND))
         out += self.take(1, Entries(THIRD, THIRD, after))
         self.assertEqual(([effect.seq for effect in only(Install, out)], only(Release, out)), ([6], []))
-        self.assertIn(voted.id, self.replica.proposals.held)
+        self.assertIn(voted.id, self.replica.participant.held)
 
     def test_snapshot_is_skipped_if_the_log_already_matches(self) -> None:
         self.own(8)
@@ -327,8 +328,8 @@ class SnapshotTests(CatchupCase):
 
     def test_own_flights_covered_by_the_snapshot_get_an_unknown_outcome(self) -> None:
         self.own(2)
-        self.replica.own.core.state = "normal"
-        self.replica.submissions.master = 1
+        self.replica.own.core.state = OwnState.NORMAL
+        self.replica.coordinator.master = 1
         self.replica.step(0.0, Submitted(7, Mode.BROADCAST, (b"x",), 5.0, (Label(1, "kv"),)))
         self.replica.step(0.0, TimerFired(TURN))
         self.take(1, Start(THIRD, 0, (Run(1, SECOND),), 9))

@@ -22,11 +22,11 @@ class SnapshotChecksumTests(unittest.TestCase):
     def kept(self, world: World, seq: int, *checksums: int) -> None:
         """Record a snapshot at ``seq`` on each node in turn, with the given checksums."""
         for node, checksum in zip(world.nodes.values(), checksums, strict=False):
-            node.driver.replica.sums.on_retained(SnapshotChecksum(seq - 10, seq, 5, checksum))
+            node.driver.replica.checksums.on_retained(SnapshotChecksum(seq - 10, seq, 5, checksum))
 
     def undecided(self, world: World) -> set[int]:
         """Return the seqs for which the nodes have reported a mismatch without a majority."""
-        return {node.driver.replica.sums.undecided_seq for node in world.nodes.values()}
+        return {node.driver.replica.checksums.undecided_seq for node in world.nodes.values()}
 
     def test_equal_checksums_report_nothing(self) -> None:
         world = self.world(3)
@@ -34,7 +34,7 @@ class SnapshotChecksumTests(unittest.TestCase):
             self.kept(world, seq, seq, seq, seq)
             world.run(0.5)
         self.assertEqual(self.undecided(world), {0})
-        self.assertLess(max(len(node.driver.replica.sums.reported) for node in world.nodes.values()), 10)
+        self.assertLess(max(len(node.driver.replica.checksums.reported) for node in world.nodes.values()), 10)
 
     def test_outvoted_node_stops_even_if_it_is_the_master(self) -> None:
         for wrong in (1, 2, 3):

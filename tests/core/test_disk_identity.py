@@ -9,15 +9,18 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, acts, config, effects, entry, journal, only, standing, stored
+from txvbcast.core.bootstrap import bootstrap_entry
 from txvbcast.core.context import TICK, ReplicaContext
 from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import Notify, Persist, ReceiveSnapshotChunk, ResetLinks, Send
 from txvbcast.core.inputs import Identity, Restored, TimerFired
 from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.mastership import Mastership
+from txvbcast.core.member_entries import admission_entry, raised_level
 from txvbcast.core.membership_table import NAMES_KEPT, NO_DISK, Member, initial, is_same_disk, renamed, with_members
 from txvbcast.core.replica import Replica
 from txvbcast.core.signals import IncarnationKept
+from txvbcast.core.states import MastershipRole
 from txvbcast.core.witness_snapshot import WitnessSnapshots
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
@@ -89,12 +92,12 @@ class DisksCase(unittest.TestCase):
         """Link all members and bootstrap the log with their disks."""
         self.link(2)
         self.link(3)
-        self.append(self.disks.bootstrap_entry({1: self.disks.identity, **self.disks.identities}))
+        self.append(bootstrap_entry(self.disks, {1: self.disks.identity, **self.disks.identities}))
         self.append()
 
     def admission_entry(self, node_id: int) -> MembersEntry | None:
         """Return the admission entry that a master would now order for the member."""
-        return self.disks.admission_entry(self.journal.table[node_id])
+        return admission_entry(self.disks, self.journal.table[node_id])
 
 
 class DataLossTests(DisksCase):
@@ -188,7 +191,7 @@ class BootstrapEntryTests(DisksCase):
     def rows(self, *without: int) -> dict[int, MemberRow]:
         """Return the rows of the bootstrap entry if the given members are lost."""
         identities = {1: self.disks.identity, **self.disks.identities}
-        found = self.disks.bootstrap_entry({peer: each for peer, each in identities.items() if peer not in without})
+        found = bootstrap_entry(self.disks, {peer: each for peer, each in identities.items() if peer not in without})
         self.assertEqual((found.founding, found.reason), (True, "all members are present"))
         return {row.node_id: row for row in found.rows}
 
@@ -212,7 +215,7 @@ class BootstrapEntryTests(DisksCase):
         self.append(MembersEntry((self.journal.table[3].row(level=10),)))
         for choice in (None, True):
             self.disks.small_jump = choice
-            found = self.disks.bootstrap_entry({1: self.disks.identity, 2: self.disks.identities[2]})
+            found = bootstrap_entry(self.disks, {1: self.disks.identity, 2: self.disks.identities[2]})
             self.assertEqual((found.min_revision, found.small_jump), (self.context.unix_us, msgspec.UNSET))
 
     def test_lost_member_has_no_disk_until_it_is_readmitted(self) -> None:
@@ -220,15 +223,15 @@ class BootstrapEntryTests(DisksCase):
         self.append(MembersEntry(tuple(self.rows(3).values()), founding=True))
         self.assertEqual(self.journal.table[3].row(), row(3, NO_DISK, False, FAILED, 1))
         self.assertFalse(self.disks.is_registered(3))
-        admission_entry = self.admission_entry(3)
-        assert admission_entry is not None
-        self.assertEqual(admission_entry.rows[0].disk_id, "new-3")
+        admitted = self.admission_entry(3)
+        assert admitted is not None
+        self.assertEqual(admitted.rows[0].disk_id, "new-3")
 
 
 class BootstrapElectionTests(DisksCase):
     def test_member_whose_disk_was_given_up_cannot_win(self) -> None:
         self.bootstrap()
-        lost = self.disks.bootstrap_entry({2: self.disks.identities[2], 3: self.disks.identities[3]})
+        lost = bootstrap_entry(self.disks, {2: self.disks.identities[2], 3: self.disks.identities[3]})
         self.append(lost)
         self.link(3, disk_id="new-copy", was="new-3")
         mastership = Mastership.make(self.context, self.journal, self.disks)
@@ -238,7 +241,7 @@ class BootstrapElectionTests(DisksCase):
         mastership.on_grant(1, mastership.core.own_grant(candidacy.epoch))
         for peer, disk_id in ((2, "new-2"), (3, "new-copy")):
             mastership.on_grant(peer, grant(candidacy.epoch, disk_id=disk_id))
-        self.assertEqual(mastership.core.role, "follower")
+        self.assertEqual(mastership.role, MastershipRole.FOLLOWER)
 
 
 class PermitTests(unittest.SynchronousTestCase):
@@ -249,7 +252,7 @@ class PermitTests(unittest.SynchronousTestCase):
         roles = set()
         for tick in range(400):
             replica.step(tick * replica.liveness.tick_s, TimerFired(TICK))
-            roles.add(replica.mastership.core.role)
+            roles.add(replica.mastership.role.value)
         return roles
 
     def test_empty_node_claims_only_with_a_permit(self) -> None:
@@ -336,17 +339,17 @@ class FeatureLevelTests(DisksCase):
 
     def test_level_rises_and_registers_disks_once_all_members_support_it(self) -> None:
         self.link(2, disk_id="disk-2")
-        self.assertIsNone(self.disks.raised_level())
+        self.assertIsNone(raised_level(self.disks))
         self.link(3, disk_id="new-3", level=1)
-        self.assertIsNone(self.disks.raised_level())
+        self.assertIsNone(raised_level(self.disks))
         self.link(3, disk_id="new-3", level=LEVEL + 1)
-        raised = self.disks.raised_level()
+        raised = raised_level(self.disks)
         names = ("disk-1", "disk-2", NO_DISK)
         rows = advertising(*(row(k, disk_id, True, NORMAL) for k, disk_id in enumerate(names, 1)))
         reason = f"all members support feature level {LEVEL}"
         self.assertEqual(raised, MembersEntry(rows, reason=reason, starts_chain=True))
         self.append(raised)
-        self.assertIsNone(self.disks.raised_level())
+        self.assertIsNone(raised_level(self.disks))
         self.assertEqual([self.admission_entry(node_id) is None for node_id in (1, 2, 3)], [True, True, False])
 
     def test_link_to_an_old_version_is_rejected_only_after_the_level_rises(self) -> None:
@@ -354,7 +357,7 @@ class FeatureLevelTests(DisksCase):
         self.assertIsNone(self.disks.rejection_reason(3, old))
         self.link(2)
         self.link(3)
-        self.append(self.disks.raised_level())
+        self.append(raised_level(self.disks))
         self.assertIsNone(self.disks.rejection_reason(3, hello(3)))
         self.assertEqual(
             self.disks.rejection_reason(3, old),

@@ -10,6 +10,7 @@ from txvbcast.core.effects import Notify, Persist, ResetLinks, SendDatagram
 from txvbcast.core.inputs import Identity, PeerDiverged, PeerUp, Persisted, Received, Restored
 from txvbcast.core.membership_table import RESTORED
 from txvbcast.core.replica import Replica
+from txvbcast.core.states import MastershipRole
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import (
     LEVEL,
@@ -206,12 +207,12 @@ class OnLinkTests(unittest.SynchronousTestCase):
         grant = node(3, history(9, 4, E2_2)).mastership.core.own_grant(mastership.core.candidacy.epoch)
         self.receive(3, grant)
         self.assert_diverged(3, self.replica.step(0.0, Persisted(promise.token)))
-        self.assertEqual(mastership.core.role, "follower")
+        self.assertEqual(mastership.role, MastershipRole.FOLLOWER)
 
     def test_new_epoch_in_a_datagram_is_ignored_without_a_link(self):
         unlinked = node(2, history(6))
         self.assertEqual(unlinked.step(0.0, Received(3, self.heartbeat(E3_3))), [])
-        self.assertEqual(unlinked.following.epoch, 0)
+        self.assertEqual(unlinked.follower.epoch, 0)
 
     def test_restored_node_stops_if_an_epoch_starts_without_its_log(self):
         restored = node(2, [entry(1), members(2, RESTORED)], committed=1)

@@ -89,7 +89,7 @@ class CoordinatorCase(unittest.TestCase):
         self.machine.voted(peer, tuple(Refusal(place, f"no {place} at {peer}") for place in refused))
 
     def assert_phase(self, phase: str) -> None:
-        self.assertEqual((self.core.phase, self.core.done), (phase, phase == "done"))
+        self.assertEqual((self.core.phase.value, self.core.done), (phase, phase == "done"))
 
     def assert_silent(self, phase: str) -> None:
         """Assert that there were no effects and that the flight is in ``phase``."""
@@ -394,9 +394,9 @@ class CoordinatorPropertyTests(CoordinatorCase):
         self.propose(mode)
         everything: list[Any] = []
         for name, number, offsets in steps:
-            if self.table[self.core.phase, name] is Decision.FORBIDDEN:
+            if self.table[self.core.phase.value, name] is Decision.FORBIDDEN:
                 continue
-            before = self.core.phase
+            before = self.core.phase.value
             if name == "voted":
                 self.vote(number, *sorted(offsets))
             else:
@@ -448,16 +448,16 @@ class ParticipantTests(unittest.TestCase):
         if phase == "voted":
             self.machine.prepared((Refusal(0, "no"),))
         effects(self.context)
-        self.assertEqual(self.held.core.phase, phase)
+        self.assertEqual(self.held.core.phase.value, phase)
 
     def test_proposal_is_prepared_and_the_vote_goes_to_the_coordinator(self) -> None:
         self.machine.asked()
         self.assertEqual(effects(self.context), [Prepare(self.held.core.flight)])
-        self.assertEqual((self.held.core.phase, self.held.core.since_s), ("preparing", 20.0))
+        self.assertEqual((self.held.core.phase.value, self.held.core.since_s), ("preparing", 20.0))
         refused = (Refusal(0, "no stock"),)
         self.machine.prepared(refused)
         self.assertEqual(effects(self.context), [Send(3, Vote(self.name, refused))])
-        self.assertEqual(self.held.core.phase, "voted")
+        self.assertEqual(self.held.core.phase.value, "voted")
 
     def test_duplicate_proposal_repeats_the_vote_but_not_the_prepare(self) -> None:
         self.reach("preparing")
@@ -478,7 +478,7 @@ class ParticipantTests(unittest.TestCase):
         for phase in ("held", "preparing", "voted"):
             self.reach(phase)
             self.machine.applied()
-            self.assertEqual((effects(self.context), self.held.core.phase), ([], "over"))
+            self.assertEqual((effects(self.context), self.held.core.phase.value), ([], "over"))
 
     def test_release_reaches_the_managers_only_if_they_were_asked(self) -> None:
         for phase, expected in (
@@ -488,21 +488,21 @@ class ParticipantTests(unittest.TestCase):
         ):
             self.reach(phase)
             self.machine.released("withdrawn")
-            self.assertEqual((effects(self.context), self.held.core.phase), (expected, "over"))
+            self.assertEqual((effects(self.context), self.held.core.phase.value), (expected, "over"))
 
     def test_vote_after_the_release_is_not_sent(self) -> None:
         self.reach("preparing")
         self.machine.released("withdrawn")
         effects(self.context)
         self.machine.prepared(())
-        self.assertEqual((effects(self.context), self.held.core.phase), ([], "over"))
+        self.assertEqual((effects(self.context), self.held.core.phase.value), ([], "over"))
 
     @examples()
     @given(st.lists(st.sampled_from(["asked", "prepared", "applied", "released"]), max_size=8))
     def test_flight_is_prepared_at_most_once_and_released_only_if_prepared(self, names: list[str]) -> None:
         self.setUp()
         for name in names:
-            if self.table[self.held.core.phase, name] is not Decision.FORBIDDEN:
+            if self.table[self.held.core.phase.value, name] is not Decision.FORBIDDEN:
                 getattr(self.machine, name)(*{"prepared": ((),), "released": ("withdrawn",)}.get(name, ()))
         done = effects(self.context)
         self.assertLessEqual(len(only(Prepare, done)), 1)

@@ -23,6 +23,7 @@ from txvbcast.core.inputs import (
     TimerFired,
 )
 from txvbcast.core.replica import Replica
+from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,
@@ -102,11 +103,11 @@ class FollowerTests(unittest.SynchronousTestCase):
     def test_order_that_carries_its_flight_needs_no_proposal(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(2, 2))
-        self.assertEqual(self.replica.following.ahead, {2: self.order(2, 2)})
-        self.assertEqual(set(self.replica.proposals.held), {FlightId(1, 1, 2)})
+        self.assertEqual(self.replica.follower.ahead, {2: self.order(2, 2)})
+        self.assertEqual(set(self.replica.participant.held), {FlightId(1, 1, 2)})
         (written,) = [effect for effect in self.receive(1, self.carried(1, 1)) if isinstance(effect, Persist)]
         self.assertEqual([entry.flight for entry in written.entries], [self.flight(1), self.flight(2)])
-        self.assertEqual(self.replica.following.ahead, {})
+        self.assertEqual(self.replica.follower.ahead, {})
 
     def applied(self, *events: Input) -> list[int]:
         """Process ``events`` and return the seqs that they apply."""
@@ -138,7 +139,7 @@ class FollowerTests(unittest.SynchronousTestCase):
     def test_flight_of_another_origin_in_an_order_is_ignored_until_proposed(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(1, 1, origin=3))
-        self.assertEqual((self.replica.journal.tail, self.replica.proposals.held), (0, {}))
+        self.assertEqual((self.replica.journal.tail, self.replica.participant.held), (0, {}))
         self.receive(3, Propose(self.flight(1, origin=3)))
         self.assertEqual(self.replica.journal.tail, 1)
 
@@ -157,7 +158,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual(self.sent(self.receive(1, self.order(4, 4)), Fetch), [])
         entries = tuple(Entry(seq, FIRST, flight=self.flight(seq)) for seq in (1, 2, 3))
         self.assertEqual(self.sent(self.receive(1, Entries(FIRST, FIRST, entries)), Fetch), [])
-        self.assertEqual((self.replica.journal.tail, self.replica.following.ahead), (4, {}))
+        self.assertEqual((self.replica.journal.tail, self.replica.follower.ahead), (4, {}))
 
     def test_gap_after_a_completed_fetch_is_fetched_at_once(self) -> None:
         start = Start(FIRST, 0, (Run(1, FIRST),), 2)
@@ -218,7 +219,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual(self.sent(self.receive(1, Entries(FIRST, FIRST, entries)), Fetch), [])
         self.assertEqual(self.replica.journal.tail, 5)
         self.receive(1, Propose(msgspec.structs.replace(self.flight(6), oldest=6, seen=5)))
-        self.assertEqual([fid.number for fid in self.replica.proposals.held], [6])
+        self.assertEqual([fid.number for fid in self.replica.participant.held], [6])
 
     def test_missing_payload_is_awaited_rather_than_fetched(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
@@ -292,13 +293,13 @@ class FollowerTests(unittest.SynchronousTestCase):
         asked: list[Message] = []
         for tick in range(1, 9):
             asked += self.sent(self.replica.step(0.05 * tick, TimerFired(TICK)), Probe)
-        self.assertEqual((self.replica.mastership.core.role, self.replica.journal.promised), ("probing", FIRST))
+        self.assertEqual((self.replica.mastership.role, self.replica.journal.promised), (MastershipRole.PROBING, FIRST))
         nonce = next(message.nonce for message in asked if isinstance(message, Probe))
         self.now_s = 0.45
         self.receive(3, ProbeReply(FIRST, nonce, lost=False))
-        self.assertEqual((self.replica.mastership.core.role, self.replica.journal.promised), ("probing", FIRST))
+        self.assertEqual((self.replica.mastership.role, self.replica.journal.promised), (MastershipRole.PROBING, FIRST))
         self.receive(3, ProbeReply(FIRST, nonce, lost=True))
-        self.assertEqual(self.replica.mastership.core.role, "claiming")
+        self.assertEqual(self.replica.mastership.role, MastershipRole.CLAIMING)
 
     def test_successor_reports_the_master_lost_only_after_its_claim_ends(self) -> None:
         """Found with real processes: a third node claimed a higher epoch while the successor stored its promise."""
@@ -306,7 +307,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(1, Start(FIRST, 0, (), 0))
         epoch = epochs.pair(2, 2)
         self.replica.step(0.0, Received(1, Handoff(epoch, Grant(epoch, FIRST, 0, 0, (1, 2, 3), (), "disk-1"))))
-        self.assertEqual(self.replica.mastership.core.role, "claiming")
+        self.assertEqual(self.replica.mastership.role, MastershipRole.CLAIMING)
         (reply,) = self.sent(self.replica.step(0.0, Received(3, Probe(FIRST, 7))), ProbeReply)
         self.assertFalse(reply.lost)
         for tick in range(1, 41):
@@ -320,15 +321,15 @@ class FollowerTests(unittest.SynchronousTestCase):
         for seq, standing in ((1, Standing.CATCHING_UP), (2, Standing.NORMAL)):
             change = StandingEntry(2, standing, True, 1, 0)
             self.receive(1, Order(FIRST, seq, seq, 0, standing=change))
-        self.assertEqual(self.replica.own.state, "normal")
+        self.assertEqual(self.replica.own.state, OwnState.NORMAL)
         self.replica.own.machine.woke()
         self.receive(1, self.heartbeat(FIRST, 1, 2, Standing.CATCHING_UP))
-        self.assertEqual(self.replica.own.state, "catching_up")
+        self.assertEqual(self.replica.own.state, OwnState.CATCHING_UP)
         self.receive(3, Start(SECOND, 0, (Run(1, FIRST),), 2))
         self.receive(3, self.heartbeat(SECOND, 1, 3, Standing.NORMAL))
-        self.assertEqual(self.replica.own.state, "catching_up")  # an entry that is not here yet may be about it
+        self.assertEqual(self.replica.own.state, OwnState.CATCHING_UP)  # an entry that is not here yet may be about it
         self.receive(3, self.heartbeat(SECOND, 2, 2, Standing.NORMAL))
-        self.assertEqual(self.replica.own.state, "normal")
+        self.assertEqual(self.replica.own.state, OwnState.NORMAL)
 
     def test_heartbeat_queued_during_a_pause_is_ignored(self) -> None:
         """Found with real nodes: the node became normal, took an old proxy announcement for a new one, and left."""
@@ -337,9 +338,9 @@ class FollowerTests(unittest.SynchronousTestCase):
             self.receive(1, Order(FIRST, seq, seq, 0, standing=StandingEntry(2, standing, True, 1, 0)))
         self.now_s = 2.0
         self.receive(1, self.heartbeat(FIRST, 1, 2, Standing.NORMAL))
-        self.assertEqual(self.replica.own.state, "returning")
+        self.assertEqual(self.replica.own.state, OwnState.RETURNING)
         self.receive(1, self.heartbeat(FIRST, 2, 2, Standing.NORMAL))
-        self.assertEqual(self.replica.own.state, "normal")
+        self.assertEqual(self.replica.own.state, OwnState.NORMAL)
 
     def test_proposal_is_resent_in_the_same_masters_next_term(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
@@ -356,10 +357,10 @@ class FollowerTests(unittest.SynchronousTestCase):
         token = next(effect.token for effect in effects if isinstance(effect, Persist))
         self.assertEqual(self.replica.journal.stored, -1)
         self.assertEqual(self.sent(effects, Stored), [])
-        self.replica.following.send_stored()
+        self.replica.follower.send_stored()
         self.assertEqual(self.sent(self.replica.context.out, Stored), [])
         self.assertEqual(len(self.sent(self.replica.step(0.0, Persisted(token)), Stored)), 1)
-        self.replica.following.send_stored()
+        self.replica.follower.send_stored()
         self.assertEqual(self.sent(self.replica.context.out, Stored), [])
 
     def test_writes_that_complete_in_one_turn_share_one_stored(self) -> None:

@@ -21,6 +21,7 @@ from txvbcast.core.effects import (
 )
 from txvbcast.core.forwarding import Forwarding, PendingFlight
 from txvbcast.core.inputs import Identity
+from txvbcast.core.states import OwnState
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.node.submissions import RESULTS_BYTES_MAX, _PeerSink
 from txvbcast.sim.world import World
@@ -216,7 +217,7 @@ class WorldTests(unittest.SynchronousTestCase):
         """Announce a long absence of ``node_id`` without pausing it, and return the change id."""
         begun = world.nodes[node_id].driver.absences.begin("migrate_out", 600.0, holdable=True, wait_s=1.0)
         world.run(0.5)
-        self.assertEqual(world.nodes[node_id].driver.replica.own.state, "inactive")
+        self.assertEqual(world.nodes[node_id].driver.replica.own.state, OwnState.INACTIVE)
         return self.successResultOf(begun).change_id
 
     def test_duplicate_request_is_applied_once_whichever_member_submits_it(self) -> None:
@@ -268,7 +269,7 @@ class WorldTests(unittest.SynchronousTestCase):
         world = self.begin(nodes=4)
         self.announce(world, 4)
         outcome = world.submit(4, b"a", Mode.TWO_PHASE, 5.0, "r")
-        forwarding = world.nodes[4].driver.replica.submissions.forwarding
+        forwarding = world.nodes[4].driver.replica.coordinator.forwarding
         world.run_until(lambda: bool(forwarding.in_progress), 1.0, "the transaction is forwarded")
         world.refuse = lambda node_id, tx: "full"
         world.network.break_link(4, 1, "for the test")
@@ -280,7 +281,7 @@ class WorldTests(unittest.SynchronousTestCase):
         world = self.begin(flight_bytes=1000, flights=2)
         self.announce(world, 3)
         outcomes = [world.submit(3, b"%0100d" % number) for number in range(100)]
-        forwarding = world.nodes[3].driver.replica.submissions.forwarding
+        forwarding = world.nodes[3].driver.replica.coordinator.forwarding
         world.run_until(lambda: bool(forwarding.in_progress), 1.0, "some transactions are forwarded")
         self.assertEqual(len(forwarding.in_progress), 2)
         world.run(0.5)
@@ -295,10 +296,10 @@ class WorldTests(unittest.SynchronousTestCase):
         world.disk_factor[3] = 200.0
         world.restart(3)
         replica = world.nodes[3].driver.replica
-        world.run_until(lambda: replica.own.state == "catching_up", 10.0, "node 3 catches up", every_s=0.01)
+        world.run_until(lambda: replica.own.state is OwnState.CATCHING_UP, 10.0, "node 3 catches up", every_s=0.01)
         written, read = world.submit(3, b"new", timeout_s=1.0), world.read(3, b"k", timeout_s=0.5)
         world.run(0.5)
-        self.assertEqual((written.kind, replica.own.state), ("committed", "catching_up"))
+        self.assertEqual((written.kind, replica.own.state), ("committed", OwnState.CATCHING_UP))
         self.assertRegex(read.failed, "^this node is lagging: it has applied seq [0-9]+, but the read needs seq ")
         self.assertLess(read.ended_s - read.began_s, 0.5)
 

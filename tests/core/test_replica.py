@@ -11,6 +11,7 @@ from txvbcast.core.context import TICK, TURN
 from txvbcast.core.effects import Apply, Effect, Notify, Persist, ReplyCommitted
 from txvbcast.core.inputs import Input, Persisted, Restored, Submitted, TimerFired
 from txvbcast.core.replica import Replica
+from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import Mode
 
 #: Limit on the ticks to wait for a lone node to elect itself.
@@ -23,11 +24,11 @@ class SingleNodeTests(unittest.SynchronousTestCase):
         self.replica = Replica(config(nodes=1), stored())
         self.run_through([Restored((), last=True)])
         for _ in range(TICKS_MAX):
-            if self.replica.own.state == "normal":
+            if self.replica.own.is_normal:
                 break
             self.now_s += self.replica.liveness.tick_s
             self.run_through([TimerFired(TICK)])
-        self.assertEqual((self.replica.master, self.replica.own.state), (1, "normal"))
+        self.assertEqual((self.replica.master, self.replica.own.state), (1, OwnState.NORMAL))
 
     def run_through(self, events: Iterable[Input]) -> list[Effect]:
         """Process ``events``, complete all writes at once, and return the effects."""
@@ -41,14 +42,14 @@ class SingleNodeTests(unittest.SynchronousTestCase):
     def test_own_broadcast_is_ordered_without_being_held(self) -> None:
         self.run_through([Submitted(1, Mode.BROADCAST, (b"x",), 5.0)])
         ordered = self.replica.step(self.now_s, TimerFired(TURN))
-        self.assertEqual((len(only(Persist, ordered)), self.replica.proposals.held), (1, {}))
+        self.assertEqual((len(only(Persist, ordered)), self.replica.participant.held), (1, {}))
         done = self.run_through(Persisted(write.token) for write in only(Persist, ordered))
         self.assertEqual((len(only(Apply, done)), len(only(ReplyCommitted, done))), (1, 1))
 
     def test_own_voted_flight_is_held_until_the_vote(self) -> None:
         self.run_through([Submitted(1, Mode.TWO_PHASE, (b"x",), 5.0)])
         voting = self.replica.step(self.now_s, TimerFired(TURN))
-        self.assertEqual((only(Persist, voting), len(self.replica.proposals.held)), ([], 1))
+        self.assertEqual((only(Persist, voting), len(self.replica.participant.held)), ([], 1))
 
 
 class StartupTests(unittest.TestCase):

@@ -28,7 +28,7 @@ class SourceTests(unittest.SynchronousTestCase):
         for peer in (1, 2):
             self.step(PeerUp(peer, Identity(1, f"disk-{peer}")))
         self.step(START)
-        self.replica.following._fetch_missing()
+        self.replica.follower._fetch_missing()
 
     def step(self, event: Input) -> list[Effect]:
         return self.replica.step(0.0, event)
@@ -39,7 +39,7 @@ class SourceTests(unittest.SynchronousTestCase):
 
     def tick(self, now_s: float) -> list[int]:
         self.replica.context.now_s = now_s
-        self.replica.following.on_tick(0.4)
+        self.replica.follower.on_tick(0.4)
         return asked(self.replica.context.take_effects())
 
     def test_corrupt_snapshot_is_requested_from_another_member(self) -> None:
@@ -53,5 +53,5 @@ class SourceTests(unittest.SynchronousTestCase):
 
     def test_request_that_the_master_rejects_goes_to_another_member(self) -> None:
         self.step(Received(1, FetchRefused(E1_1, E1_1, "this node's snapshot is corrupt")))
-        self.replica.following._fetch_missing()
-        self.assertEqual(self.replica.following.transfer.source, 2)
+        self.replica.follower._fetch_missing()
+        self.assertEqual(self.replica.follower.transfer.source, 2)

@@ -12,6 +12,7 @@ from tests.properties import given
 from txvbcast.core.effects import Notify
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.standing import OwnStanding, Peer
+from txvbcast.core.states import OwnState
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.messages import Inactive, Standing, StandingEntry
 
@@ -236,7 +237,7 @@ class OwnStandingTests(unittest.TestCase):
     def reported(self) -> list[tuple[object, ...]]:
         """Return (before, state, reason) of each new event, and assert that matching signals were sent."""
         notices = only(Notify, effects(self.context))
-        self.assertEqual(signals(self.context), [OwnStandingChanged(str(each.facts["state"])) for each in notices])
+        self.assertEqual(signals(self.context), [OwnStandingChanged(OwnState(each.facts["state"])) for each in notices])
         self.assertEqual({(each.kind, each.node_id) for each in notices} - {("own_standing", 1)}, set())
         return [(each.facts["before"], each.facts["state"], each.reason) for each in notices]
 
@@ -244,10 +245,10 @@ class OwnStandingTests(unittest.TestCase):
         """Send these inputs to the machine, and return its state."""
         for name in inputs:
             getattr(self.own.machine, name)()
-        return self.own.state
+        return self.own.state.value
 
     def test_new_node_is_returning_until_it_is_marked_otherwise(self) -> None:
-        self.assertEqual((self.own.state, self.reported()), ("returning", []))
+        self.assertEqual((self.own.state.value, self.reported()), ("returning", []))
         self.assertEqual(self.go("marked_absent", "woke"), "returning")
         self.assertEqual(self.go("marked_catching_up", "marked_normal"), "normal")
         self.assertEqual(
@@ -337,7 +338,7 @@ class OwnStandingTests(unittest.TestCase):
         self.setUp()
         table = {(cell.state, cell.input): cell for cell in OWN.cells}
         for name, announced in steps:
-            cell = table[self.own.state, name]
+            cell = table[self.own.state.value, name]
             if cell.decision is Decision.FORBIDDEN:
                 continue
             self.own.core.announced = announced and cell.state == "leaving"

@@ -29,8 +29,8 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
         self.replica.step(0.0, PeerUp(1, Identity(1, "disk-1")))
         self.replica.step(0.0, Received(1, Start(E1_1, 0, (), 20)))
         self.replica.step(0.0, SnapshotRetained(15))
-        self.replica.copies.want()
-        self.replica.copies.on_tick()
+        self.replica.witness_snapshots.want()
+        self.replica.witness_snapshots.on_tick()
 
     def offer(self, seq):
         chunk = SnapshotChunk(E1_1, E1_1, "snapshot", seq, E1_1, 1, 0, b"x")
@@ -44,7 +44,7 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
 
     def asked(self, now_s):
         self.replica.context.now_s = now_s
-        self.replica.copies.on_tick()
+        self.replica.witness_snapshots.on_tick()
         return [
             send.to for send in only(Send, self.replica.context.take_effects()) if type(send.message) is FetchSnapshot
         ]
@@ -56,7 +56,7 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
         self.assertEqual(self.asked(60.0), [2])
 
     def test_own_corrupt_snapshot_is_replaced_by_a_copy_of_the_same_seq(self):
-        self.replica.copies.is_wanted = False
+        self.replica.witness_snapshots.is_wanted = False
         self.replica.context.take_effects()
         self.assertEqual(self.asked(60.0), [])
         self.replica.step(0.0, SnapshotCorrupt())

@@ -36,9 +36,10 @@ class Node:
         self.kv, self.events = KeyValueManager(), EventLog()
         self.kv.on_level(level, 1)
         self.applied, self.resumes_s = 0, 0.0
-        context = SimpleNamespace(config=cluster.config, incarnation=1)
-        journal = SimpleNamespace(promised=0)
-        self.replica: Any = SimpleNamespace(term=None, master=0, peers=cluster.peers, context=context, journal=journal)
+        self.view: Any = SimpleNamespace(term=None, master=0, promised=0, config=cluster.config, incarnation=1)
+        self.view.members = [SimpleNamespace(id=member) for member in cluster.peers]
+        self.view.standing_of = lambda member: cluster.peers[member].core.standing
+        self.view.absence_kind_of = lambda member: cluster.peers[member].core.kind
         self.lessor = Lessor(self, self.kv, self, self._send, node_id, hold_max_s)
         self.lessor.start()
 
@@ -61,7 +62,7 @@ class Node:
             node.callLater(self.cluster.delay_s(), node.lessor.received, self.node_id, message)
 
     def on_commit(self, count: int) -> None:
-        if self.replica.journal.promised == self.cluster.epoch:
+        if self.view.promised == self.cluster.epoch:
             self.catch_up(count)
 
     def catch_up(self, count: int = 0) -> None:
@@ -105,12 +106,12 @@ class Node:
 
     def follow(self) -> None:
         """Learn of the current epoch."""
-        cluster, replica = self.cluster, self.replica
-        if replica.journal.promised != cluster.epoch:
-            replica.journal.promised, replica.master = cluster.epoch, epochs.master_of(cluster.epoch)
+        cluster, view = self.cluster, self.view
+        if view.promised != cluster.epoch:
+            view.promised, view.master = cluster.epoch, epochs.master_of(cluster.epoch)
             term = SimpleNamespace(epoch=cluster.epoch, opened=True, paused="")
-            replica.mastership = SimpleNamespace(core=SimpleNamespace(follows=cluster.follows))
-            replica.term = term if replica.master == self.node_id else None
+            view.preceding_epoch = cluster.follows
+            view.term = term if view.master == self.node_id else None
             self.emit_event("mastership", "", {})
             self.callLater(0.0, self.on_commit, 0)
 
@@ -174,16 +175,16 @@ class LeaseCluster:
         """Start a new epoch. The old master continues in its own for ``old_learns_s``."""
         self.follows, self.epoch = self.epoch, epochs.pair(epochs.number_of(self.epoch) + 1, to)
         for node in self.nodes.values():
-            is_old = node.replica.term is not None and node.node_id != to
+            is_old = node.view.term is not None and node.node_id != to
             node.callLater(old_learns_s if is_old else 0.0, node.follow)
 
     def hand_over(self, to: int) -> None:
-        self.master.replica.term.paused = "handing over"
+        self.master.view.term.paused = "handing over"
         self.elect(to)
 
     def crash_master(self, to: int) -> None:
         """Elect node ``to`` without any help from the old master."""
-        self.master.replica.term = None
+        self.master.view.term = None
         self.master.lessor.stop()
         self.elect(to)
 

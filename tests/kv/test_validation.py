@@ -54,7 +54,7 @@ class SubmissionTests(SynchronousTestCase):
         world.run_until(lambda: all(each.managers[0].store.revision for each in world.nodes.values()), 9, "revisions")
         self.node = world.nodes[world.master()]
         self.driver, self.kv = self.node.driver, self.node.managers[0]
-        self.epoch = self.driver.replica.journal.log_epoch
+        self.epoch = self.driver.view.log_epoch
 
     def settled(self, outcome: Deferred[Any]) -> Deferred[Any]:
         self.world.run_until(lambda: outcome.called, 9, "an outcome")

@@ -18,6 +18,7 @@ from tests.core.samples import entry
 from txvbcast.client.external_manager import ExternalManagerRunner, offer_snapshot, send_snapshot
 from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
+from txvbcast.core.states import OwnState
 from txvbcast.errors import Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.managers import loader
@@ -281,7 +282,7 @@ class HomeTests(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.manager, self.events, self.clock = ExternalManager("journal"), EventLog(), Clock()
-        self.grace = ReturnGrace([self.manager.votes], self.events, self.clock, "normal")
+        self.grace = ReturnGrace([self.manager.votes], self.events, self.clock, OwnState.NORMAL)
         self.clock.advance(GRACE_S)
         self.flights = count(1)
 

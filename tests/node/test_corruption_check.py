@@ -249,7 +249,7 @@ class UnenforcedTableTests(CheckCase):
 
     def test_follower_of_an_older_master_reports_its_own_difference(self) -> None:
         self.start(3)
-        checks = self.world.nodes[3].driver.replica.sums.checks
+        checks = self.world.nodes[3].driver.replica.checksums.checks
         checks.on_own(own := SnapshotChecksum(0, 5, 1, 10, (2, 21)))
         checks.on_published((ChecksumGroup(SnapshotChecksum(0, 5, 2, 20), (1, 2)), ChecksumGroup(own.enforced, (3,))))
         self.assertEqual(checks.report(5).differing, (3,))

@@ -9,7 +9,11 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.core.samples import context
 from txvbcast.config import EtcdConfig
+from txvbcast.core.standing import OwnStanding
+from txvbcast.core.states import OwnState
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, Drain
 from txvbcast.node.event_log import EventLog
 from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, DrainMessage, Standing
@@ -57,16 +61,24 @@ class DrainTests(SynchronousTestCase):
         self.ports = {1: FakePort(MOBILE, FIXED), 2: FakePort(MOBILE), 3: FakePort(MOBILE)}
         self.replicas = {k: self.replica(k) for k in IDS}
         self.drains = {
-            k: Drain(self.replicas[k], self.events[k], self.ports[k], self.sender(k), self.clock, lambda: self.settings)
+            k: Drain(
+                ReplicaView(self.replicas[k]),
+                self.events[k],
+                self.ports[k],
+                self.sender(k),
+                self.clock,
+                lambda: self.settings,
+            )
             for k in IDS
         }
         self.port = self.ports[1]
 
     def replica(self, me: int) -> Any:
+        own = OwnStanding.make(context(me))
+        own.machine.marked_normal()
         return SimpleNamespace(
-            master=2,
-            submissions=SimpleNamespace(refusing=""),
-            own=SimpleNamespace(state="normal"),
+            coordinator=SimpleNamespace(refusing=""),
+            own=own,
             changes=SimpleNamespace(source=SELF),
             peers={k: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL)) for k in IDS},
             context=SimpleNamespace(me=me, links={k: SimpleNamespace(level=OPERATIONS_LEVEL) for k in IDS if k != me}),
@@ -81,7 +93,7 @@ class DrainTests(SynchronousTestCase):
         return send
 
     def enter(self, state: str, node_id: int = 1) -> None:
-        self.replicas[node_id].own.state = state
+        self.replicas[node_id].own.core.state = OwnState(state)
         self.events[node_id].add("own_standing", node_id, "", 0.0, {"state": state})
         self.clock.advance(0)
 
@@ -124,13 +136,13 @@ class DrainTests(SynchronousTestCase):
 
     def test_members_that_cannot_serve_do_not_count(self) -> None:
         self.enter("catching_up", 2)
-        self.replicas[3].submissions.refusing = "no quorum"
+        self.replicas[3].coordinator.refusing = "no quorum"
         self.successResultOf(self.announce())
         self.assertEqual(self.port.served, {MOBILE, FIXED})
 
     def test_drain_waits_for_members_that_announced_at_the_same_time_and_withdraw(self) -> None:
         for replica in self.replicas.values():
-            replica.own.state = "leaving"
+            replica.own.core.state = OwnState.LEAVING
         drained = self.announce()
         for state in ("inactive", "returning", "catching_up", "normal"):
             self.enter(state, 2)

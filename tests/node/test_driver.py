@@ -22,6 +22,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.standing import Peers
+from txvbcast.core.view import ReplicaView
 from txvbcast.core.vm_changes import VmChanges
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node.absence import absence_records, absences
@@ -137,6 +138,7 @@ class ScriptedCase(DriverCase):
         super().setUp()
         self.core = ScriptedReplica()
         self.driver.replica = self.core  # type: ignore[assignment]
+        self.driver.view = ReplicaView(self.driver.replica)
 
     def execute(self, *wanted: Effect) -> None:
         """Make the driver execute these effects, without leaving an input behind."""

@@ -16,7 +16,17 @@ import attrs
 import msgspec
 
 from tests import ROOT
-from txvbcast.core import disk_identity, election_quorum, epochs, hash_chain, journal, master_term, mastership, reads
+from txvbcast.core import (
+    disk_identity,
+    election_quorum,
+    epochs,
+    hash_chain,
+    journal,
+    master_term,
+    mastership,
+    member_entries,
+    reads,
+)
 from txvbcast.core import membership_table as table
 from txvbcast.core.absence import AbsenceProtocol
 from txvbcast.core.catchup import FetchServer, Transfer
@@ -46,6 +56,7 @@ from txvbcast.core.reconfiguration import Reconfiguration, is_fulfilled
 from txvbcast.core.replica import Replica
 from txvbcast.core.signals import Advanced
 from txvbcast.core.standing import OwnStanding, Peer
+from txvbcast.core.states import CoordinatorPhase, OwnState, ParticipantPhase
 from txvbcast.errors import LocalProtocolError
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import DeferrableChange
@@ -257,14 +268,14 @@ def order_below_promise_accepted() -> Iterator[None]:
     """A node accepts ORDER and COMMITTED from an epoch below its promised epoch."""
 
     def is_master(self: MasterWatch, peer: int, epoch: int) -> bool:
-        if peer != epochs.master_of(epoch) or epoch < self.following.epoch:
+        if peer != epochs.master_of(epoch) or epoch < self.follower.epoch:
             return False
-        self.following.follow(epoch)
+        self.follower.follow(epoch)
         return True
 
     def on_start(self: Replica, peer: int, message: Start) -> None:
         if message.epoch >= self.journal.promised and self.watch.is_master(peer, message.epoch):
-            self.following.on_start(message)
+            self.follower.on_start(message)
 
     adopted = property(lambda self: self.epoch != 0 and self.epoch == self.journal.log_epoch)
     with (
@@ -282,7 +293,7 @@ def start_below_promise_accepted() -> Iterator[None]:
     def is_master(self: MasterWatch, peer: int, epoch: int) -> bool:
         if peer != epochs.master_of(epoch):
             return False
-        self.following.follow(epoch)
+        self.follower.follow(epoch)
         return True
 
     with replaced(MasterWatch, "is_master", is_master):
@@ -366,8 +377,8 @@ def committed_trusted_with_another_log() -> Iterator[None]:
 
     def on_committed(self: Replica, peer: int, message: Any) -> None:
         if self.watch.is_master(peer, message.epoch):
-            self.following.on_watermarks(0, message.committed, message.everywhere)
-            self.following.drain()
+            self.follower.on_watermarks(0, message.committed, message.everywhere)
+            self.follower.drain()
             if self.journal.commit(message.committed):
                 self._apply()
 
@@ -391,7 +402,7 @@ def two_grants_in_one_epoch() -> Iterator[None]:
     def is_master(self: MasterWatch, peer: int, epoch: int) -> bool:
         if peer != epochs.master_of(epoch) or epochs.number_of(epoch) < epochs.number_of(self.journal.promised):
             return False
-        self.following.follow(epoch)
+        self.follower.follow(epoch)
         return True
 
     with replaced(Election, "on_claim", granting), replaced(MasterWatch, "is_master", is_master):
@@ -506,7 +517,7 @@ def aborted_after_decide() -> Iterator[None]:
     def impatient(self: Coordinator) -> None:
         for flight in self.in_progress.values():
             core = flight.core
-            if core.phase == "decided" and core.unanswered and self.context.now_s >= core.deadline_s:
+            if core.phase is CoordinatorPhase.DECIDED and core.unanswered and self.context.now_s >= core.deadline_s:
                 self.context.out.append(ReplyAborted(core.take_slices(), "too late"))
         on_tick(self)
 
@@ -875,7 +886,7 @@ def prepared_again() -> Iterator[None]:
     ask = Participant._ask
 
     def asking(self: Participant, held: Any) -> None:
-        if held.core.phase == "voted":
+        if held.core.phase is ParticipantPhase.VOTED:
             self.context.out.append(Prepare(held.core.flight))
         ask(self, held)
 
@@ -1109,7 +1120,7 @@ def any_disk_counts_if_none_is_registered() -> Iterator[None]:
     """Any disk counts while the feature level is too low for the log to register disks."""
     with (
         counted_by(lambda named, disk_id: disk_id == named if named else True),
-        replaced(DiskRegistry, "raised_level", lambda self: None),
+        replaced(member_entries, "raised_level", lambda disks: None),
     ):
         yield
 
@@ -1151,15 +1162,15 @@ def copies_bootstrap_without_all_members() -> Iterator[None]:
 @mutant(22, profile="disks")
 def new_disk_votes_at_once() -> Iterator[None]:
     """The entry that registers a member's new disk also gives it a vote."""
-    admission_entry = DiskRegistry.admission_entry
+    admission_entry = member_entries.admission_entry
 
-    def with_vote(self: DiskRegistry, member: Member) -> MembersEntry | None:
-        found = admission_entry(self, member)
+    def with_vote(disks: DiskRegistry, member: Member) -> MembersEntry | None:
+        found = admission_entry(disks, member)
         if found is None:
             return None
         return msgspec.structs.replace(found, rows=(msgspec.structs.replace(found.rows[0], voter=True),))
 
-    with replaced(DiskRegistry, "admission_entry", with_vote):
+    with replaced(member_entries, "admission_entry", with_vote):
         yield
 
 
@@ -1260,7 +1271,7 @@ def inactive_node_stays_master() -> Iterator[None]:
     answer = MemberMonitor.answer
 
     def only_while_leaving(self: AbsenceProtocol) -> None:
-        if self.own.state == "leaving":
+        if self.own.state is OwnState.LEAVING:
             continue_leaving(self)
 
     def confirm(self: MemberMonitor, node_id: int, key: tuple[int, int]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from txvbcast.core.states import MastershipRole
 from txvbcast.node.absence.absence_records import ChangeReceipt
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.world import World
@@ -31,7 +32,7 @@ class AbsentMasterCase(unittest.SynchronousTestCase):
         """Announce an absence of node 1, and one of node 2 when the handover to it can no longer be cancelled."""
         core = self.world.nodes[1].driver.replica.mastership.core
         self.announce(1)
-        self.world.run_until(lambda: core.role == "handing_over", 1.0, "the handover", every_s=0.0001)
+        self.world.run_until(lambda: core.role is MastershipRole.HANDING_OVER, 1.0, "the handover", every_s=0.0001)
         self.announce(2)
 
     def assert_commits(self, node_id: int) -> None:
@@ -97,8 +98,8 @@ class SuccessorTests(AbsentMasterCase):
         mastership = world.nodes[2].driver.replica.mastership
         world.run_until(lambda: mastership.core.probing is not None, 1.0, "the pre-vote", every_s=0.0001)
         world.nodes[2].driver.received(4, ProbeReply(mastership.core.journal.promised, mastership.core.nonce, True))
-        world.run_until(lambda: mastership.core.role == "claiming", 1.0, "the claim", every_s=0.0001)
-        world.run_until(lambda: mastership.core.role != "claiming", 1.0, "the end of the election")
+        world.run_until(lambda: mastership.role is MastershipRole.CLAIMING, 1.0, "the claim", every_s=0.0001)
+        world.run_until(lambda: mastership.role is not MastershipRole.CLAIMING, 1.0, "the end of the election")
         self.assertIsNotNone(mastership.term)
 
 

@@ -18,6 +18,7 @@ from tests import ROOT
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import RUNS_MAX
+from txvbcast.core.states import MastershipRole
 from txvbcast.sim.coverage import KINDS, CoverageReport, CoverageWatcher, page
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
@@ -138,7 +139,9 @@ class RunTests(unittest.SynchronousTestCase):
             master = 2 - number % 2
             driver = world.nodes[master].driver
             driver.move_master(master)
-            world.run_until(lambda driver=driver: driver.replica.mastership.core.role == "master", 10.0, "the handover")
+            world.run_until(
+                lambda driver=driver: driver.replica.mastership.role is MastershipRole.MASTER, 10.0, "the handover"
+            )
             world.submit(master, b"%d" % number)
             world.run(0.05)
         world.restart(3)

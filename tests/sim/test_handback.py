@@ -33,7 +33,7 @@ class HandbackTests(unittest.SynchronousTestCase):
         world.run(2.0)
         (change_id,) = (int(str(each["change_id"])) for each in absences.documents() if each["outcome"] is None)
         absences.end(change_id)
-        world.run_until(lambda: world.nodes[1].driver.replica.own.state == "normal", 30.0, "node 1 is back")
+        world.run_until(lambda: world.nodes[1].driver.replica.own.is_normal, 30.0, "node 1 is back")
 
     def test_failed_handbacks_back_off_and_success_resets_the_delay(self) -> None:
         world = World(1, 3)

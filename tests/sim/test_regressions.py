@@ -13,6 +13,7 @@ from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
+from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.node.absence.absence_records import ChangeReceipt
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.coverage import CoverageWatcher
@@ -105,7 +106,7 @@ class RegressionTests(unittest.SynchronousTestCase):
         world = settled(10, 3)
         world.nodes[1].driver.move_master(2)
         starting = world.nodes[2].driver.replica.mastership.core
-        world.run_until(lambda: starting.role == "starting", 5.0, "the handover", every_s=0.0001)
+        world.run_until(lambda: starting.role is MastershipRole.STARTING, 5.0, "the handover", every_s=0.0001)
         read = world.read(2, b"k")
         world.run_until(lambda: read.ended_s > 0, 10.0, "an answer")
         self.assertEqual(read.failed, "")
@@ -245,8 +246,8 @@ class HandoverTests(unittest.SynchronousTestCase):
                 world.run(0.5)
                 world.thaw(absent)
                 absences.end(opened[0].change_id)
-                self.assertNotEqual(own.state, "normal")
-                world.run_until(lambda: own.state == "normal" and world.master() == 1, 2.5, "returned")  # noqa: B023
+                self.assertNotEqual(own.state, OwnState.NORMAL)
+                world.run_until(lambda: own.is_normal and world.master() == 1, 2.5, "returned")  # noqa: B023
                 world.run(4 * TICK_S)
                 self.assertEqual(world.master(), 1)
                 self.assertLess(loop.longest_gap_s, TICK_S / 4, (mode, absent, node_id))
@@ -262,7 +263,7 @@ class HandoverTests(unittest.SynchronousTestCase):
         world.network.break_link(1, 3, "cut off")  # before the master can announce the commit
         world.nodes[2].driver.move_master(2)
         core = world.nodes[2].driver.replica.mastership.core
-        world.run_until(lambda: core.role == "master", 1.0, "the handover", every_s=0.0001)
+        world.run_until(lambda: core.role is MastershipRole.MASTER, 1.0, "the handover", every_s=0.0001)
         opened_s = world.clock.seconds()
         world.run_until(lambda: outcome.answer is not None, 1.0, "an answer", every_s=0.0001)
         return outcome.ended_s - opened_s
@@ -323,7 +324,9 @@ class LostDiskTests(unittest.SynchronousTestCase):
     def test_bootstrap_does_not_wait_for_a_rolled_back_disk(self) -> None:
         world = World(13, 3)
         core = world.nodes[1].driver.replica.mastership.core
-        world.run_until(lambda: core.role == "starting", 5.0, "all nodes grant the first epoch", every_s=0.0001)
+        world.run_until(
+            lambda: core.role is MastershipRole.STARTING, 5.0, "all nodes grant the first epoch", every_s=0.0001
+        )
         world.crash(3)
         world.change_disk(3, world.disks[3].copy("another"))
         world.restart(3)

@@ -42,7 +42,7 @@ class Decider:
         runs = [run for run in map(self._state.open_run, self._state.actions) if run is not None]
         if runs and not self._driver.halted:
             self._timer = self._clock.callLater(POLL_INTERVAL_S, self.poll)
-        if self._driver.replica.term is None:
+        if self._driver.view.term is None:
             runs = []
         now_s = self._clock.seconds()
         self._since_s = {run.id: self._since_s.get(run.id, now_s) for run in runs}

@@ -164,7 +164,7 @@ class Runner:
 
     @property
     def _is_present(self) -> bool:
-        return self._driver.replica.own.state == "normal" and self._node_id in present_hosts(self._driver)
+        return self._driver.view.is_normal and self._node_id in present_hosts(self._driver)
 
     async def _work(self, action: str) -> None:
         with suppress(CancelledError):

@@ -25,6 +25,7 @@ from txvbcast.core.membership_table import leave_step
 from txvbcast.core.participant import Participant
 from txvbcast.core.signals import OwnStandingChanged
 from txvbcast.core.standing import OwnStanding, Peer
+from txvbcast.core.states import OwnState
 from txvbcast.core.vm_changes import VmChanges
 from txvbcast.wire.messages import (
     AbsenceOver,
@@ -56,9 +57,9 @@ class AbsenceProtocol:
     own: OwnStanding
     disks: DiskRegistry
     changes: VmChanges
-    submissions: Coordinator
-    proposals: Participant
-    following: Follower
+    coordinator: Coordinator
+    participant: Participant
+    follower: Follower
     monitor: MemberMonitor
     election: Election
     reconcile: Callable[[], None]
@@ -82,9 +83,9 @@ class AbsenceProtocol:
         :param proxy_number: the absence number that another node has already announced for this change, if any.
         """
         self.changes.begin(event, proxy_number)
-        away = self.own.state in ("leaving", "inactive")
+        away = self.own.is_away
         self._leave_by_s = self.context.now_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
-        self._accepted = self.submissions.pending_tickets()
+        self._accepted = self.coordinator.pending_tickets()
         if away:
             self.context.reach(CoverageProbe.CHANGES_OVERLAP)
         self.own.machine.change_began()
@@ -112,7 +113,7 @@ class AbsenceProtocol:
         if incarnation != self.context.incarnation or number <= self.changes.last_number:
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)
             return False
-        if self.own.state in ("returning", "catching_up"):
+        if self.own.is_returning:
             self.context.reach(CoverageProbe.PROXY_WHILE_RETURNING)
             self._skip_to(key)
             return False
@@ -199,16 +200,16 @@ class AbsenceProtocol:
         An inactive node can still be the master, for example if a HANDOFF has crossed its announcement. The other
         members send no transactions to an inactive master, so it keeps trying to hand over.
         """
-        if self.own.state == "inactive" and self._term is not None and not self._is_handing_over():
+        if self.own.state is OwnState.INACTIVE and self._term is not None and not self._is_handing_over():
             self._answer_unsafe()
-        if self.own.state != "leaving":
+        if self.own.state is not OwnState.LEAVING:
             return
         late = self.context.now_s >= self._leave_by_s
-        if self.changes.holdable and not self.submissions.idle and not late:
+        if self.changes.holdable and not self.coordinator.idle and not late:
             return
         if self._term is not None and self._is_handing_over():
             return
-        if not self.submissions.idle:
+        if not self.coordinator.idle:
             self.context.reach(CoverageProbe.LEAVES_WITH_FLIGHTS_UNDECIDED)
         self.own.machine.cleared()
 
@@ -244,7 +245,7 @@ class AbsenceProtocol:
         fail them. The repeated announcement brings another one.
         """
         may_wait = self.changes.holdable and self.context.now_s < self._leave_by_s
-        if isinstance(message, Confirmed) and may_wait and self._accepted & self.submissions.pending_tickets():
+        if isinstance(message, Confirmed) and may_wait and self._accepted & self.coordinator.pending_tickets():
             return
         if message.incarnation == self.context.incarnation:
             self.changes.answer(message.change_id, message.reason if isinstance(message, Unsafe) else "")
@@ -253,23 +254,23 @@ class AbsenceProtocol:
 
     def on_own_standing(self, signal: OwnStandingChanged) -> None:
         """Take the next step of the absence protocol after this node's state has changed."""
-        if signal.state == "leaving":
+        if signal.state is OwnState.LEAVING:
             self.continue_leaving()
-        elif signal.state == "inactive":
+        elif signal.state is OwnState.INACTIVE:
             self._announce()
             self.continue_leaving()
-        elif signal.state == "returning":
+        elif signal.state is OwnState.RETURNING:
             # RESUMED is meant for the master; any other member that receives it forwards it.
             self.context.send_others(self._resumed())
             self.reconcile()
-        elif signal.state == "normal":
+        elif signal.state is OwnState.NORMAL:
             self._on_back()
 
     def _on_back(self) -> None:
         """Tell all members that this node is back (NORMAL), and vote on the proposals from its absence."""
         self.context.send_others(Normal(self.context.me, *self._key))
         self.peers[self.context.me].machine.returned()
-        self.proposals.resume_voting()
+        self.participant.resume_voting()
         self.context.need_turn()
 
     def _resumed(self) -> Resumed:
@@ -305,17 +306,17 @@ class AbsenceProtocol:
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Update this node's state to match its standing (such as failed) in the master's heartbeat."""
-        if self.own.state in ("leaving", "inactive") or not self.disks.is_self_registered:
+        if self.own.is_away or not self.disks.is_self_registered:
             return
         key = (heartbeat.incarnation, heartbeat.change_id)
         if key > self._key:
-            if heartbeat.standing is Standing.INACTIVE and self.own.state == "normal":
+            if heartbeat.standing is Standing.INACTIVE and self.own.is_normal:
                 return  # a proxy announcement that has not reached this node yet
             self._skip_to(key)
         if key < self._key or heartbeat.standing in (Standing.FAILED, Standing.INACTIVE):
             self.own.machine.marked_absent()
             self._answer(heartbeat)
-        elif heartbeat.standing is Standing.CATCHING_UP and self.own.state == "returning":
+        elif heartbeat.standing is Standing.CATCHING_UP and self.own.state is OwnState.RETURNING:
             self.own.machine.marked_catching_up()
         elif heartbeat.standing is Standing.NORMAL:
             self.check_normal_without_entry(heartbeat.ordered)
@@ -327,7 +328,7 @@ class AbsenceProtocol:
         """
         if (heartbeat.epoch, heartbeat.beat) != self._answered:
             self._answered = (heartbeat.epoch, heartbeat.beat)
-            self.context.send(self.following.master, self._resumed())
+            self.context.send(self.follower.master, self._resumed())
 
     def check_normal_without_entry(self, ordered: int) -> None:
         """Return to normal without waiting for a log entry, if the log already lists this node as normal.
@@ -338,9 +339,9 @@ class AbsenceProtocol:
         """
         journal = self.journal
         member = journal.applied_table[self.context.me]
-        if self.own.state not in ("returning", "catching_up") or not self.disks.is_self_registered:
+        if not self.own.is_returning or not self.disks.is_self_registered:
             return
-        known = self.following.adopted and journal.tail >= ordered
+        known = self.follower.adopted and journal.tail >= ordered
         if not known or journal.table[self.context.me] != member:
             return  # entries still to be fetched or applied may change this node's standing
         if member.standing is Standing.NORMAL and member.absence >= self._key:

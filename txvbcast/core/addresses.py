@@ -6,13 +6,16 @@ row, so that every node knows them while the member is down.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 
 import msgspec
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.config.addresses import parse_address, reached_by
-from txvbcast.core.membership_table import Member
+from txvbcast.core.context import ReplicaContext
+from txvbcast.core.inputs import Identity
+from txvbcast.core.membership_table import Member, MembershipTable
 from txvbcast.wire.messages import Addresses, MemberRow
 
 
@@ -21,6 +24,27 @@ def own_addresses(config: ProtocolConfig) -> Addresses:
     peer = next((member.peer for member in config.members if member.id == config.node_id), None)
     ports = config.advertised
     return Addresses(*(str(address or "") for address in (peer, ports.client, ports.http, ports.etcd)))
+
+
+def advertised_by(
+    node_id: int, context: ReplicaContext, table: MembershipTable, identities: Mapping[int, Identity]
+) -> Addresses:
+    """Return a member's addresses from its running process, or else from the log, or else from its last Hello."""
+    if node_id == context.me:
+        return own_addresses(context.config)
+    recorded = table[node_id].advertised
+    if recorded and node_id not in context.links:
+        return recorded
+    return identities[node_id].addresses if node_id in identities else Addresses()
+
+
+def member_addresses(
+    context: ReplicaContext, table: MembershipTable, identities: Mapping[int, Identity]
+) -> dict[int, Addresses]:
+    """Return the addresses at which each member is reached, by node ID. An unknown address is empty."""
+    return {
+        line.id: resolved(advertised_by(line.id, context, table, identities), line.peer) for line in context.members
+    }
 
 
 def with_addresses(row: MemberRow, member: Member, advertised: Addresses) -> MemberRow:

@@ -35,10 +35,10 @@ class Compaction:
 
     context: ReplicaContext
     journal: Journal
-    following: Follower
+    follower: Follower
     mastership: Mastership
     server: FetchServer
-    copies: WitnessSnapshots
+    witness_snapshots: WitnessSnapshots
     passed: int = 0
 
     def on_loaded(self) -> None:
@@ -65,7 +65,7 @@ class Compaction:
 
     def _take_snapshot(self) -> None:
         if self.context.config.witness:
-            self.copies.want()
+            self.witness_snapshots.want()
         else:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
@@ -114,4 +114,4 @@ class Compaction:
     def everywhere(self) -> int:
         """The fully replicated watermark, as far as this node knows it."""
         term = self.mastership.core.term
-        return term.everywhere if term is not None else self.following.everywhere
+        return term.everywhere if term is not None else self.follower.everywhere

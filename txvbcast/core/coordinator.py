@@ -22,6 +22,7 @@ from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore
 from txvbcast.core.forwarding import Forwarding, PendingFlight
 from txvbcast.core.inputs import Submitted
 from txvbcast.core.journal import Journal
+from txvbcast.core.states import CoordinatorPhase
 from txvbcast.wire.labels import cut
 from txvbcast.wire.messages import Flight, FlightId, ForwardRefused, Label, Mode, Suspect, Vote, Withdraw
 
@@ -331,14 +332,14 @@ class Coordinator:
     def on_link(self, peer: int) -> None:
         """Resend proposals and decisions that may have been lost with the previous link to ``peer``."""
         for flight in self._unordered():
-            if flight.core.phase == "voting" or peer == self.master:
+            if flight.core.phase is CoordinatorPhase.VOTING or peer == self.master:
                 flight.machine.sent_again(peer)
 
     def _unordered(self) -> list[CoordinatedFlight]:
         return [
             flight
             for flight in self.in_progress.values()
-            if flight.core.phase in ("voting", "decided") and self.journal.where(flight.core.flight.id) is None
+            if flight.core.awaits_commit and self.journal.where(flight.core.flight.id) is None
         ]
 
     def on_applied(self, flight: Flight, seq: int) -> None:
@@ -351,7 +352,7 @@ class Coordinator:
             if flight.id.origin == self.context.me:
                 self.context.out.append(ForgetResults(flight.id))
             return
-        is_voting, items = mine.core.phase == "voting", mine.core.flight.items
+        is_voting, items = mine.core.phase is CoordinatorPhase.VOTING, mine.core.flight.items
         if flight.indices is not None:
             items = tuple([items[index] for index in flight.indices if index < len(items)])
         if is_voting or flight.items != items:
@@ -370,7 +371,7 @@ class Coordinator:
         The snapshot comes from another member, and does not contain the transactions' results.
         """
         for flight in tuple(self.in_progress.values()):
-            if flight.core.phase == "decided" and self.journal.finished(flight.core.flight.id):
+            if flight.core.phase is CoordinatorPhase.DECIDED and self.journal.finished(flight.core.flight.id):
                 self.context.reach(CoverageProbe.FLIGHT_PASSED_OVER)
                 flight.machine.passed_over("this node caught up from a snapshot, which does not include the result")
         self._sweep()
@@ -378,7 +379,7 @@ class Coordinator:
     def on_everywhere(self, seq: int) -> None:
         """Complete the 3PC flights up to ``seq``, which every normal member has now stored."""
         for flight in tuple(self.in_progress.values()):
-            if flight.core.phase == "applied" and flight.core.seq <= seq:
+            if flight.core.phase is CoordinatorPhase.APPLIED and flight.core.seq <= seq:
                 flight.machine.everywhere()
         self._sweep()
 
@@ -389,7 +390,7 @@ class Coordinator:
         for the new flights.
         """
         for flight in tuple(self.in_progress.values()):
-            if flight.core.phase in ("voting", "decided") and flight.core.flight.born < seq:
+            if flight.core.awaits_commit and flight.core.flight.born < seq:
                 flight.machine.fenced()
         self._sweep()
 
@@ -411,7 +412,7 @@ class Coordinator:
         timeout_s = self.context.config.response_timeout.normal_s
         for flight in tuple(self.in_progress.values()):
             core = flight.core
-            if core.phase == "voting" and not core.reported and now_s >= core.proposed_s + timeout_s:
+            if core.phase is CoordinatorPhase.VOTING and not core.reported and now_s >= core.proposed_s + timeout_s:
                 core.reported = True
                 self.context.reach(CoverageProbe.MISSING_VOTE_REPORTED)
                 for peer in sorted(core.waiting):
@@ -463,7 +464,7 @@ class Coordinator:
     @property
     def idle(self) -> bool:
         """Whether this node has no proposed transactions that are still waiting to be applied locally."""
-        return not any(flight.core.phase in ("voting", "decided") for flight in self.in_progress.values())
+        return not any(flight.core.awaits_commit for flight in self.in_progress.values())
 
     def _sweep(self) -> None:
         """Remove completed flights (transaction batches), and requeue the transactions of abandoned flights."""

@@ -10,33 +10,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import attrs
-import msgspec
-from msgspec import UNSET
 
 from txvbcast.core import epochs
-from txvbcast.core.addresses import own_addresses, resolved, with_addresses
+from txvbcast.core.addresses import own_addresses
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ResetLinks
 from txvbcast.core.election_quorum import ElectionQuorum, Grantor
 from txvbcast.core.inputs import Identity
 from txvbcast.core.journal import Journal
-from txvbcast.core.membership_table import NO_DISK, RESTORED, Member, is_same_disk, renamed
+from txvbcast.core.membership_table import is_same_disk, renamed
 from txvbcast.wire.messages import (
-    INTEGRITY_LEVEL,
     LEVEL,
-    MEMBERS_LEVEL,
     NEW_DISK,
-    OPERATIONS_LEVEL,
-    SAFEGUARDS_LEVEL,
-    Addresses,
     Doubt,
-    Entry,
     Grant,
     MemberRow,
-    MembersEntry,
-    Role,
-    Standing,
 )
 
 _RESTORED_APART = (
@@ -151,7 +140,7 @@ class DiskRegistry:
         if election_quorum.is_restored and len(logs) > 1:
             return {}  # restored from different backups, whose committed entries may conflict
         bootstrap_members = election_quorum.bootstrap_members(self._grantors(grants), self._all(election_quorum))
-        return {peer: self._identity(peer) for peer in sorted(bootstrap_members)}
+        return {peer: self.identity_of(peer) for peer in sorted(bootstrap_members)}
 
     def blocked_reason(self, present: Iterable[int]) -> str:
         """Return why this node and the ``present`` members cannot elect a master, or an empty string if they can."""
@@ -202,11 +191,12 @@ class DiskRegistry:
             if grant.disk_id in self.untrusted:
                 continue
             is_known = peer == self.context.me or peer in self.identities
-            grantor = _grantor(self._identity(peer)) if is_known else Grantor(grant.disk_id)
+            grantor = _grantor(self.identity_of(peer)) if is_known else Grantor(grant.disk_id)
             found[peer] = grantor if grantor.disk_id == grant.disk_id else Grantor(grant.disk_id)
         return found
 
-    def _identity(self, node_id: int) -> Identity:
+    def identity_of(self, node_id: int) -> Identity:
+        """Return the identity of this node, or of a peer that has connected."""
         return self.identity if node_id == self.context.me else self.identities[node_id]
 
     # --- links -----------------------------------------------------------------------------
@@ -229,19 +219,6 @@ class DiskRegistry:
             witness=context.config.witness,
             addresses=own_addresses(context.config),
         )
-
-    def addresses(self) -> dict[int, Addresses]:
-        """Return the addresses at which each member is reached, by node ID. An unknown address is empty."""
-        return {line.id: resolved(self._advertised(line.id), line.peer) for line in self.context.members}
-
-    def _advertised(self, node_id: int) -> Addresses:
-        """Return a member's addresses from its running process, or else from the log, or else from its last Hello."""
-        if node_id == self.context.me:
-            return own_addresses(self.context.config)
-        recorded = self.journal.table[node_id].advertised
-        if recorded and node_id not in self.context.links:
-            return recorded
-        return self.identities[node_id].addresses if node_id in self.identities else Addresses()
 
     def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Return the reason to reject a link from a peer with this identity, or None to accept it."""
@@ -349,165 +326,6 @@ class DiskRegistry:
         context.incarnation, context.was = incarnation, ""
         context.incarnations.add(incarnation)
         return True
-
-    # --- entries that the master orders -----------------------------------------------------------------
-
-    def admission_entry(self, member: Member) -> MembersEntry | None:
-        """Return the log entry that admits a member's new disk as a non-voter, or None if no admission is due now."""
-        identity = self.context.links.get(member.node_id)
-        if identity is None or self.journal.table.level < 2 or self.is_registered(member.node_id):
-            return None
-        if identity.disk_id in self.untrusted or self._is_admitting:
-            # The member will reconnect with a new disk ID, or must wait until the previously admitted one is a voter.
-            return None
-        self.context.reach(CoverageProbe.COPIED_DISK_ADMITTED if identity.was else CoverageProbe.NEW_DISK_ADMITTED)
-        kind = "a copied or rolled-back disk" if identity.was else "a new disk"
-        row = self._new_incarnation_row(member, identity, voter=False)
-        row = self._advertising(row, self.journal.table.level)
-        return MembersEntry((row,), reason=f"node {member.node_id} has {kind}: it will vote once it has caught up")
-
-    @property
-    def _is_admitting(self) -> bool:
-        """Whether a member with a new disk is still catching up. Only one new disk is admitted at a time."""
-        return any(
-            member.disk_id and not member.voter and member.standing is Standing.CATCHING_UP
-            for member in self.journal.table.members
-            if member.node_id in self.context.links and self.is_registered(member.node_id)
-        )
-
-    def changed_role(self, member: Member) -> MembersEntry | None:
-        """Return a log entry that records a member's change to or from witness, or None if its role is unchanged."""
-        identity = self.context.links.get(member.node_id)
-        if identity is None or not self.journal.table.names_members or not self.is_registered(member.node_id):
-            return None
-        role = _role(identity, member.role)
-        if role is member.role:
-            return None
-        reason = f"node {member.node_id} is now a {role.value}, as configured"
-        return MembersEntry((member.row(role=role),), reason=reason)
-
-    def changed_addresses(self) -> MembersEntry | None:
-        """Return a log entry that records the members' changed addresses, or None if the log has the current ones."""
-        table = self.journal.table
-        if table.level < OPERATIONS_LEVEL:
-            return None
-        rows = tuple(
-            self._advertising(member.row(), table.level)
-            for member in table.members
-            if self._advertised(member.node_id) != (member.advertised or Addresses())
-            and self.is_registered(member.node_id)
-        )
-        if not rows:
-            return None
-        nodes = ", ".join(str(row.node_id) for row in rows)
-        return MembersEntry(rows, reason=f"the configured addresses have changed at node {nodes}")
-
-    def _advertising(self, row: MemberRow, level: int) -> MemberRow:
-        """Return ``row`` with the member's current addresses, if the entry's feature ``level`` allows for them."""
-        if level < OPERATIONS_LEVEL:
-            return row
-        return with_addresses(row, self.journal.table[row.node_id], self._advertised(row.node_id))
-
-    def _new_incarnation_row(self, member: Member, identity: Identity, voter: bool) -> MemberRow:
-        return member.row(
-            disk_id=identity.disk_id,
-            voter=voter,
-            standing=Standing.CATCHING_UP,
-            incarnation=self.journal.next_incarnation(member.node_id),
-            change_id=0,
-            level=identity.level,
-        )
-
-    def _addressed(self, row: MemberRow) -> MemberRow:
-        """Return ``row`` with the member's configured name and address, unless the row already has them."""
-        if row.peer:
-            return row
-        line = next(member for member in self.context.members if member.id == row.node_id)
-        return msgspec.structs.replace(row, name=line.name, peer=line.peer, role=Role.MEMBER)
-
-    def raised_level(self) -> MembersEntry | None:
-        """Return a log entry that raises the feature level, or None until all members are connected and support it."""
-        table, links = self.journal.table, self.context.links
-        if table.level >= LEVEL or any(peer not in links for peer in self.context.others):
-            return None
-        levels = {peer: min(identity.level, LEVEL) for peer, identity in links.items()} | {self.context.me: LEVEL}
-        level = min(levels.values())
-        if level <= table.level:
-            return None
-        self.context.reach(CoverageProbe.LEVEL_RAISED)
-        rows = tuple(
-            member.row(level=levels[member.node_id], disk_id=self._disk_to_register(member)) for member in table.members
-        )
-        if level >= MEMBERS_LEVEL:
-            rows = tuple(self._advertising(self._addressed(row), level) for row in rows)
-        reason = f"all members support feature level {level}"
-        return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
-
-    def _disk_to_register(self, member: Member) -> str:
-        """Return the disk ID to register for a member, or ``NO_DISK`` if its disk is untrusted.
-
-        A log at feature level 1 records no disk IDs. When the level is raised, they are taken from the Hello messages.
-        """
-        disk_id = self._identity(member.node_id).disk_id
-        return disk_id if self.counts(member.node_id, disk_id) else NO_DISK
-
-    def bootstrap_entry(self, bootstrap_members: Mapping[int, Identity]) -> MembersEntry:
-        """Return the log entry that bootstraps the cluster by registering each given member's disk as a voter."""
-        rows = tuple(
-            self._bootstrap_row(member, bootstrap_members.get(member.node_id)) for member in self.journal.table.members
-        )
-        level = min(row.level for row in rows)
-        if level >= MEMBERS_LEVEL:
-            rows = tuple(self._with_role(self._addressed(row), bootstrap_members.get(row.node_id)) for row in rows)
-            rows = tuple(self._advertising(row, level) for row in rows)
-        entry = MembersEntry(rows, founding=True, reason="all members are present")
-        if level < INTEGRITY_LEVEL:
-            return entry
-        absent = (member for member in self.journal.table.members if member.node_id not in bootstrap_members)
-        given_up = tuple(member.disk_id for member in absent if member.disk_id not in ("", NO_DISK, RESTORED))
-        entry = msgspec.structs.replace(entry, starts_chain=True, given_up=given_up or UNSET)
-        if not given_up and not self.journal.table.is_restored:
-            return entry
-        is_small = self.small_jump
-        if is_small is None:
-            is_small = defaults_to_small_jump(self.journal.table.level, self.journal.open_standings)
-        is_small = is_small and level >= SAFEGUARDS_LEVEL
-        return msgspec.structs.replace(entry, min_revision=self.context.unix_us, small_jump=is_small or UNSET)
-
-    def _with_role(self, row: MemberRow, identity: Identity | None) -> MemberRow:
-        """Set the member's role in ``row`` for a bootstrap. A learner that takes part becomes a full member."""
-        return row if identity is None else msgspec.structs.replace(row, role=_role(identity, Role.MEMBER))
-
-    def _bootstrap_row(self, member: Member, identity: Identity | None) -> MemberRow:
-        if identity is None:
-            return member.row(disk_id=NO_DISK, voter=False, standing=Standing.FAILED)
-        if not self.journal.tail:
-            return member.row(
-                disk_id=identity.disk_id, voter=True, incarnation=identity.incarnation, level=identity.level
-            )
-        if is_same_disk(member.disk_id, identity.disk_id):
-            return member.row(disk_id=identity.disk_id, voter=True, level=identity.level)
-        return self._new_incarnation_row(member, identity, voter=True)
-
-
-def defaults_to_small_jump(level: int, last_entries: Iterable[Entry] = ()) -> bool:
-    """Return whether a recovery of data at feature level ``level`` makes the small revision jump by default.
-
-    An earlier release may already have recovered older data, with the large jump.
-
-    :param last_entries: the end of the log. A restore records its choice there, because it raises the feature level.
-    """
-    for entry in last_entries:
-        if entry.members and any(row.disk_id == RESTORED for row in entry.members.rows):
-            return bool(entry.members.small_jump)
-    return level >= SAFEGUARDS_LEVEL
-
-
-def _role(identity: Identity, role: Role) -> Role:
-    """Return a member's new role: witness if it now runs as one, and otherwise ``role`` or full member."""
-    if identity.witness:
-        return Role.WITNESS
-    return Role.MEMBER if role is Role.WITNESS else role
 
 
 def _grantor(identity: Identity) -> Grantor:

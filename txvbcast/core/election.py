@@ -24,6 +24,7 @@ from txvbcast.core.mastership import Candidacy, Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
 from txvbcast.core.signals import TermContinues
 from txvbcast.core.standing import OwnStanding, Peer
+from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,
@@ -69,7 +70,7 @@ class Election:
     peers: Mapping[int, Peer]
     own: OwnStanding
     disks: DiskRegistry
-    following: Follower
+    follower: Follower
     mastership: Mastership
     master_heard_s: float = -inf
     refused_s: float = -inf
@@ -85,7 +86,7 @@ class Election:
         """Return whether this node is the master, or has recently heard from a master that is not leaving."""
         if self.mastership.term is not None:
             return True
-        epoch, master = self.following.epoch, self.following.master
+        epoch, master = self.follower.epoch, self.follower.master
         if epoch == 0 or epoch < self.journal.promised or master == self.context.me or self._is_leaving(master):
             return False  # no master, a deposed one, this node's own ended term, or a master that is leaving
         return self.context.now_s - self.master_heard_s <= self.liveness.timeout_of(master)
@@ -96,11 +97,11 @@ class Election:
         Other messages prove that the sender is alive, but not that it is still the master.
         """
         self.master_heard_s = self.context.now_s
-        self.pauses_s.pop(self.following.master, None)
+        self.pauses_s.pop(self.follower.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
         """Expire the election timeout if ``node_id`` is the master, because it has restarted or stepped down."""
-        if node_id == self.following.master:
+        if node_id == self.follower.master:
             self.context.reach(CoverageProbe.MASTER_KNOWN_GONE)
             self.master_heard_s = -inf
             asked, self._asked = self._asked, {}
@@ -113,11 +114,11 @@ class Election:
         Only the highest-priority candidate starts at once, so that candidates do not compete. If the refusal came from
         a firewall, the other members still hear from the master and the pre-vote has no effect.
         """
-        if peer == self.following.master and self.mastership.core.role == "follower":
+        if peer == self.follower.master and self.mastership.role is MastershipRole.FOLLOWER:
             self.context.reach(CoverageProbe.MASTER_REFUSES_CONNECTIONS)
             self.on_master_gone(peer)
             self.refused_s = self.context.now_s
-            if self.journal.promised <= self.following.epoch:
+            if self.journal.promised <= self.follower.epoch:
                 self.mastership.core.quiet_since_s = -inf  # there is no other claim to wait for
             self._maybe_suspect()
 
@@ -139,7 +140,7 @@ class Election:
     def on_tick(self) -> None:
         """Check the timeouts of the master's heartbeats, the current pre-vote or election, and any planned handover."""
         core = self.mastership.core
-        if core.role == "follower":
+        if core.role is MastershipRole.FOLLOWER:
             self._maybe_suspect()
         elif core.probing is not None:
             if self.context.now_s >= core.probing.until_s:
@@ -156,18 +157,18 @@ class Election:
 
     def _repeat_claim(self, candidacy: Candidacy) -> None:
         """Ask an absent master for its vote again. It refuses until it learns that its followers have moved on."""
-        master = self.following.master
+        master = self.follower.master
         is_missing = candidacy.transfer is None and master not in candidacy.grants
         if is_missing and master in self.context.links and self._is_leaving(master):
             self.context.send(master, Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
 
     def _maybe_suspect(self) -> None:
         me, table, now_s = self.context.me, self.journal.table, self.context.now_s
-        if self.own.state in ("leaving", "inactive") or self.hears_master() or not self.disks.may_lead:
+        if self.own.is_away or self.hears_master() or not self.disks.may_lead:
             return
         if self._may_belong_to_larger_cluster:
             return
-        master = self.following.master if self.following.master != me else 0
+        master = self.follower.master if self.follower.master != me else 0
         core = self.mastership.core
         stagger_s = self.context.config.heartbeat.interval_s * claim_rank(table, me, without=master)
         is_behind = (self.journal.log_epoch, self.journal.stored) < core.lost_by
@@ -175,7 +176,7 @@ class Election:
         if is_behind or is_stranger:
             # This node is unlikely to win, and each of its claims would delay those of the other members.
             stagger_s += 2 * self.liveness.timeout_s
-        if master and self._is_leaving(master) and self.following.epoch >= self.journal.promised:
+        if master and self._is_leaving(master) and self.follower.epoch >= self.journal.promised:
             # The master's HANDOFF may still arrive, so wait one more heartbeat interval.
             quiet_s = now_s - max(self.peers[master].core.since_s, core.quiet_since_s)
             if quiet_s > stagger_s + self.context.config.heartbeat.interval_s:
@@ -202,12 +203,12 @@ class Election:
         self._check_probe()
 
     def _why_suspect(self) -> str:
-        if self.following.epoch == 0:
+        if self.follower.epoch == 0:
             return "no master heard from since startup"
-        if self.following.master == self.context.me:
+        if self.follower.master == self.context.me:
             self.context.reach(CoverageProbe.NO_MASTER_AFTER_OWN_TERM)
             return "this node is no longer master and has not heard from a new one"
-        return f"no heartbeat from the master, node {self.following.master}"
+        return f"no heartbeat from the master, node {self.follower.master}"
 
     # --- others' claims ------------------------------------------------------------
 
@@ -246,7 +247,7 @@ class Election:
         if probing is not None and (
             not self.disks.blocked_reason(probing.lost) or self._newer_log_allows_election(probing.lost)
         ):
-            self.mastership.machine.claim(ClaimWhy.SILENCE, self.following.epoch, None)
+            self.mastership.machine.claim(ClaimWhy.SILENCE, self.follower.epoch, None)
 
     def _newer_log_allows_election(self, lost: set[int]) -> bool:
         """Return whether to start an election that this node's own log would not allow.
@@ -279,20 +280,20 @@ class Election:
                 peer, Refuse(claim.epoch, journal.promised, "it was promised to an earlier process of the candidate")
             )
             return
-        handover = claim.why is ClaimWhy.HANDOVER and claim.of_epoch >= self.following.epoch
+        handover = claim.why is ClaimWhy.HANDOVER and claim.of_epoch >= self.follower.epoch
         if claim.epoch > journal.promised:
             if self.hears_master() and not handover:
                 self.context.reach(CoverageProbe.CLAIM_REFUSED_FOR_LIVE_MASTER)
-                reason = f"the master, node {self.following.master or self.context.me}, is still alive"
+                reason = f"the master, node {self.follower.master or self.context.me}, is still alive"
                 self.context.send(peer, Refuse(claim.epoch, journal.promised, reason))
                 return
             if handover:
                 self.context.reach(CoverageProbe.GRANTED_FOR_HANDOVER)
-            elif self._is_leaving(self.following.master or peer):
+            elif self._is_leaving(self.follower.master or peer):
                 self.context.reach(CoverageProbe.GRANTED_FOR_MASTERS_INACTIVE)
             if self.mastership.term is not None:
                 self.context.reach(CoverageProbe.MASTER_GRANTS_CLAIM)
-            if self.mastership.core.role == "claiming":
+            if self.mastership.role is MastershipRole.CLAIMING:
                 self.context.reach(CoverageProbe.CLAIM_LOST_TO_HIGHER)
             journal.promise(claim.epoch)
             self.mastership.machine.stand_down(f"node {peer} claimed epoch {epochs.text(claim.epoch)}")
@@ -377,20 +378,20 @@ class Election:
     def cancel_plan(self, reason: str) -> None:
         """Cancel the planned handover and resume appending entries, unless this node has voted for the successor."""
         term = self.mastership.term
-        if self.plan is not None and term is not None and self.mastership.core.role != "handing_over":
+        if self.plan is not None and term is not None and self.mastership.role is not MastershipRole.HANDING_OVER:
             self.context.notify(
                 "mastership", self.context.me, f"cancelled the handover to node {self.plan.to}: {reason}", {}
             )
             term.paused = ""
             self.context.signal(TermContinues())
-        elif self.mastership.core.role == "handing_over":
+        elif self.mastership.role is MastershipRole.HANDING_OVER:
             self.context.reach(CoverageProbe.HANDOVER_CANCELLED_TOO_LATE)
         self.plan = None
 
     def advance(self) -> None:
         """Complete a planned handover once the successor has the whole log, or handle the handover's timeout."""
         term, plan = self.mastership.term, self.plan
-        if term is None or plan is None or self.mastership.core.role not in ("starting", "master"):
+        if term is None or plan is None or not self.mastership.is_leading:
             return
         if not self.can_take_over(plan.to) and plan.why in (HandoverWhy.ABSENCE, HandoverWhy.STOPPING):
             plan.to = self.successor() or plan.to
@@ -411,7 +412,7 @@ class Election:
     def _on_term_tick(self) -> None:
         term = self.mastership.term
         assert term is not None
-        if self.mastership.core.role == "handing_over":
+        if self.mastership.role is MastershipRole.HANDING_OVER:
             return
         heard = {self.context.me} | {
             peer
@@ -450,7 +451,7 @@ class Election:
         term, table = self.mastership.term, self.journal.table
         if term is None or term.sticky or not self.context.config.master.handback:
             return 0
-        if self.own.state != "normal" or table.ids_of(Standing.INACTIVE, Standing.CATCHING_UP):
+        if not self.own.is_normal or table.ids_of(Standing.INACTIVE, Standing.CATCHING_UP):
             if 0 < self.successor() < self.context.me:
                 self.context.reach(CoverageProbe.HANDBACK_WAITS_FOR_ABSENT)
             return 0  # a handback is optional, so it waits while any member is inactive or catching up

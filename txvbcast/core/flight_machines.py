@@ -25,6 +25,7 @@ from txvbcast.core.effects import (
 )
 from txvbcast.core.journal import flight_bytes
 from txvbcast.core.slices import Unanswered
+from txvbcast.core.states import CoordinatorPhase, ParticipantPhase
 from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, Vote, Withdraw
 
 # --- coordinator -------------------------------------------------------------------------
@@ -79,6 +80,7 @@ class CoordinatorCore:
     :ivar sent_to_all: whether the proposal went to every member, rather than only to this node as master.
     :ivar waiting: the members whose votes are still required.
     :ivar master: the node to send DECIDE to; set by the caller of the machine.
+    :ivar phase: the machine's state, which only :meth:`enter` sets.
     """
 
     context: ReplicaContext
@@ -90,11 +92,20 @@ class CoordinatorCore:
     master: int = 0
     waiting: set[int] = attrs.field(factory=set)
     refusals: dict[int, tuple[int, str]] = attrs.field(factory=dict)
-    phase: str = "decided"
+    phase: CoordinatorPhase = CoordinatorPhase.DECIDED
     seq: int = 0
     sent_to_all: bool = False
     reported: bool = False
     returned: bool = False
+
+    def enter(self, phase: CoordinatorPhase) -> None:
+        """Record the state that the machine has entered."""
+        self.phase = phase
+
+    @property
+    def awaits_commit(self) -> bool:
+        """Whether the flight may still take effect, and this node has not applied it."""
+        return self.phase in (CoordinatorPhase.DECIDED, CoordinatorPhase.VOTING)
 
     @property
     def accepted(self) -> tuple[int, ...] | None:
@@ -106,7 +117,7 @@ class CoordinatorCore:
     @property
     def done(self) -> bool:
         """Whether the flight has completed or was abandoned, so that the coordinator can discard it."""
-        return self.phase == "done"
+        return self.phase is CoordinatorPhase.DONE
 
     def propose(self) -> None:
         """Send the proposal to every member.
@@ -156,10 +167,10 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     Its ``decided`` state is also returned, because proposals that need no vote start there.
     """
     builder = TypeMachineBuilder(CoordinatorInputs, CoordinatorCore)
-    voting = builder.state("voting")
-    decided = builder.state("decided")
-    applied = builder.state("applied")
-    done = builder.state("done")
+    voting = builder.state(CoordinatorPhase.VOTING.value)
+    decided = builder.state(CoordinatorPhase.DECIDED.value)
+    applied = builder.state(CoordinatorPhase.APPLIED.value)
+    done = builder.state(CoordinatorPhase.DONE.value)
 
     decided.upon(CoordinatorInputs.voted).loop().returns(None)
     decided.upon(CoordinatorInputs.excused).loop().returns(None)
@@ -188,7 +199,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
 
     @voting.upon(CoordinatorInputs._settled).to(decided)
     def on_settled(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
-        core.phase = "decided"
+        core.enter(CoordinatorPhase.DECIDED)
         if core.refusals:
             core.context.reach(CoverageProbe.FLIGHT_REFUSED_IN_PART)
         _reply_refused(core)
@@ -196,7 +207,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
 
     @voting.upon(CoordinatorInputs._refused).to(done)
     def on_all_refused(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
-        core.phase = "done"
+        core.enter(CoordinatorPhase.DONE)
         if core.waiting:
             core.context.reach(CoverageProbe.FLIGHT_REFUSED_BEFORE_LAST_VOTE)
         _reply_refused(core)
@@ -204,7 +215,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
 
     @voting.upon(CoordinatorInputs.expired).to(done)
     def on_expired_while_voting(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
-        core.phase = "done"
+        core.enter(CoordinatorPhase.DONE)
         core.context.reach(CoverageProbe.EXPIRED_WHILE_VOTING)
         core.context.out.append(ReplyAborted(core.take_slices(), reason, tuple(sorted(core.waiting))))
         core.context.send_all(Withdraw(core.flight.id, 0))
@@ -213,7 +224,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     @applied.upon(CoordinatorInputs.expired).loop()
     def on_expired(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
         if core.unanswered:
-            decided = core.phase == "decided"
+            decided = core.phase is CoordinatorPhase.DECIDED
             core.context.reach(
                 CoverageProbe.EXPIRED_AFTER_DECISION if decided else CoverageProbe.EXPIRED_IN_THIRD_PHASE
             )
@@ -221,7 +232,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
 
     @decided.upon(CoordinatorInputs.passed_over).to(done)
     def on_passed_over(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
-        core.phase = "done"
+        core.enter(CoordinatorPhase.DONE)
         core.context.out.append(ReplyUnknown(core.take_slices(), reason))
 
     @voting.upon(CoordinatorInputs.sent_again).loop()
@@ -233,33 +244,38 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
             if core.master != core.context.me:
                 core.context.reach(CoverageProbe.PROPOSED_INSTEAD_OF_ORDERED)
             core.propose()
-        if core.phase == "voting":
+        if core.phase is CoordinatorPhase.VOTING:
             core.context.reach(CoverageProbe.PROPOSED_AGAIN_WHILE_VOTING)
-        if core.phase == "decided" and to == core.master:
+        if core.phase is CoordinatorPhase.DECIDED and to == core.master:
             core.context.reach(CoverageProbe.DECIDED_FLIGHT_SENT_AGAIN)
             core.send_decision()
 
     @decided.upon(CoordinatorInputs.applied).to(done)
     def on_applied(inputs: CoordinatorInputs, core: CoordinatorCore, seq: int) -> None:
-        core.phase, core.seq = "done", seq
+        core.enter(CoordinatorPhase.DONE)
+        core.seq = seq
         core.reply_committed()
 
     @decided.upon(CoordinatorInputs.applied_here).to(applied)
     def on_applied_here(inputs: CoordinatorInputs, core: CoordinatorCore, seq: int) -> None:
-        core.phase, core.seq = "applied", seq
+        core.enter(CoordinatorPhase.APPLIED)
+        core.seq = seq
 
     @applied.upon(CoordinatorInputs.everywhere).to(done)
     def on_everywhere(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
-        core.phase = "done"
+        core.enter(CoordinatorPhase.DONE)
         core.reply_committed()
 
     @voting.upon(CoordinatorInputs.fenced).to(done)
     @decided.upon(CoordinatorInputs.fenced).to(done)
     def on_fenced(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
         core.context.reach(
-            CoverageProbe.FLIGHT_FENCED_UNDECIDED if core.phase == "voting" else CoverageProbe.FLIGHT_FENCED_DECIDED
+            CoverageProbe.FLIGHT_FENCED_UNDECIDED
+            if core.phase is CoordinatorPhase.VOTING
+            else CoverageProbe.FLIGHT_FENCED_DECIDED
         )
-        core.phase, core.returned = "done", True
+        core.enter(CoordinatorPhase.DONE)
+        core.returned = True
         _reply_refused(core)
 
     return builder.build(), decided
@@ -293,7 +309,8 @@ class CoordinatedFlight:
         """Propose the flight and wait for votes from the members in ``waited``. If there are none, skip the voting."""
         core.propose()
         if waited:
-            core.phase, core.waiting = "voting", set(waited)
+            core.enter(CoordinatorPhase.VOTING)
+            core.waiting = set(waited)
             return cls(core, CoordinatorMachine(core))
         core.send_decision()
         return cls(core, CoordinatorMachine(core, _DECIDED))
@@ -323,34 +340,40 @@ class ParticipantCore:
     """The voting progress of a flight (transaction batch) that was proposed to this node.
 
     :ivar since_s: when the resource managers were asked to prepare it.
-    :ivar phase: the name of the machine's state, for other components and for diagnostics.
+    :ivar phase: the machine's state, which only :meth:`enter` sets.
     """
 
     context: ReplicaContext
     flight: Flight
     since_s: float = 0.0
-    phase: str = "held"
+    phase: ParticipantPhase = ParticipantPhase.HELD
     refused: tuple[Refusal, ...] = ()
+
+    def enter(self, phase: ParticipantPhase) -> None:
+        """Record the state that the machine has entered."""
+        self.phase = phase
 
 
 def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
     builder = TypeMachineBuilder(ParticipantInputs, ParticipantCore)
-    held = builder.state("held")
-    preparing = builder.state("preparing")
-    voted = builder.state("voted")
-    over = builder.state("over")
+    held = builder.state(ParticipantPhase.HELD.value)
+    preparing = builder.state(ParticipantPhase.PREPARING.value)
+    voted = builder.state(ParticipantPhase.VOTED.value)
+    over = builder.state(ParticipantPhase.OVER.value)
 
     preparing.upon(ParticipantInputs.asked).loop().returns(None)
     over.upon(ParticipantInputs.prepared).loop().returns(None)
 
     @held.upon(ParticipantInputs.asked).to(preparing)
     def on_asked(inputs: ParticipantInputs, core: ParticipantCore) -> None:
-        core.phase, core.since_s = "preparing", core.context.now_s
+        core.enter(ParticipantPhase.PREPARING)
+        core.since_s = core.context.now_s
         core.context.out.append(Prepare(core.flight))
 
     @preparing.upon(ParticipantInputs.prepared).to(voted)
     def on_prepared(inputs: ParticipantInputs, core: ParticipantCore, refused: tuple[Refusal, ...]) -> None:
-        core.phase, core.refused = "voted", refused
+        core.enter(ParticipantPhase.VOTED)
+        core.refused = refused
         core.context.send(core.flight.id.origin, Vote(core.flight.id, refused))
 
     @voted.upon(ParticipantInputs.asked).loop()
@@ -361,22 +384,22 @@ def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
     @preparing.upon(ParticipantInputs.applied).to(over)
     @voted.upon(ParticipantInputs.applied).to(over)
     def on_applied(inputs: ParticipantInputs, core: ParticipantCore) -> None:
-        if core.phase == "preparing":
+        if core.phase is ParticipantPhase.PREPARING:
             core.context.reach(CoverageProbe.APPLIED_WHILE_PREPARING)
         elif core.refused:
             core.context.reach(CoverageProbe.APPLIED_AFTER_OWN_REFUSAL)
-        core.phase = "over"
+        core.enter(ParticipantPhase.OVER)
 
     @held.upon(ParticipantInputs.released).to(over)
     def on_released_unasked(inputs: ParticipantInputs, core: ParticipantCore, reason: str) -> None:
-        core.phase = "over"
+        core.enter(ParticipantPhase.OVER)
 
     @preparing.upon(ParticipantInputs.released).to(over)
     @voted.upon(ParticipantInputs.released).to(over)
     def on_released(inputs: ParticipantInputs, core: ParticipantCore, reason: str) -> None:
-        if core.phase == "preparing":
+        if core.phase is ParticipantPhase.PREPARING:
             core.context.reach(CoverageProbe.RELEASED_WHILE_PREPARING)
-        core.phase = "over"
+        core.enter(ParticipantPhase.OVER)
         core.context.out.append(Release(core.flight.id, reason))
 
     return builder.build()

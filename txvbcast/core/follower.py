@@ -60,7 +60,7 @@ class Follower:
 
     context: ReplicaContext
     journal: Journal
-    proposals: Participant
+    participant: Participant
     epoch: int = 0
     master: int = 0
     ordered: int = 0
@@ -274,7 +274,7 @@ class Follower:
             self.ahead[order.seq] = order
         self.drain(is_awaited)
         if order.proposal is not None and order.seq in self.ahead:
-            self.proposals.on_propose(order.proposal, voting=False)  # hold the payload, within the limits
+            self.participant.on_propose(order.proposal, voting=False)  # hold the payload, within the limits
             self.ahead[order.seq] = _without_payload(order)
 
     def on_watermarks(self, ordered: int, committed: int, everywhere: int) -> None:
@@ -342,7 +342,7 @@ class Follower:
         if order.members:
             return Entry(order.seq, order.epoch, members=order.members)
         fid = order.flight
-        held = self.proposals.held.get(fid) if fid is not None else None
+        held = self.participant.held.get(fid) if fid is not None else None
         if held is None or not fits(held.core.flight, order.accepted):
             self.context.reach(CoverageProbe.ORDERED_WITHOUT_PAYLOAD)
             return None  # the payload is still in transit, or will be fetched

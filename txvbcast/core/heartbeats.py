@@ -36,8 +36,6 @@ from txvbcast.wire.messages import (
 
 #: A heartbeat reports the lag of at most this many members, so that it fits in a datagram.
 LAGS_MAX = 16
-#: The standing that a node reports in its replies, by its own state. Any other state is reported as catching up.
-_STANDINGS = {"normal": Standing.NORMAL, "leaving": Standing.NORMAL, "inactive": Standing.INACTIVE}
 
 
 @attrs.define(eq=False)
@@ -57,12 +55,12 @@ class Heartbeats:
     own: OwnStanding
     disks: DiskRegistry
     mastership: Mastership
-    following: Follower
+    follower: Follower
     election: Election
     absence: AbsenceProtocol
     watch: MasterWatch
     checks: QuorumChecks
-    sums: SnapshotChecksums
+    checksums: SnapshotChecksums
     count_stored: Callable[[MasterTerm, int, int], None]
     resume_ordering: Callable[[], None]
     beat: int = 0
@@ -77,9 +75,9 @@ class Heartbeats:
                 self.absence.resend_announcement(self.watch.master)
             return
         self.beat += 1
-        agreed = self.sums.agreed()
-        self.sums.compare(agreed)
-        check_sums = self.sums.checks.publish()
+        agreed = self.checksums.agreed()
+        self.checksums.compare(agreed)
+        check_sums = self.checksums.checks.publish()
         lags = self._highest_lags()
         for peer in self.context.others:
             heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed, check_sums=check_sums)
@@ -137,21 +135,21 @@ class Heartbeats:
         """Handle a heartbeat, which carries the master's watermarks and its view of this node, and reply to it."""
         if self._is_unchecked(peer, message.epoch) or not self.watch.is_master(peer, message.epoch):
             return
-        if self.following.adopted:
+        if self.follower.adopted:
             self.journal.check_hash(peer, message.committed, message.chain)
-        if message.beat < self.following.beat:
+        if message.beat < self.follower.beat:
             self.context.reach(CoverageProbe.HEARTBEAT_OVERTAKEN)
             return  # reordered in transit
-        self.following.beat = message.beat
+        self.follower.beat = message.beat
         if message.lags is not UNSET:
             self.lags = message.lags
-        self.following.want_start()
-        self.following.on_watermarks(message.ordered, message.committed, message.everywhere)
-        self.following.drain()
-        if self.following.adopted:
+        self.follower.want_start()
+        self.follower.on_watermarks(message.ordered, message.committed, message.everywhere)
+        self.follower.drain()
+        if self.follower.adopted:
             self._compare_tables(peer, message)
-            self.sums.compare(message.state_sum)
-            self.sums.checks.on_published(message.check_sums)
+            self.checksums.compare(message.state_sum)
+            self.checksums.checks.on_published(message.check_sums)
         reply = self._reply(peer, message)
         self.context.out.append(SendDatagram(peer, reply))
         if message.urgent:
@@ -164,7 +162,7 @@ class Heartbeats:
         Logs are compared when a TCP link opens. A datagram needs no link, so a new epoch is accepted only from a linked
         peer.
         """
-        return peer not in self.context.links and epoch != self.following.epoch and bool(self.journal.chain.last)
+        return peer not in self.context.links and epoch != self.follower.epoch and bool(self.journal.chain.last)
 
     def _reply(self, peer: int, message: Heartbeat) -> HeartbeatReply:
         durable = self.journal.stored >= 0
@@ -174,11 +172,11 @@ class Heartbeats:
             log_epoch=self.journal.log_epoch if durable and peer not in self.context.mute_to else 0,
             stored=max(0, self.journal.stored),
             applied=self.journal.applied,
-            standing=_STANDINGS.get(self.own.state, Standing.CATCHING_UP),
+            standing=self.own.standing,
             incarnation=self.context.incarnation,
             disk_id=self.context.disk_id,
-            state_sum=self.sums.to_send,
-            check_sum=self.sums.checks.own or UNSET,
+            state_sum=self.checksums.to_send,
+            check_sum=self.checksums.checks.own or UNSET,
         )
 
     def _compare_tables(self, peer: int, message: Heartbeat) -> None:
@@ -193,8 +191,8 @@ class Heartbeats:
         if term is None or message.epoch != term.epoch:
             return
         self.applied[peer] = message.applied
-        self.sums.on_reply(peer, message.state_sum)
-        self.sums.checks.on_reply(peer, message.check_sum)
+        self.checksums.on_reply(peer, message.state_sum)
+        self.checksums.checks.on_reply(peer, message.check_sum)
         if message.log_epoch == term.epoch and self.disks.accepts(peer, message.disk_id):
             self.count_stored(term, peer, message.stored)
         if message.standing is Standing.NORMAL and self.peers[peer].core.deadline_s is not None:
@@ -224,7 +222,7 @@ class Heartbeats:
     def _resume_if_proved(self, term: MasterTerm) -> None:
         if self.checks.proving or not term.paused or self.election.plan is not None:
             return
-        if self.mastership.core.role not in ("starting", "master"):
+        if not self.mastership.is_leading:
             return
         self.context.reach(CoverageProbe.MASTERSHIP_PROVED)
         term.paused = ""

@@ -14,6 +14,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.operator_requests import OperatorRequests
 from txvbcast.core.reads import Reads
+from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import Refuse
 
 #: A node without a master for this many heartbeat timeouts rejects new transactions.
@@ -34,10 +35,10 @@ class MasterWatch:
 
     context: ReplicaContext
     journal: Journal
-    following: Follower
+    follower: Follower
     mastership: Mastership
     election: Election
-    submissions: Coordinator
+    coordinator: Coordinator
     reads: Reads
     operator_requests: OperatorRequests
     known: tuple[int, int] = (0, 0)
@@ -47,12 +48,11 @@ class MasterWatch:
     @property
     def master(self) -> int:
         """The node id of the master whose log this node has adopted; 0 when none is known."""
-        core = self.mastership.core
-        if core.term is not None:
-            return self.context.me if core.role in ("starting", "master") else 0
-        if not self.following.adopted or not self.election.hears_master():
+        if self.mastership.core.term is not None:
+            return self.context.me if self.mastership.is_leading else 0
+        if not self.follower.adopted or not self.election.hears_master():
             return 0
-        return self.following.master
+        return self.follower.master
 
     def check(self) -> bool:
         """Notify the other components if the active master or its epoch has changed. Return True if it has."""
@@ -68,15 +68,15 @@ class MasterWatch:
         return True
 
     def _propagate(self, master: int, epoch: int) -> None:
-        self.submissions.on_master(master)
+        self.coordinator.on_master(master)
         self.reads.on_master(master)
         if not master:
             self.masterless_since_s = self.context.now_s
             return
         self.masterless_since_s = None
-        if self.submissions.refusing and not self.operator_requests.stopping:
+        if self.coordinator.refusing and not self.operator_requests.stopping:
             self.context.reach(CoverageProbe.QUORUM_REGAINED)
-            self.submissions.refusing = ""
+            self.coordinator.refusing = ""
             self.context.notify("quorum_regained", 0, f"node {master} is master", {})
         if master != self.reported_master:
             facts = {"master": master, "before": self.reported_master or None, "epoch": epoch}
@@ -91,13 +91,13 @@ class MasterWatch:
     def on_tick(self) -> None:
         """Start rejecting transactions once there has been no master for too long."""
         since_s = self.masterless_since_s
-        if since_s is None or self.submissions.refusing:
+        if since_s is None or self.coordinator.refusing:
             return
         if self.election.hears_master():  # a master exists, but its log is not adopted yet
             self.masterless_since_s = self.context.now_s
         elif self.context.now_s - since_s > self._patience * self.context.config.heartbeat.timeout_s:
             reason = "no master is in contact with a majority of the voters"
-            self.submissions.refuse_all(reason)
+            self.coordinator.refuse_all(reason)
             self.context.notify("quorum_lost", 0, reason, {})
 
     def is_master(self, peer: int, epoch: int) -> bool:
@@ -111,9 +111,9 @@ class MasterWatch:
         if epoch < self.journal.promised:
             self.context.send(peer, Refuse(epoch, self.journal.promised, "a higher epoch was already promised"))
             return False
-        self.following.follow(epoch)
+        self.follower.follow(epoch)
         self.election.on_master_heard()
-        if self.mastership.core.role != "follower":
+        if self.mastership.role is not MastershipRole.FOLLOWER:
             if self.mastership.core.term is not None:
                 self.context.reach(CoverageProbe.MASTER_HEARS_HIGHER_MASTER)
             self.mastership.machine.stand_down(f"node {peer} is master of epoch {epochs.text(epoch)}")

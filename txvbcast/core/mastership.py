@@ -16,6 +16,7 @@ from automat import TypeMachine, TypeMachineBuilder
 from msgspec import UNSET
 
 from txvbcast.core import epochs
+from txvbcast.core.bootstrap import bootstrap_entry
 from txvbcast.core.catchup import Transfer
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
@@ -26,6 +27,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import is_same_disk
 from txvbcast.core.signals import ClaimWon, HandedOver, TermBegun, TermEnded, TermOpened
+from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy, MembersEntry, Probe, SnapshotChunk
 
 
@@ -90,7 +92,7 @@ class Candidacy:
 class MastershipCore:
     """The data of the mastership state machine.
 
-    :ivar role: the name of the machine's state, for other components and for ``status``.
+    :ivar role: the machine's state, which only :meth:`enter` sets.
     :ivar quiet_since_s: the earliest time from which the master's silence is counted.
     :ivar highest_seen: the highest epoch seen in any message.
     :ivar granted: the epoch that this process last granted, and the id of the candidate's process. A node whose disk
@@ -103,7 +105,7 @@ class MastershipCore:
     context: ReplicaContext
     journal: Journal
     disks: DiskRegistry
-    role: str = "follower"
+    role: MastershipRole = MastershipRole.FOLLOWER
     quiet_since_s: float = 0.0
     highest_seen: int = 0
     granted: tuple[int, int] | None = None
@@ -114,16 +116,16 @@ class MastershipCore:
     candidacy: Candidacy | None = None
     term: MasterTerm | None = None
 
-    def enter(self, role: str, reason: str) -> None:
+    def enter(self, role: MastershipRole, reason: str) -> None:
         """Change the role and emit a ``mastership`` event. All role changes go through this method."""
         before, self.role = self.role, role
-        if role not in ("probing",):
+        if role is not MastershipRole.PROBING:
             self.probing = None
-        if role not in ("claiming",):
+        if role is not MastershipRole.CLAIMING:
             self.candidacy = None
-        if role in ("follower", "claiming"):
+        if role in (MastershipRole.FOLLOWER, MastershipRole.CLAIMING):
             self.quiet_since_s = self.context.now_s
-        facts = {"role": role, "before": before, "epoch": self.journal.promised}
+        facts = {"role": role.value, "before": before.value, "epoch": self.journal.promised}
         self.context.notify("mastership", self.context.me, reason, facts)
 
     def end_term(self, reason: str) -> None:
@@ -149,18 +151,18 @@ class MastershipCore:
 
 def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
     builder = TypeMachineBuilder(MastershipInputs, MastershipCore)
-    follower = builder.state("follower")
-    probing = builder.state("probing")
-    claiming = builder.state("claiming")
-    starting = builder.state("starting")
-    master = builder.state("master")
-    handing_over = builder.state("handing_over")
+    follower = builder.state(MastershipRole.FOLLOWER.value)
+    probing = builder.state(MastershipRole.PROBING.value)
+    claiming = builder.state(MastershipRole.CLAIMING.value)
+    starting = builder.state(MastershipRole.STARTING.value)
+    master = builder.state(MastershipRole.MASTER.value)
+    handing_over = builder.state(MastershipRole.HANDING_OVER.value)
 
     follower.upon(MastershipInputs.stand_down).loop().returns(None)
 
     @follower.upon(MastershipInputs.suspect).to(probing)
     def on_suspect(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
-        core.enter("probing", reason)
+        core.enter(MastershipRole.PROBING, reason)
         core.nonce += 1
         until_s = core.context.now_s + core.context.config.heartbeat.timeout_s
         core.probing = Probing(core.nonce, until_s, {core.context.me}, reason)
@@ -169,11 +171,11 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
     @probing.upon(MastershipInputs.found).to(follower)
     def on_found(inputs: MastershipInputs, core: MastershipCore) -> None:
         core.context.reach(CoverageProbe.PROBE_FINDS_NO_QUORUM)
-        core.enter("follower", "the probe found no quorum for an election")
+        core.enter(MastershipRole.FOLLOWER, "the probe found no quorum for an election")
 
     @probing.upon(MastershipInputs.stand_down).to(follower)
     def on_stand_down_probing(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
-        core.enter("follower", reason)
+        core.enter(MastershipRole.FOLLOWER, reason)
 
     @follower.upon(MastershipInputs.claim).to(claiming)
     @probing.upon(MastershipInputs.claim).to(claiming)
@@ -187,7 +189,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         else:
             highest = max(core.journal.promised, core.highest_seen)
             epoch = epochs.pair(epochs.number_of(highest) + 1, core.context.me)
-        core.enter("claiming", reason)
+        core.enter(MastershipRole.CLAIMING, reason)
         until_s = core.context.now_s + core.context.config.heartbeat.timeout_s
         core.candidacy = Candidacy(epoch, until_s, why, of_epoch, handoff is not None and handoff.sticky)
         core.journal.promise(epoch)
@@ -208,7 +210,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         assert candidacy is not None
         if candidacy.sticky:
             core.context.reach(CoverageProbe.STICKY_TERM_BEGUN)
-        core.enter("starting", f"a quorum granted epoch {epochs.text(candidacy.epoch)}")
+        core.enter(MastershipRole.STARTING, f"a quorum granted epoch {epochs.text(candidacy.epoch)}")
         core.follows = max(grant.log_epoch for grant in candidacy.grants.values())
         core.term = MasterTerm(
             core.context,
@@ -227,7 +229,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         term = core.term
         assert term is not None
         term.open()
-        core.enter("master", f"a majority has stored the log of epoch {epochs.text(term.epoch)}")
+        core.enter(MastershipRole.MASTER, f"a majority has stored the log of epoch {epochs.text(term.epoch)}")
         core.context.signal(TermOpened(term.epoch))
 
     @starting.upon(MastershipInputs.hand_over).to(handing_over)
@@ -236,7 +238,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         term = core.term
         assert term is not None
         term.paused = f"handing over to node {to}"
-        core.enter("handing_over", f"handing over to node {to}: {why.value}")
+        core.enter(MastershipRole.HANDING_OVER, f"handing over to node {to}: {why.value}")
         epoch = epochs.pair(epochs.number_of(core.journal.promised) + 1, to)
         core.journal.promise(epoch)
         handoff = Handoff(epoch, core.own_grant(epoch), sticky=why is HandoverWhy.OPERATOR)
@@ -244,22 +246,22 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
 
     @handing_over.upon(MastershipInputs.handed).to(follower)
     def on_handed(inputs: MastershipInputs, core: MastershipCore) -> None:
-        core.enter("follower", "handed over mastership")
+        core.enter(MastershipRole.FOLLOWER, "handed over mastership")
         core.end_term("handed over")
 
     @claiming.upon(MastershipInputs.stand_down).to(follower)
     def on_stand_down_claiming(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
-        core.enter("follower", reason)
+        core.enter(MastershipRole.FOLLOWER, reason)
 
     @starting.upon(MastershipInputs.stand_down).to(follower)
     @master.upon(MastershipInputs.stand_down).to(follower)
     @handing_over.upon(MastershipInputs.stand_down).to(follower)
     def on_stand_down(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
-        if core.role == "starting":
+        if core.role is MastershipRole.STARTING:
             core.context.reach(CoverageProbe.DEPOSED_WHILE_STARTING)
-        elif core.role == "handing_over":
+        elif core.role is MastershipRole.HANDING_OVER:
             core.context.reach(CoverageProbe.DEPOSED_WHILE_HANDING_OVER)
-        core.enter("follower", reason)
+        core.enter(MastershipRole.FOLLOWER, reason)
         core.end_term(reason)
 
     return builder.build()
@@ -285,6 +287,21 @@ class Mastership:
     def term(self) -> MasterTerm | None:
         """The current term, or None if this node is not the master."""
         return self.core.term
+
+    @property
+    def role(self) -> MastershipRole:
+        """The machine's state."""
+        return self.core.role
+
+    @property
+    def is_candidate(self) -> bool:
+        """Whether this node is running a pre-vote or an election."""
+        return self.core.role in (MastershipRole.PROBING, MastershipRole.CLAIMING)
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether this node is the master, and has not voted for a successor."""
+        return self.core.role in (MastershipRole.STARTING, MastershipRole.MASTER)
 
     # --- a claim -------------------------------------------------------------------
 
@@ -389,4 +406,4 @@ class Mastership:
         if not bootstrap_members or min(identity.level for identity in bootstrap_members.values()) < 2:
             return None
         self.core.context.reach(CoverageProbe.LOG_BOOTSTRAPPED)
-        return partial(self.core.disks.bootstrap_entry, bootstrap_members)
+        return partial(bootstrap_entry, self.core.disks, bootstrap_members)

@@ -51,8 +51,8 @@ class MemberEvents:
     own: OwnStanding
     disks: DiskRegistry
     changes: VmChanges
-    proposals: Participant
-    submissions: Coordinator
+    participant: Participant
+    coordinator: Coordinator
     mastership: Mastership
     monitor: MemberMonitor
     absence: AbsenceProtocol
@@ -78,9 +78,9 @@ class MemberEvents:
 
     def _on_removed(self, seq: int, node_id: int, reason: str) -> None:
         """Stop waiting for a removed member's votes, and abort its proposals that are not in the log by ``seq``."""
-        self.proposals.on_standing(node_id, seq)
-        self.submissions.on_peer_absent(node_id, announced=False)
-        self.submissions.forget(node_id)
+        self.participant.on_standing(node_id, seq)
+        self.coordinator.on_peer_absent(node_id, announced=False)
+        self.coordinator.forget(node_id)
         if self.context.started:
             self.context.notify("member_removed", node_id, reason, {"seq": seq})
         term = self.mastership.core.term
@@ -90,7 +90,7 @@ class MemberEvents:
     def follow_log(self) -> None:
         """Start tracking new members, and forget nodes that are no longer members."""
         for node_id in self.peers.follow():
-            self.submissions.forget(node_id)
+            self.coordinator.forget(node_id)
 
     def on_members_changed(self) -> None:
         """Pass the changed member list to the network layer."""
@@ -118,9 +118,9 @@ class MemberEvents:
             return  # the node was a member when the entry was written, but is no longer configured
         deadline_s = self.context.now_s + silence_timeout_s(self.context.config, standing.expected_ms / 1000)
         self.peers[standing.node_id].on_entry(standing, deadline_s, seq)
-        self.proposals.on_standing(standing.node_id, seq)
+        self.participant.on_standing(standing.node_id, seq)
         if standing.node_id == self.context.me:
-            self.submissions.on_own_standing(seq)
+            self.coordinator.on_own_standing(seq)
             self.absence.on_own_entry(standing)
         self.proxy.on_applied(standing)
         # A leaving master does not confirm its own absence; its successor does.
@@ -165,9 +165,9 @@ class MemberEvents:
             kind = "member_added" if is_new else f"node_{signal.standing.value}"
             self.context.notify(kind, signal.node_id, reason, facts)
         if signal.standing is Standing.NORMAL:
-            self.submissions.on_peer_present(signal.node_id)
+            self.coordinator.on_peer_present(signal.node_id)
         else:
-            self.submissions.on_peer_absent(signal.node_id, signal.standing is Standing.INACTIVE)
+            self.coordinator.on_peer_absent(signal.node_id, signal.standing is Standing.INACTIVE)
 
     def on_resumed(self, peer: int, message: Resumed) -> None:
         """Handle a member's report that its absence has ended (RESUMED). A follower forwards it to the master."""

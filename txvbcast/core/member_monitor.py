@@ -8,7 +8,6 @@ at a time. The monitor keeps no plan: each pass compares its observations with t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import chain
 
 import attrs
 import msgspec
@@ -19,8 +18,10 @@ from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.journal import Journal, members_of
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.member_entries import next_members_entry
 from txvbcast.core.membership_table import Member, leave_step, unsafe_now
 from txvbcast.core.standing import OwnStanding, Peer
+from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingEntry, Unsafe
 
 
@@ -79,9 +80,7 @@ class MemberMonitor:
         An entry that is not allowed yet, because another change is uncommitted, is left for a later call.
         """
         if not self.journal.open_standings:
-            all_members = self.journal.table.members
-            changed = chain(map(self.disks.admission_entry, all_members), map(self.disks.changed_role, all_members))
-            members = next(filter(None, changed), None) or self.disks.raised_level() or self.disks.changed_addresses()
+            members = next_members_entry(self.disks)
             if members is not None:
                 term.order_members(members)
                 return  # no entry may follow until this one is committed
@@ -117,12 +116,11 @@ class MemberMonitor:
         return self._wanted_failed(member)
 
     def _wanted_self(self, member: Member) -> StandingEntry | None:
-        state = self.own.state
         key = (self.context.incarnation, self.own.core.announced_number)
         if self.departing is not None and not self.has_departed:
             return self._leave(member, key, self.departing)
         settled = member.standing is Standing.NORMAL and member.absence >= key
-        if state in ("returning", "catching_up") and not settled:
+        if self.own.is_returning and not settled:
             # An elected master has the most up-to-date log, so it does not need to catch up.
             key = max(key, member.absence)
             return self._entry(member, Standing.NORMAL, "is the master, so its log is complete", key, voter=True)
@@ -232,7 +230,7 @@ class MemberMonitor:
         if member is None or member.standing is not Standing.INACTIVE or member.absence < key:
             return
         unsafe = unsafe_now(table)
-        if not unsafe and (self.own.state == "inactive" or node_id == self.context.me):
+        if not unsafe and (self.own.state is OwnState.INACTIVE or node_id == self.context.me):
             if self.departing is not None or node_id == self.context.me:
                 return
             unsafe = f"the master, node {self.context.me}, is absent too, and no member can take over"

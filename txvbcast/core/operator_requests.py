@@ -10,6 +10,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import MoveAnswered, StopAllowed
 from txvbcast.core.election import Election
 from txvbcast.core.inputs import MasterMoveRequested, ReplaceRequested
+from txvbcast.core.states import MastershipRole
 from txvbcast.wire.messages import SAFEGUARDS_LEVEL, HandoverWhy, MoveMaster, MoveRefused
 
 #: A request to move mastership times out after this many heartbeat timeouts.
@@ -28,7 +29,7 @@ class OperatorRequests:
     """
 
     context: ReplicaContext
-    submissions: Coordinator
+    coordinator: Coordinator
     election: Election
     moves: dict[int, tuple[int, float]] = attrs.field(factory=dict)
     replaces: dict[int, float] = attrs.field(factory=dict)
@@ -134,7 +135,7 @@ class OperatorRequests:
     def on_stop_requested(self) -> None:
         """Reject new transactions, and hand over mastership if there is a successor."""
         self.stopping = True
-        self.submissions.refuse_all("this node is stopping")
+        self.coordinator.refuse_all("this node is stopping")
         term, successor = self.election.mastership.term, self.election.successor()
         if term is not None and term.opened and not term.paused and successor:
             self.context.reach(CoverageProbe.HANDED_OVER_FOR_STOP)
@@ -143,8 +144,8 @@ class OperatorRequests:
 
     def _continue_stopping(self) -> None:
         """Allow the shutdown once no handover is in progress and this node's flights have completed."""
-        handing_over = self.election.plan is not None or self.election.mastership.core.role == "handing_over"
-        unanswered = self.submissions.in_progress or self.submissions.forwarding.in_progress
+        handing_over = self.election.plan is not None or self.election.mastership.role is MastershipRole.HANDING_OVER
+        unanswered = self.coordinator.in_progress or self.coordinator.forwarding.in_progress
         if self.stopping and not handing_over and not unanswered:
             self.context.out.append(StopAllowed())
 

@@ -10,6 +10,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.flight_machines import HeldFlight
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import fits
+from txvbcast.core.states import ParticipantPhase
 from txvbcast.wire.messages import AskFlight, Decide, Flight, FlightId, Refusal, Withdraw
 
 #: Limit on the payload bytes held while this node's log lags. Further payloads are fetched with the log.
@@ -63,7 +64,7 @@ class Participant:
         # it.
         if held.machine is None:
             return
-        if held.core.phase == "preparing":
+        if held.core.phase is ParticipantPhase.PREPARING:
             self.context.reach(CoverageProbe.ASKED_WHILE_PREPARING)
         if self.journal.applied >= held.core.flight.seen:
             held.machine.asked()
@@ -89,7 +90,11 @@ class Participant:
         origin = flight.id.origin
         oldest = (flight.id.incarnation, flight.oldest)
         for fid, held in tuple(self.held.items()):
-            if fid.origin == origin and (fid.incarnation, fid.number) < oldest and held.core.phase == "held":
+            if (
+                fid.origin == origin
+                and (fid.incarnation, fid.number) < oldest
+                and held.core.phase is ParticipantPhase.HELD
+            ):
                 self.context.reach(CoverageProbe.SETTLED_PROPOSAL_FORGOTTEN)
                 self._drop(fid)
         if origin in self.withdrawn:
@@ -106,13 +111,13 @@ class Participant:
     def resume_voting(self) -> None:
         """Vote on the proposals that were postponed while this node was absent or lagging."""
         for held in tuple(self.held.values()):
-            if held.core.phase == "held":
+            if held.core.phase is ParticipantPhase.HELD:
                 self._ask(held)
 
     def on_prepared(self, fid: FlightId, refused: tuple[Refusal, ...]) -> None:
         """Send the resource managers' vote to the proposer, unless the proposal was already applied or aborted."""
         held = self.held.get(fid)
-        if held is not None and held.machine is not None and held.core.phase == "preparing":
+        if held is not None and held.machine is not None and held.core.phase is ParticipantPhase.PREPARING:
             held.machine.prepared(refused)
 
     def on_decide(self, decide: Decide) -> None:
@@ -194,7 +199,7 @@ class Participant:
         timeout_s = self.context.config.response_timeout.normal_s
         for held in self.held.values():
             core = held.core
-            if core.phase != "voted" or self.journal.where(core.flight.id) is not None:
+            if core.phase is not ParticipantPhase.VOTED or self.journal.where(core.flight.id) is not None:
                 continue
             if self.context.now_s - core.since_s > timeout_s:
                 core.since_s = self.context.now_s

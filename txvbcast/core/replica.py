@@ -51,6 +51,7 @@ from txvbcast.core.proxy_announcements import ProxyAnnouncements
 from txvbcast.core.reads import QuorumChecks, Reads
 from txvbcast.core.reconfiguration import Reconfiguration
 from txvbcast.core.standing import OwnStanding, Peers
+from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.core.vm_changes import VmChanges
 from txvbcast.core.witness_snapshot import WitnessSnapshots
 from txvbcast.errors import LocalProtocolError
@@ -74,13 +75,13 @@ class Replica:
         self.disks = DiskRegistry(context, journal)
         self.divergence = Divergence(context, journal, self.disks)
         self.changes = VmChanges(context)
-        self.proposals = Participant(context, journal)
-        self.submissions = Coordinator(context, journal)
-        self.following = Follower(context, journal, self.proposals)
+        self.participant = Participant(context, journal)
+        self.coordinator = Coordinator(context, journal)
+        self.follower = Follower(context, journal, self.participant)
         self.mastership = Mastership.make(context, journal, self.disks)
         self.monitor = MemberMonitor(context, journal, self.liveness, self.peers, self.own, self.disks)
         self.election = Election(
-            context, journal, self.liveness, self.peers, self.own, self.disks, self.following, self.mastership
+            context, journal, self.liveness, self.peers, self.own, self.disks, self.follower, self.mastership
         )
         self.absence = AbsenceProtocol(
             context,
@@ -89,30 +90,32 @@ class Replica:
             self.own,
             self.disks,
             self.changes,
-            self.submissions,
-            self.proposals,
-            self.following,
+            self.coordinator,
+            self.participant,
+            self.follower,
             self.monitor,
             self.election,
             self._reconcile,
         )
         self.server = FetchServer(context, journal)
-        self.copies = WitnessSnapshots(context, journal, self.following)
-        self.compaction = Compaction(context, journal, self.following, self.mastership, self.server, self.copies)
+        self.witness_snapshots = WitnessSnapshots(context, journal, self.follower)
+        self.compaction = Compaction(
+            context, journal, self.follower, self.mastership, self.server, self.witness_snapshots
+        )
         self.recovery = LogRecovery(context, journal, self.server, self.compaction)
         self.proxy = ProxyAnnouncements(context, journal, self.peers)
-        self.operator_requests = OperatorRequests(context, self.submissions, self.election)
+        self.operator_requests = OperatorRequests(context, self.coordinator, self.election)
         self.membership = Reconfiguration(context, journal, self.disks, self.election)
         self.checks = QuorumChecks(context, journal)
-        self.sums = SnapshotChecksums(context, journal)
+        self.checksums = SnapshotChecksums(context, journal)
         self.reads = Reads(context, journal)
         self.watch = MasterWatch(
             context,
             journal,
-            self.following,
+            self.follower,
             self.mastership,
             self.election,
-            self.submissions,
+            self.coordinator,
             self.reads,
             self.operator_requests,
         )
@@ -124,12 +127,12 @@ class Replica:
             self.own,
             self.disks,
             self.mastership,
-            self.following,
+            self.follower,
             self.election,
             self.absence,
             self.watch,
             self.checks,
-            self.sums,
+            self.checksums,
             self._count_stored,
             self._resume_ordering,
         )
@@ -140,8 +143,8 @@ class Replica:
             self.own,
             self.disks,
             self.changes,
-            self.proposals,
-            self.submissions,
+            self.participant,
+            self.coordinator,
             self.mastership,
             self.monitor,
             self.absence,
@@ -168,15 +171,15 @@ class Replica:
             inputs.Persisted: self._on_persisted,
             inputs.LogRead: lambda event: self.server.on_read(event.token, event.entries),
             inputs.SnapshotRetained: self._on_snapshot_retained,
-            inputs.Checksummed: lambda event: self.sums.checks.on_own(event.state_sum),
+            inputs.Checksummed: lambda event: self.checksums.checks.on_own(event.state_sum),
             inputs.SnapshotRead: self.server.on_snapshot_read,
             inputs.SnapshotChunkStored: self._on_snapshot_chunk_stored,
             inputs.SnapshotCorrupt: lambda event: self.compaction.on_snapshot_corrupt(),
             inputs.SnapshotUnreadable: lambda event: self.server.on_snapshot_unreadable(event.token),
             inputs.SnapshotImpossible: lambda event: self.recovery.on_snapshot_impossible(),
             inputs.EntriesCorrupt: self.recovery.on_corrupt,
-            inputs.Submitted: self.submissions.submit,
-            inputs.Prepared: lambda event: self.proposals.on_prepared(event.flight, event.refused),
+            inputs.Submitted: self.coordinator.submit,
+            inputs.Prepared: lambda event: self.participant.on_prepared(event.flight, event.refused),
             inputs.ReadRequested: self.reads.on_request,
             inputs.ChangeBegan: self.absence.on_change_began,
             inputs.ChangeUpdated: self.absence.on_change_updated,
@@ -197,7 +200,7 @@ class Replica:
             messages.LeaseDeadlines: self._on_lease_message,
             messages.LeasesKept: self._on_lease_message,
             messages.Propose: self._on_propose,
-            messages.Vote: self.submissions.on_vote,
+            messages.Vote: self.coordinator.on_vote,
             messages.Decide: self._on_decide,
             messages.Order: self._on_order,
             messages.Stored: self._on_stored,
@@ -206,9 +209,9 @@ class Replica:
             messages.AskFlight: self._on_ask_flight,
             messages.Suspect: self._on_suspect,
             messages.Forward: self._on_forward,
-            messages.ForwardRefused: self.submissions.on_forward_refused,
-            messages.ForwardCommitted: lambda peer, message: self.submissions.forwarding.on_committed(message),
-            messages.ForwardFailed: lambda peer, message: self.submissions.forwarding.on_failed(message),
+            messages.ForwardRefused: self.coordinator.on_forward_refused,
+            messages.ForwardCommitted: lambda peer, message: self.coordinator.forwarding.on_committed(message),
+            messages.ForwardFailed: lambda peer, message: self.coordinator.forwarding.on_failed(message),
             messages.Probe: self.election.on_probe,
             messages.ProbeReply: self.election.on_probe_reply,
             messages.Claim: self.election.on_claim,
@@ -291,7 +294,7 @@ class Replica:
     @property
     def _is_starting(self) -> bool:
         """Whether this node has had no tick and no contact with a peer, so that its view cannot be stale."""
-        return not (self._ticks or self.context.links or self.following.epoch)
+        return not (self._ticks or self.context.links or self.follower.epoch)
 
     def _settle(self) -> None:
         context = self.context
@@ -330,6 +333,14 @@ class Replica:
         """This node's identity (process, disk and log position) for the Hello message of a new link."""
         return msgspec.structs.replace(self.disks.identity, log=self.divergence.summary(self.has_quorum))
 
+    def reconfigure(self, config: ProtocolConfig) -> None:
+        """Use reloaded settings from the next step on."""
+        self.context.config = config
+
+    def learn(self, past: inputs.PastAbsence) -> None:
+        """Use the duration of one of this node's past absences for future estimates."""
+        self.context.learn(past.kind, past.source, past.actual_s, past.outcome)
+
     # --- start ---------------------------------------------------------------------
 
     def _on_snapshot_loaded(self, event: inputs.SnapshotLoaded) -> None:
@@ -339,7 +350,7 @@ class Replica:
 
     def _on_snapshot_retained(self, event: inputs.SnapshotRetained) -> None:
         self.compaction.on_retained(event.seq)
-        self.sums.on_retained(event.state_sum)
+        self.checksums.on_retained(event.state_sum)
 
     def _follow_table(self) -> None:
         """Initialize each member's status from a snapshot's membership table, in place of the compacted entries."""
@@ -375,11 +386,11 @@ class Replica:
             self._count_stored(term, self.context.me, self.journal.stored)
             self.election.advance()
             return
-        if self.following.ahead:
-            self.following.drain()
+        if self.follower.ahead:
+            self.follower.drain()
         if not self.journal.writing:  # otherwise more writes may complete in this turn, and one STORED covers them all
-            self.following.send_stored()
-        if self.journal.writing or self.following.has_new_commits:
+            self.follower.send_stored()
+        if self.journal.writing or self.follower.has_new_commits:
             self.context.need_turn()
 
     def _on_received(self, event: inputs.Received) -> None:
@@ -395,11 +406,11 @@ class Replica:
         The next Hello exchange gives the peer the reason, and decides which of the two nodes must stop.
         """
         reason = self.divergence.describe(peer, evidence)
-        self.divergence.record(peer, self.disks.start_of(peer), reason, was_master=peer == self.following.master)
+        self.divergence.record(peer, self.disks.start_of(peer), reason, was_master=peer == self.follower.master)
         if self.mastership.core.candidacy is not None:
             self.mastership.give_up(reason)
-        self.following.transfer = None
-        self.following.ahead.clear()
+        self.follower.transfer = None
+        self.follower.ahead.clear()
         self.election.on_master_gone(peer)
         self._reset_links(reason)
 
@@ -417,10 +428,10 @@ class Replica:
         self.vms[event.peer] = event.vms
         self.liveness.theirs_s[event.peer] = identity.heartbeat_timeout_ms / 1000
         self.liveness.on_heard(event.peer, self.context.now_s)
-        self.submissions.on_link(event.peer)
+        self.coordinator.on_link(event.peer)
         self.reads.on_link(event.peer)
         self.proxy.on_link(event.peer)
-        self.following.on_link(event.peer)
+        self.follower.on_link(event.peer)
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.asked_others:
             self.context.reach(CoverageProbe.CLAIM_OVER_NEW_LINK)
@@ -431,7 +442,7 @@ class Replica:
     def _on_peer_down(self, event: inputs.PeerDown) -> None:
         self.context.links.pop(event.peer, None)
         self.context.update_muted()
-        self.submissions.on_link_lost(event.peer)
+        self.coordinator.on_link_lost(event.peer)
         self.election.blocked_reasons.pop(event.peer, None)
 
     def _on_timer(self, event: inputs.TimerFired) -> None:
@@ -448,16 +459,16 @@ class Replica:
 
     def _on_turn(self) -> None:
         """Send the work that was batched during the reactor turn that has just ended."""
-        if self.own.state == "normal":
-            self.submissions.dispatch()
+        if self.own.is_normal:
+            self.coordinator.dispatch()
         elif self.election.hears_master():
-            self.submissions.forward(self.following.master)
+            self.coordinator.forward(self.follower.master)
         self.reads.ask()
         if self.term is not None:
             self.term.notify_waiting()
         else:
-            self.following.send_stored()
-            self.following.advance_commit()
+            self.follower.send_stored()
+            self.follower.advance_commit()
 
     def _on_tick(self) -> None:
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
@@ -472,13 +483,13 @@ class Replica:
         self.monitor.on_tick()
         self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()
-        self.proposals.on_tick()
-        self.submissions.on_tick()
+        self.participant.on_tick()
+        self.coordinator.on_tick()
         self.reads.on_tick(self.election.hears_master())
-        self.following.on_tick(self.liveness.timeout_s)
+        self.follower.on_tick(self.liveness.timeout_s)
         self.compaction.on_tick()
         self.recovery.on_tick()
-        self.copies.on_tick()
+        self.witness_snapshots.on_tick()
         self.operator_requests.on_tick()
         self.membership.on_tick(self.master)
         self.watch.on_tick()
@@ -503,10 +514,10 @@ class Replica:
         reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
         self.context.notify("own_standing", self.context.me, reason, {})
         self.own.machine.woke()
-        if self.mastership.core.role in ("probing", "claiming"):
+        if self.mastership.is_candidate:
             self.mastership.machine.stand_down("this node was paused")
         term = self.term
-        if term is not None and self.mastership.core.role in ("starting", "master"):
+        if term is not None and self.mastership.is_leading:
             self.election.cancel_plan("this node was paused")
             self.heartbeats.prove(term)
 
@@ -530,16 +541,15 @@ class Replica:
         self.own.machine.woke()
 
     def _reach_woke(self) -> None:
-        role = self.mastership.core.role
-        if role in ("probing", "claiming"):
+        if self.mastership.is_candidate:
             self.context.reach(CoverageProbe.WOKE_AS_CANDIDATE)
-        elif role in ("starting", "master"):
+        elif self.mastership.is_leading:
             self.context.reach(CoverageProbe.WOKE_AS_MASTER)
-        elif role == "handing_over":
+        elif self.mastership.role is MastershipRole.HANDING_OVER:
             self.context.reach(CoverageProbe.WOKE_WHILE_HANDING_OVER)
         if self.election.plan is not None:
             self.context.reach(CoverageProbe.WOKE_BEFORE_HANDOVER)
-        if self.own.state == "leaving":
+        if self.own.state is OwnState.LEAVING:
             self.context.reach(CoverageProbe.WOKE_WHILE_LEAVING)
 
     # --- who is master ---------------------------------------------------------------
@@ -555,8 +565,8 @@ class Replica:
         term = self.term
         if term is None:
             return
-        deposed = self.following.master
-        self.following.follow(term.epoch)
+        deposed = self.follower.master
+        self.follower.follow(term.epoch)
         # Followers do not exchange heartbeats, so restart all silence timers except the deposed master's.
         deposed_heard_s = self.context.now_s - self.liveness.silence_s(deposed, self.context.now_s)
         self.liveness.begin(self.context.now_s, self.context.others)
@@ -565,7 +575,7 @@ class Replica:
         self.monitor.reset()
         self.checks.reset()
         self.heartbeats.applied.clear()
-        self.sums.reported.clear()
+        self.checksums.reported.clear()
         self._count_stored(term, self.context.me, self.journal.stored)
         self._order_waiting()
         self.heartbeats.send()
@@ -582,11 +592,11 @@ class Replica:
         self.election.plan = None
         self.monitor.reset()
         self.checks.reset()
-        self.proposals.decisions.clear()
+        self.participant.decisions.clear()
         self.absence.continue_leaving()
 
     def _on_handed_over(self, signal: signals.HandedOver) -> None:
-        if self.mastership.core.role == "handing_over":
+        if self.mastership.role is MastershipRole.HANDING_OVER:
             self.mastership.machine.handed()
         else:
             self.context.reach(CoverageProbe.HANDOFF_AFTER_DEPOSITION)
@@ -595,7 +605,7 @@ class Replica:
 
     @property
     def _votes(self) -> bool:
-        return self.own.state in ("normal", "leaving")
+        return self.own.is_present
 
     def _on_propose(self, peer: int, message: messages.Propose) -> None:
         flight = message.flight
@@ -603,23 +613,23 @@ class Replica:
             return
         if peer == self.context.me and self._order_at_once(flight):
             return
-        if self.proposals.on_propose(flight, self._votes):
+        if self.participant.on_propose(flight, self._votes):
             self._order(flight.id)
         if self.term is not None and flight.mode.voted:
             self.term.notify_now(ALL_MEMBERS)  # members cannot vote until they have applied as much as the coordinator
-        self.following.drain()
+        self.follower.drain()
 
     def _order_at_once(self, flight: Flight) -> bool:
         """Append this master's own broadcast-mode flight directly to the log, if possible. Return whether it did."""
         term = self.term
-        if term is None or term.blocked_reason or flight.mode.voted or not self.proposals.may_be_ordered(flight):
+        if term is None or term.blocked_reason or flight.mode.voted or not self.participant.may_be_ordered(flight):
             return False
         term.order_flight(flight, None)
         return True
 
     def _on_forward(self, peer: int, message: messages.Forward) -> None:
         """Submit the transactions that an absent node has forwarded, or decline if this node is also unavailable."""
-        if self.own.state == "normal" and not self.submissions.refusing:
+        if self.own.is_normal and not self.coordinator.refusing:
             self.context.out.append(SubmitForwarded(peer, message))
         else:
             self.context.reach(CoverageProbe.FORWARDED_TO_ABSENT)
@@ -627,17 +637,17 @@ class Replica:
 
     def _on_ask_flight(self, peer: int, message: messages.AskFlight) -> None:
         if self.disks.is_self_registered:  # a new disk does not know what the previous one proposed
-            self.submissions.on_ask(peer, message.flight)
+            self.coordinator.on_ask(peer, message.flight)
         else:
             self.context.reach(CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK)
 
     def _on_withdraw(self, peer: int, message: messages.Withdraw) -> None:
         if message.flight.origin == peer:
-            self.proposals.on_withdraw(message)
+            self.participant.on_withdraw(message)
 
     def _on_decide(self, peer: int, message: messages.Decide) -> None:
         if self.term is not None and message.flight.origin == peer:
-            self.proposals.on_decide(message)
+            self.participant.on_decide(message)
             self._order(message.flight)
 
     def _order(self, fid: FlightId) -> None:
@@ -646,7 +656,7 @@ class Replica:
             if term is not None:
                 self.context.reach(CoverageProbe.FLIGHT_WAITS_FOR_PAUSED_MASTER)
             return
-        ready = self.proposals.ready(fid)
+        ready = self.participant.ready(fid)
         if ready is not None:
             term.order_flight(*ready)
 
@@ -656,7 +666,7 @@ class Replica:
         self._reconcile()
 
     def _order_waiting(self) -> None:
-        for fid in sorted(self.proposals.held):
+        for fid in sorted(self.participant.held):
             self._order(fid)
 
     def _on_suspect(self, peer: int, message: messages.Suspect) -> None:
@@ -667,7 +677,7 @@ class Replica:
 
     def _on_start(self, peer: int, message: messages.Start) -> None:
         if self.watch.is_master(peer, message.epoch):
-            self.following.on_start(message)
+            self.follower.on_start(message)
         else:
             self.context.reach(CoverageProbe.START_BELOW_PROMISE)
 
@@ -679,18 +689,18 @@ class Replica:
         if not self.watch.is_master(peer, message.epoch):
             self.context.reach(CoverageProbe.ORDER_BELOW_PROMISE)
             return
-        self.following.on_order(message, self._is_waiting)
+        self.follower.on_order(message, self._is_waiting)
 
     @property
     def _is_waiting(self) -> bool:
         """Whether any client request, proposal or membership change on this node is waiting for a commit."""
         has_standings = self.journal.table is not self.journal.applied_table
-        return bool(self.submissions.in_progress or self.reads.batches or self.proposals.held or has_standings)
+        return bool(self.coordinator.in_progress or self.reads.batches or self.participant.held or has_standings)
 
     def _on_committed(self, peer: int, message: messages.Committed) -> None:
         if self.watch.is_master(peer, message.epoch):
-            self.following.on_watermarks(0, message.committed, message.everywhere)
-            self.following.drain()
+            self.follower.on_watermarks(0, message.committed, message.everywhere)
+            self.follower.drain()
 
     def _on_entries(self, peer: int, message: messages.Entries) -> None:
         candidacy = self.mastership.core.candidacy
@@ -698,32 +708,32 @@ class Replica:
             if candidacy.transfer.take(message):
                 self.mastership.advance()
         else:
-            self.following.on_entries(message)
+            self.follower.on_entries(message)
 
     def _on_fetch_refused(self, peer: int, message: messages.FetchRefused) -> None:
         self.election.on_fetch_refused(message)
-        self.following.on_fetch_refused(message)
+        self.follower.on_fetch_refused(message)
 
     def _on_snapshot_chunk(self, peer: int, message: messages.SnapshotChunk) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None and candidacy.transfer.source == peer:
             self.mastership.on_snapshot_chunk(candidacy.transfer, message)
-        elif not self.copies.on_chunk(peer, message):
-            self.following.on_snapshot_chunk(message)
+        elif not self.witness_snapshots.on_chunk(peer, message):
+            self.follower.on_snapshot_chunk(message)
 
     def _on_snapshot_chunk_stored(self, event: inputs.SnapshotChunkStored) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None:
             self.mastership.on_snapshot_chunk_stored(candidacy, event)
-        elif not self.copies.on_chunk_stored(event):
-            self.following.on_snapshot_chunk_stored(event)
+        elif not self.witness_snapshots.on_chunk_stored(event):
+            self.follower.on_snapshot_chunk_stored(event)
 
     def _on_installed(self) -> None:
         """Update all components after another node's snapshot has replaced this node's log."""
         self.context.reach(CoverageProbe.SNAPSHOT_INSTALLED)
         self.compaction.on_loaded()
-        self.submissions.on_installed()
-        self.proposals.on_installed()
+        self.coordinator.on_installed()
+        self.participant.on_installed()
         self._follow_table()
         self.membership.on_applied()
         self._apply()
@@ -741,7 +751,7 @@ class Replica:
 
     def _count_stored(self, term: MasterTerm, node_id: int, seq: int) -> None:
         term.on_stored(node_id, seq)
-        if not term.opened and self.mastership.core.role == "starting" and term.has_majority():
+        if not term.opened and self.mastership.role is MastershipRole.STARTING and term.has_majority():
             self.mastership.machine.opened()
         if self.election.plan is not None:
             self.election.advance()
@@ -755,9 +765,9 @@ class Replica:
         for entry, skipped in self.journal.take_applicable():
             self.context.out.append(Apply(entry, skipped))
             if entry.flight is not None:
-                self.proposals.on_applied(entry.flight.id)
+                self.participant.on_applied(entry.flight.id)
                 if not skipped:
-                    self.submissions.on_applied(entry.flight, entry.seq)
+                    self.coordinator.on_applied(entry.flight, entry.seq)
                 self.compaction.on_applied()
             else:
                 standings_changed = True
@@ -769,13 +779,13 @@ class Replica:
                     self._reset_links("the disk of a linked node was given up")
                 self.membership.on_applied()
         term = self.term
-        if self.submissions.in_progress:
-            everywhere = term.everywhere if term is not None else self.following.everywhere
-            self.submissions.on_everywhere(min(everywhere, self.journal.applied))
+        if self.coordinator.in_progress:
+            everywhere = term.everywhere if term is not None else self.follower.everywhere
+            self.coordinator.on_everywhere(min(everywhere, self.journal.applied))
         if self.reads.batches:
             self.reads.on_applied()
-        if self.proposals.held and self._votes:
-            self.proposals.resume_voting()
+        if self.participant.held and self._votes:
+            self.participant.resume_voting()
         if term is not None and standings_changed:
             term.count()  # the set of members that count has changed
             self._resume_ordering()

@@ -6,6 +6,7 @@ from typing import Union
 
 import msgspec
 
+from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import HandoverWhy, Standing, StandingEntry
 
 
@@ -63,9 +64,9 @@ class IncarnationKept(msgspec.Struct, frozen=True):
 
 
 class OwnStandingChanged(msgspec.Struct, frozen=True):
-    """This node's absence state has changed to ``state``, such as ``leaving``, ``inactive`` or ``normal``."""
+    """This node's absence state has changed to ``state``."""
 
-    state: str
+    state: OwnState
 
 
 class PeerChanged(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from automat import TypeMachine, TypeMachineBuilder
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
+from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import SELF, AbsenceOver, Inactive, Standing, StandingEntry
 
 # --- a member as others see it -----------------------------------------------------------
@@ -98,10 +99,10 @@ class PeerCore:
 
 def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     builder = TypeMachineBuilder(PeerInputs, PeerCore)
-    normal = builder.state("normal")
-    inactive = builder.state("inactive")
-    catching_up = builder.state("catching_up")
-    failed = builder.state("failed")
+    normal = builder.state(Standing.NORMAL.value)
+    inactive = builder.state(Standing.INACTIVE.value)
+    catching_up = builder.state(Standing.CATCHING_UP.value)
+    failed = builder.state(Standing.FAILED.value)
     states = (normal, inactive, catching_up, failed)
 
     normal.upon(PeerInputs.proxy_expired).loop().returns(None)
@@ -280,7 +281,7 @@ class Peers(dict[int, Peer]):
         return others
 
 
-# --- this node's standing----------------------------------------------------------------
+# --- this node's standing ---------------------------------------------------------------
 
 
 class OwnInputs(Protocol):
@@ -318,30 +319,30 @@ class OwnInputs(Protocol):
 class OwnCore:
     """The data of the state machine for this node's own standing.
 
-    :ivar state: the name of the machine's state, for other components and for ``status``.
+    :ivar state: the machine's state, which only :meth:`enter` sets.
     :ivar announced: whether the current absence has been announced.
     :ivar announced_number: the number of the latest announced VM change.
     """
 
     context: ReplicaContext
-    state: str = "returning"
+    state: OwnState = OwnState.RETURNING
     announced: bool = False
     announced_number: int = 0
 
-    def enter(self, state: str, reason: str) -> None:
+    def enter(self, state: OwnState, reason: str) -> None:
         """Change the state and emit an ``own_standing`` event. All state changes go through this method."""
-        self.context.notify("own_standing", self.context.me, reason, {"state": state, "before": self.state})
+        self.context.notify("own_standing", self.context.me, reason, {"state": state.value, "before": self.state.value})
         self.state = state
         self.context.signal(OwnStandingChanged(state))
 
 
 def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     builder = TypeMachineBuilder(OwnInputs, OwnCore)
-    returning = builder.state("returning")
-    catching_up = builder.state("catching_up")
-    normal = builder.state("normal")
-    leaving = builder.state("leaving")
-    inactive = builder.state("inactive")
+    returning = builder.state(OwnState.RETURNING.value)
+    catching_up = builder.state(OwnState.CATCHING_UP.value)
+    normal = builder.state(OwnState.NORMAL.value)
+    leaving = builder.state(OwnState.LEAVING.value)
+    inactive = builder.state(OwnState.INACTIVE.value)
 
     returning.upon(OwnInputs.woke).loop().returns(None)
     returning.upon(OwnInputs.marked_absent).loop().returns(None)
@@ -360,20 +361,20 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
 
     @normal.upon(OwnInputs.change_began).to(leaving)
     def on_change(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("leaving", "a VM change began")
+        core.enter(OwnState.LEAVING, "a VM change began")
 
     @returning.upon(OwnInputs.change_began).to(inactive)
     @catching_up.upon(OwnInputs.change_began).to(inactive)
     def on_change_while_away(inputs: OwnInputs, core: OwnCore) -> None:
-        returning = core.state == "returning"
+        returning = core.state is OwnState.RETURNING
         core.context.reach(
             CoverageProbe.CHANGE_WHILE_RETURNING if returning else CoverageProbe.CHANGE_WHILE_CATCHING_UP
         )
-        core.enter("inactive", "a VM change began before this node had returned from its last absence")
+        core.enter(OwnState.INACTIVE, "a VM change began before this node had returned from its last absence")
 
     @leaving.upon(OwnInputs.cleared).to(inactive)
     def on_cleared(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("inactive", "finished draining flights and handing over mastership, if any")
+        core.enter(OwnState.INACTIVE, "finished draining flights and handing over mastership, if any")
 
     @leaving.upon(OwnInputs.changes_over).loop()
     def on_over_while_leaving(inputs: OwnInputs, core: OwnCore) -> None:
@@ -386,39 +387,39 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
 
     @leaving.upon(OwnInputs._was_silent).to(normal)
     def on_over_silently(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("normal", "the VM change ended before it was announced")
+        core.enter(OwnState.NORMAL, "the VM change ended before it was announced")
 
     @leaving.upon(OwnInputs._was_announced).to(returning)
     @inactive.upon(OwnInputs.changes_over).to(returning)
     def on_over(inputs: OwnInputs, core: OwnCore) -> None:
         core.announced = False
-        core.enter("returning", "the VM change ended")
+        core.enter(OwnState.RETURNING, "the VM change ended")
 
     @normal.upon(OwnInputs.woke).to(returning)
     @catching_up.upon(OwnInputs.woke).to(returning)
     def on_woke(inputs: OwnInputs, core: OwnCore) -> None:
-        normal = core.state == "normal"
+        normal = core.state is OwnState.NORMAL
         core.context.reach(CoverageProbe.WOKE_WHILE_NORMAL if normal else CoverageProbe.WOKE_WHILE_CATCHING_UP)
-        core.enter("returning", "this node was paused and is checking its standing with the master")
+        core.enter(OwnState.RETURNING, "this node was paused and is checking its standing with the master")
 
     @normal.upon(OwnInputs.marked_absent).to(returning)
     @catching_up.upon(OwnInputs.marked_absent).to(returning)
     def on_marked_absent(inputs: OwnInputs, core: OwnCore) -> None:
-        normal = core.state == "normal"
+        normal = core.state is OwnState.NORMAL
         core.context.reach(
             CoverageProbe.MARKED_ABSENT_WHILE_NORMAL if normal else CoverageProbe.MARKED_ABSENT_WHILE_CATCHING_UP
         )
-        core.enter("returning", "the cluster has marked this node absent")
+        core.enter(OwnState.RETURNING, "the cluster has marked this node absent")
 
     @returning.upon(OwnInputs.marked_catching_up).to(catching_up)
     @normal.upon(OwnInputs.marked_catching_up).to(catching_up)
     def on_marked_catching_up(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("catching_up", "fetching missed entries")
+        core.enter(OwnState.CATCHING_UP, "fetching missed entries")
 
     @returning.upon(OwnInputs.marked_normal).to(normal)
     @catching_up.upon(OwnInputs.marked_normal).to(normal)
     def on_marked_normal(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("normal", "applied all missed entries")
+        core.enter(OwnState.NORMAL, "applied all missed entries")
 
     return builder.build()
 
@@ -440,6 +441,33 @@ class OwnStanding:
         return cls(core, OwnMachine(core))
 
     @property
-    def state(self) -> str:
-        """The current state: ``normal``, ``leaving``, ``inactive``, ``returning`` or ``catching_up``."""
+    def state(self) -> OwnState:
+        """The machine's state."""
         return self.core.state
+
+    @property
+    def is_normal(self) -> bool:
+        """Whether this node has no VM change in progress, and has missed no entries."""
+        return self.core.state is OwnState.NORMAL
+
+    @property
+    def is_present(self) -> bool:
+        """Whether the other members count this node as normal: it is normal, or still leaving."""
+        return self.core.state in (OwnState.NORMAL, OwnState.LEAVING)
+
+    @property
+    def is_away(self) -> bool:
+        """Whether a VM change is in progress on this node: it is leaving or inactive."""
+        return self.core.state in (OwnState.LEAVING, OwnState.INACTIVE)
+
+    @property
+    def is_returning(self) -> bool:
+        """Whether this node may have missed entries: it is returning or catching up."""
+        return self.core.state in (OwnState.RETURNING, OwnState.CATCHING_UP)
+
+    @property
+    def standing(self) -> Standing:
+        """The standing that this node reports for itself."""
+        if self.is_present:
+            return Standing.NORMAL
+        return Standing.CATCHING_UP if self.is_returning else Standing.INACTIVE

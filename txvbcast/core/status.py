@@ -5,17 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from txvbcast.core import epochs
+from txvbcast.core.addresses import member_addresses
 from txvbcast.core.membership_table import needed
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Addresses, MemberLine, Standing
-
-OWN_STANDINGS = {
-    "normal": "normal",
-    "leaving": "normal",
-    "inactive": "inactive",
-    "returning": "catching_up",
-    "catching_up": "catching_up",
-}
 
 
 def status(replica: Replica) -> dict[str, Any]:
@@ -24,15 +17,15 @@ def status(replica: Replica) -> dict[str, Any]:
     Only the master knows ``stored``, ``applied`` and the queue size of other members; elsewhere they are null.
     """
     journal, term = replica.journal, replica.term
-    voters, addresses = journal.table.voters, replica.disks.addresses()
+    voters, addresses = journal.table.voters, member_addresses(replica.context, journal.table, replica.disks.identities)
     return {
         "node_id": replica.context.me,
         "epoch": journal.log_epoch,
         "epoch_text": epochs.text(journal.log_epoch),
         "master": replica.master or None,
-        "standing": OWN_STANDINGS[replica.own.state],
-        "state": replica.own.state,
-        "role": replica.mastership.core.role,
+        "standing": replica.own.standing.value,
+        "state": replica.own.state.value,
+        "role": replica.mastership.role.value,
         "witness": replica.context.config.witness,
         "incarnation": replica.context.incarnation,
         "disk_id": replica.context.disk_id,
@@ -40,9 +33,9 @@ def status(replica: Replica) -> dict[str, Any]:
         "log_begin": journal.begin,
         "log_bytes": journal.bytes_above(journal.begin),
         "committed": journal.committed,
-        "everywhere": term.everywhere if term is not None else replica.following.everywhere,
+        "everywhere": term.everywhere if term is not None else replica.follower.everywhere,
         "applied": journal.applied,
-        "pending": replica.submissions.pending,
+        "pending": replica.coordinator.pending,
         "heartbeat_interval_ms": round(replica.context.config.heartbeat.interval_s * 1000),
         "heartbeat_timeout_ms": round(replica.context.config.heartbeat.timeout_s * 1000),
         "records": list(journal.applied_table.records),

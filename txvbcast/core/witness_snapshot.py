@@ -35,7 +35,7 @@ class WitnessSnapshots:
 
     context: ReplicaContext
     journal: Journal
-    following: Follower
+    follower: Follower
     is_wanted: bool = False
     source: int = 0
     name: str = ""
@@ -60,7 +60,7 @@ class WitnessSnapshots:
     @property
     def _is_busy(self) -> bool:
         """Whether this node is fetching the log, or has not adopted the current master's log."""
-        return self.following.transfer is not None or not self.following.adopted
+        return self.follower.transfer is not None or not self.follower.adopted
 
     def _ask(self) -> None:
         self.asked_s = self.context.now_s

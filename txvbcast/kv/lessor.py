@@ -38,6 +38,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.core.epochs import master_of
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.kv.lease_term import BATCH_MAX, LeaseTerm
 from txvbcast.kv.manager import KeyValueManager
@@ -67,7 +68,7 @@ _URGENT_EVENTS: Final = frozenset({"mastership", "master_changed", "node_inactiv
 class LeaseHost(Protocol):
     """The parts of the driver that :class:`Lessor` uses."""
 
-    replica: Any
+    view: ReplicaView
     events: Any
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
@@ -141,7 +142,7 @@ class Lessor:
         self._carried: deque[LeaseDeadlines] = deque(maxlen=CARRIED_MESSAGES_MAX)
         self._outstanding: dict[int, LeaseRequest] = {}
         # A response to a request from before a restart must not match a new request.
-        self._number: int = node.replica.context.incarnation % (1 << 22) << 40
+        self._number: int = node.view.incarnation % (1 << 22) << 40
         self._peer_requests: dict[tuple[int, bool], KeepLeases] = {}  # the latest request from each node
         self._is_confirming = False
         self._is_due = False
@@ -207,7 +208,7 @@ class Lessor:
     def _send_to_master(self) -> None:
         """Send all outstanding requests to the master, including earlier ones, which may have been lost."""
         self._is_due = False
-        master = self._node.replica.master
+        master = self._node.view.master
         for renews in (True, False):
             numbers = [number for number, request in self._outstanding.items() if request.renews is renews]
             if master and numbers:
@@ -243,11 +244,11 @@ class Lessor:
 
     def _current(self) -> MasterState | None:
         """Return the master's state with its clock advanced, or None if this node is not timing leases."""
-        replica, state = self._node.replica, self._state
+        view, state = self._node.view, self._state
         if state is not None:
-            stall_s = replica.context.config.heartbeat.timeout_s + POLL_INTERVAL_S
+            stall_s = view.config.heartbeat.timeout_s + POLL_INTERVAL_S
             state.term.clock.advance(self._clock.seconds(), stall_s, bool(state.absent))
-            if replica.term is state.master_term:
+            if view.term is state.master_term:
                 self._follow_absences(state)
                 return state
             self._state, self._former = None, state
@@ -257,21 +258,21 @@ class Lessor:
 
     def _pass_on(self, former: MasterState) -> None:
         """Send the deadlines of an ended term to the next master: at once in a handover, or else once it is elected."""
-        replica = self._node.replica
-        if replica.journal.promised == former.term.epoch or not (former.master_term.paused or replica.master):
+        view = self._node.view
+        if view.promised == former.term.epoch or not (former.master_term.paused or view.master):
             return
         self._former = None
         if self._kv.store.has_kv_limits:
             for message in islice(former.term.messages(), CARRIED_MESSAGES_MAX):
-                self._deliver(master_of(replica.journal.promised), message)
+                self._deliver(master_of(view.promised), message)
 
     def _take_carried(self, state: MasterState | None) -> None:
         """Use the previous master's deadlines, or keep them if this node is about to start timing leases."""
         if state is not None:
             for message in self._carried:
-                if message.epoch == self._node.replica.mastership.core.follows:
+                if message.epoch == self._node.view.preceding_epoch:
                     state.term.carry_over(message)
-        if state is not None or master_of(self._node.replica.journal.promised) != self._node_id:
+        if state is not None or master_of(self._node.view.promised) != self._node_id:
             self._carried.clear()
 
     # --- on the master --------------------------------------------------------------------------
@@ -280,7 +281,7 @@ class Lessor:
         state = self._current()
         if state is not None:
             state.term.on_lease(lease)
-        elif self._node.replica.term is not None:
+        elif self._node.view.term is not None:
             self._work_soon()
 
     def _confirm(self) -> None:
@@ -289,7 +290,7 @@ class Lessor:
         Without that check, a deposed master could renew leases whose deadlines a new master already tracks, and a new
         master could start from a checkpoint that a committed entry has cleared.
         """
-        state, master_term = self._current(), self._node.replica.term
+        state, master_term = self._current(), self._node.view.term
         if self._is_confirming or self._timer is None or master_term is None or not master_term.opened:
             return
         if not self._peer_requests and (state is not None or not self._kv.lease_count()):
@@ -301,7 +302,7 @@ class Lessor:
             self._is_confirming = False
             if isinstance(result, Failure) or self._timer is None:
                 return  # the nodes repeat their requests
-            if self._node.replica.term is master_term:
+            if self._node.view.term is master_term:
                 self._answer(self._current() or self._begin(master_term), requests)
             self._confirm()
 
@@ -362,7 +363,7 @@ class Lessor:
 
     def _submit(self, state: MasterState) -> None:
         """Submit the next command, or repeat one whose outcome is unknown."""
-        command = state.term.next_command(self._node.replica.context.config.limits.payload)
+        command = state.term.next_command(self._node.view.config.limits.payload)
         if command is None:
             return
         state.is_submitting = True
@@ -394,10 +395,11 @@ class Lessor:
     def _follow_absences(self, state: MasterState) -> None:
         """Note which members hold leases: from their announcement until they have caught up or failed."""
         absent = {}
-        for member, peer in self._node.replica.peers.items():
-            standing = peer.core.standing
-            if standing is Standing.INACTIVE and peer.core.kind not in TAKEOVER_KINDS:
-                absent[member] = peer.core.kind
+        view = self._node.view
+        for member in (line.id for line in view.members):
+            standing, kind = view.standing_of(member), view.absence_kind_of(member)
+            if standing is Standing.INACTIVE and kind not in TAKEOVER_KINDS:
+                absent[member] = kind
             elif member in state.absent and standing not in (Standing.NORMAL, Standing.FAILED):
                 absent[member] = state.absent[member]
         state.absent = absent

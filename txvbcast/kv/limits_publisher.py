@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.config import KvConfig
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.runtime.clock import Clock
@@ -29,7 +30,7 @@ RETRY_S: Final = 1.0
 class PublisherHost(Protocol):
     """The parts of the driver that :class:`LimitsPublisher` uses."""
 
-    replica: Any
+    view: ReplicaView
     events: Any
 
     @property
@@ -71,7 +72,7 @@ class LimitsPublisher:
             self._timer = None
 
     def _due(self) -> InternalCommand | None:
-        store, term = self._kv.store, self._node.replica.term
+        store, term = self._kv.store, self._node.view.term
         if term is None or not store.has_kv_limits:
             return None
         if store.awaits_beginning:

@@ -19,6 +19,7 @@ from txvbcast.core.absence_stats import Counters, predictions
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, past_absence_to_json
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.snapshots.snapshotter import Snapshotter
@@ -52,6 +53,7 @@ class AdminHost(Protocol):
 
     config: ProtocolConfig
     replica: Replica
+    view: ReplicaView
     node_metrics: NodeMetrics
     snapshotter: Snapshotter
     absence_history: AbsenceHistory
@@ -126,12 +128,12 @@ class Admin:
             there is no response in time.
         """
         request = partial(inputs.MemberChangeRequested, change=change)
-        if self._host.replica.journal.applied:
+        if self._host.view.applied:
             return self._request(request)
         return self._host.read_barrier().addCallback(lambda _: self._request(request))  # wait for the bootstrap
 
     def _request_about(self, member: int, make_input: Callable[[int, int], Input]) -> Deferred[None]:
-        ids = [each.id for each in self._host.replica.context.members]
+        ids = [each.id for each in self._host.view.members]
         if member not in ids:
             raise ValueError(f"node {member} is not a member; the members are: {', '.join(map(str, ids))}")
         return self._request(lambda ticket: make_input(ticket, member))
@@ -160,7 +162,7 @@ class Admin:
     def status(self) -> dict[str, Any]:
         """Return the JSON object for ``GET /v1/status``."""
         facts = self._node_facts()
-        checked = self._host.replica.sums.checks.last
+        checked = self._host.view.last_check
         known = {
             "applied": self._host.applied,
             "corruption_check": None if checked is None else checked.to_json(),
@@ -177,11 +179,11 @@ class Admin:
 
     def behind(self, level: int) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
-        if self._host.replica.journal.applied_table.level >= level:
+        if self._host.view.applied_table.level >= level:
             return ""
-        context = self._host.replica.context
-        older = [peer for peer, identity in sorted(context.links.items()) if identity.level < level]
-        missing = [peer for peer in sorted(context.others) if peer not in context.links]
+        view = self._host.view
+        older = [peer for peer, identity in sorted(view.links.items()) if identity.level < level]
+        missing = [each.id for each in view.members if each.id != view.node_id and each.id not in view.links]
         if older:
             return f"node {older[0]} runs an older version; restart it with this node's version"
         if missing:

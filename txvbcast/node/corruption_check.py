@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.inputs import Checksummed, Input
-from txvbcast.core.replica import Replica
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Aborted, Committed, SubmissionError
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import CHECK_MARKER
@@ -38,7 +38,7 @@ class CheckHost(Protocol):
     """The parts of the driver that corruption checks use."""
 
     config: ProtocolConfig
-    replica: Replica
+    view: ReplicaView
 
     def submit(self, rm: str, payload: bytes, mode: Mode, timeout_s: float, /) -> Deferred[Committed]:
         """Submit a transaction."""
@@ -99,7 +99,7 @@ class CorruptionCheck:
         """
         config = self._host.config
         self._schedule_in(max(min(config.check_interval_s, RETRY_S), config.heartbeat.timeout_s))
-        if self._host.replica.master == config.node_id and self._hashing is None and not self._obstacle():
+        if self._host.view.master == config.node_id and self._hashing is None and not self._obstacle():
             self._submit(SUBMIT_S).addErrback(self._on_not_started)
 
     def _on_not_started(self, failure: Failure) -> None:
@@ -120,7 +120,7 @@ class CorruptionCheck:
         :return: fires with the results once every normal member has reported, or with those so far after
             ``timeout_s``. Fails with a :class:`~txvbcast.errors.SubmissionError` if the check cannot be started.
         """
-        if not self._host.replica.journal.applied:  # a new node does not know the cluster's feature level yet
+        if not self._host.view.applied:  # a new node does not know the cluster's feature level yet
             return self._host.read_barrier(min(timeout_s, SUBMIT_S)).addCallback(lambda _: self._run(timeout_s))
         return self._run(timeout_s)
 
@@ -141,7 +141,7 @@ class CorruptionCheck:
 
     def _poll(self) -> None:
         for waiter, (seq, deadline_s) in tuple(self._waiters.items()):
-            report = self._host.replica.sums.checks.report(seq)
+            report = self._host.view.check_report(seq)
             is_over = not report.pending or self._stopped or self._clock.seconds() >= deadline_s
             if is_over and waiter in self._waiters:  # an earlier callback may have cancelled it
                 self._forget(waiter)

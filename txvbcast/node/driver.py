@@ -16,10 +16,10 @@ from twisted.logger import Logger
 from txvbcast import errors
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import effects, epochs, inputs
-from txvbcast.core import status as report
 from txvbcast.core.context import TICK, TURN
 from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.admin import AbsenceHistory, Admin
 from txvbcast.node.apply_backlog import HELD_EFFECTS, ApplyBacklog
@@ -115,6 +115,7 @@ class Driver:
     :param turn: the queue of calls for the end of a reactor turn, if it is shared.
     :param events: the event log to continue, or None to start a new one.
     :param cpu_s: returns the CPU time of the reactor thread, to tell the node's own work from a pause.
+    :ivar view: the replica's state, for the node's other components.
     :ivar snapshotter: takes, loads and transfers snapshots.
     :ivar backlog: the log entry that is being applied in slices, and the effects that wait for it.
     :ivar slice_pause_s: the time between two slices.
@@ -139,6 +140,7 @@ class Driver:
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored)
+        self.view = ReplicaView(self.replica)
         self.resource_managers = resource_managers
         self.events = events or EventLog()
         self.node_metrics = NodeMetrics()
@@ -160,7 +162,7 @@ class Driver:
         self._is_admitted = False
         self._timers: dict[str, Timer] = {}
         self._stopper: Deferred[None] | None = None
-        self._event_levels = EventLevels(lambda: self.replica.election.master_heard_s)
+        self._event_levels = EventLevels(lambda: self.view.master_heard_s)
         self.snapshotter = Snapshotter(
             config.node_id,
             resource_managers,
@@ -176,7 +178,9 @@ class Driver:
         self.log_reader = LogReader(self.replica.journal, store.read, self._step, self.emit_event, self._stop_with)
         self._check = CorruptionCheck(self, clock, self._step, self._stop_with)
         self.absence_history = AbsenceHistory(stored.absences, store.remember)
-        self.absences = Absences(self.replica, self._step, clock, wall_s, self.events, self.absence_history.add)
+        self.absences = Absences(
+            self.view, self._step, self.replica.learn, clock, wall_s, self.events, self.absence_history.add
+        )
         tickets = itertools.count(1)
         self._submissions = Submissions(self, clock, self._step, network.send, tickets)
         self._admin = Admin(self, self._step, wall_s, node_facts, tickets)
@@ -240,7 +244,8 @@ class Driver:
 
     def use(self, config: ProtocolConfig) -> None:
         """Switch to a reloaded configuration. Only settings that can change at run time may differ."""
-        self.config = self.replica.context.config = config
+        self.config = config
+        self.replica.reconfigure(config)
         self._check.reschedule()
 
     # --- lifecycle ------------------------------------------------------------------------
@@ -342,7 +347,7 @@ class Driver:
         try:
             while self._inputs:
                 now_s = self._clock.seconds()
-                was_busy = now_s > self.replica.liveness.stopped_after_s and self._was_busy(now_s)
+                was_busy = now_s > self.view.paused_after_s and self._was_busy(now_s)
                 event = inputs.WasBusy() if was_busy else self._inputs.popleft()
                 produced = self.replica.step(now_s, event)
                 if self.on_step is not None:
@@ -357,13 +362,13 @@ class Driver:
 
     def _was_busy(self, now_s: float) -> bool:
         was_busy = self._work.was_busy(now_s)
-        self._work.expect(now_s, self.replica.liveness.tick_s)
+        self._work.expect(now_s, self.view.tick_s)
         return was_busy
 
     @property
     def awaited_turn(self) -> int | None:
         """A number that identifies the reactor turn for whose end the replica waits, or None if it does not wait."""
-        return self._turns if self.replica.context.turn_armed and not self.halted else None
+        return self._turns if self.view.awaits_turn and not self.halted else None
 
     def unserved_work(self) -> str:
         """Describe work that nothing is going to run, or return an empty string. Call this from a timer."""
@@ -409,11 +414,11 @@ class Driver:
 
     def rejection_reason(self, peer: int, identity: Identity) -> str | None:
         """Return why a link to a peer with this identity is rejected, or None if it is accepted."""
-        return self.replica.disks.rejection_reason(peer, identity)
+        return self.view.rejection_reason(peer, identity)
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return why the peer's log conflicts with this node's, or None if the logs are compatible."""
-        return self.replica.divergence.check(peer, identity)
+        return self.view.divergence_reason(peer, identity)
 
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
         """Handle a link that either side has rejected because the two nodes' logs have diverged."""
@@ -421,11 +426,11 @@ class Driver:
 
     def removal_notice(self, peer: int) -> str | None:
         """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
-        return self.replica.disks.removal_notice(peer)
+        return self.view.removal_notice(peer)
 
     def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         """Return whether the process with ``identity`` uses the disk that the log registers for member ``peer``."""
-        return self.replica.disks.counts(peer, identity.disk_id)
+        return self.view.is_registered_disk(peer, identity.disk_id)
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...] = ()) -> None:
         """Handle a newly established link."""
@@ -477,7 +482,7 @@ class Driver:
     @property
     def applied(self) -> int:
         """The seq of the last entry that this node has applied. The core is ahead of it during a backlog."""
-        return self.backlog.applied if self.backlog.is_active else self.replica.journal.applied
+        return self.backlog.applied if self.backlog.is_active else self.view.applied
 
     @property
     def has_caught_up(self) -> bool:
@@ -485,7 +490,7 @@ class Driver:
 
         A disk that has not is empty, or stands at some point of the cluster's history.
         """
-        return self._is_admitted or self.replica.journal.table.is_restored
+        return self._is_admitted or self.view.table.is_restored
 
     def _check_admission(self) -> None:
         """Record whether the resource managers have applied the log up to the entry that registers this disk.
@@ -493,12 +498,12 @@ class Driver:
         That entry follows everything that was committed before the disk first connected.
         """
         if not self.backlog.is_active:  # the core is ahead during a backlog
-            self._is_admitted = self.replica.journal.has_applied_admission
+            self._is_admitted = self.view.has_applied_admission
 
     @property
     def is_catching_up(self) -> bool:
         """Whether this node may have missed entries, as after a start or a pause, and expects to receive them."""
-        return self.replica.own.state in ("returning", "catching_up") and not self.no_quorum_reason
+        return self.view.is_returning and not self.no_quorum_reason
 
     @property
     def serves_local_reads(self) -> bool:
@@ -506,7 +511,7 @@ class Driver:
 
         It may not until its disk has caught up once, or a cluster has been bootstrapped from its restored log.
         """
-        return self._is_admitted and not self.replica.journal.table.is_restored
+        return self._is_admitted and not self.view.table.is_restored
 
     @property
     def no_quorum_reason(self) -> str:
@@ -514,12 +519,12 @@ class Driver:
 
         It is set from a ``quorum_lost`` event until ``quorum_regained``, so an ordinary election does not set it.
         """
-        return self.replica.submissions.refusing
+        return self.view.no_quorum_reason
 
     @property
     def lacks_master(self) -> bool:
         """Whether this node has had no master yet, or none for longer than a handover or an election takes."""
-        return not self.replica.master and bool(self.no_quorum_reason or not self.replica.watch.reported_master)
+        return not self.view.master and bool(self.no_quorum_reason or not self.view.has_had_master)
 
     def _prepare(self, effect: effects.Prepare) -> None:
         def done(refused: tuple[Refusal, ...]) -> None:
@@ -577,7 +582,7 @@ class Driver:
         self.node_metrics.performed += len(flight.items)
         if result.starts_check:
             self._check.begin(self.resource_managers.checksum(effect.entry.seq))
-        if self.replica.context.is_own(flight.id):
+        if self.view.is_own(flight.id):
             self._submissions.keep_results(flight.id, result)
 
     # --- absence -------------------------------------------------------------------------
@@ -624,7 +629,7 @@ class Driver:
     def _correlation_fields(self, effect: effects.Notify) -> dict[str, str]:
         """Return the log fields that identify the absence or election that an event belongs to."""
         if effect.kind in _ELECTION_EVENTS:
-            epoch = effect.facts.get("epoch", self.replica.journal.promised)
+            epoch = effect.facts.get("epoch", self.view.promised)
             return {"epoch": epochs.text(cast(int, epoch))}
         member = cast(int, effect.facts.get("member", effect.node_id))
-        return {"absence": report.absence_of(self.replica, member)} if effect.kind in _ABSENCE_EVENTS else {}
+        return {"absence": self.view.absence_of(member)} if effect.kind in _ABSENCE_EVENTS else {}

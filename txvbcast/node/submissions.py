@@ -19,7 +19,7 @@ from txvbcast.config import ProtocolConfig
 from txvbcast.core import effects, inputs
 from txvbcast.core.effects import SubmissionSlice
 from txvbcast.core.inputs import Input
-from txvbcast.core.replica import Replica
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.apply_backlog import ApplyBacklog
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
@@ -184,7 +184,7 @@ class SubmissionHost(Protocol):
     """The parts of the driver that :class:`Submissions` uses."""
 
     config: ProtocolConfig
-    replica: Replica
+    view: ReplicaView
     resource_managers: ResourceManagers
     node_metrics: NodeMetrics
     backlog: ApplyBacklog
@@ -248,8 +248,8 @@ class Submissions:
 
         The core has already answered these requests, so it no longer watches their deadlines.
         """
-        now_s, replica = self._clock.seconds(), self._host.replica
-        if now_s < self._expired_s + replica.liveness.tick_s:
+        now_s, view = self._clock.seconds(), self._host.view
+        if now_s < self._expired_s + view.tick_s:
             return
         self._expired_s = now_s
         reason = f"timed out while this node was applying log entry {self._host.applied + 1}"
@@ -373,7 +373,7 @@ class Submissions:
     @property
     def _records_users(self) -> bool:
         """Whether log entries may name a submitter. An earlier version would drop the name, and so diverge."""
-        return self._host.replica.journal.applied_table.level >= OPERATIONS_LEVEL
+        return self._host.view.applied_table.level >= OPERATIONS_LEVEL
 
     # --- replies -------------------------------------------------------------------------
 
@@ -410,7 +410,7 @@ class Submissions:
 
     def _submit_forwarded(self, effect: effects.SubmitForwarded) -> None:
         forward = effect.forward
-        start = self._host.replica.disks.start_of(effect.peer)
+        start = self._host.view.process_of(effect.peer)
         sink = _PeerSink(forward.id, partial(self._send_reply, effect.peer, start))
         try:
             self.submit_many(forward.items, forward.labels, forward.mode, forward.timeout_ms / 1000, sink, effect.peer)
@@ -422,7 +422,7 @@ class Submissions:
 
         A process that restarted from a rolled-back disk may reuse the same flight IDs.
         """
-        if self._host.replica.disks.start_of(peer) == start:
+        if self._host.view.process_of(peer) == start:
             self._send(peer, message)
 
     def _reply_aborted(self, effect: effects.ReplyAborted) -> None:

@@ -128,8 +128,8 @@ class ApiServers:
         etcd_connections = Connections()
         self._etcd = _etcd_port(context, shares.requests, etcd_connections, lambda: self.connections.leaving)
         self._drain = _drain(context, etcd_connections)
-        votes, own = [manager.votes for manager in components.external_managers], context.node.driver.replica.own
-        self._grace = ReturnGrace(votes, components.events, components.clock, own.core.state)
+        votes = [manager.votes for manager in components.external_managers]
+        self._grace = ReturnGrace(votes, components.events, components.clock, context.node.driver.view.state)
         self._reactor = components.reactor
         self._addresses = config.listen
         self._ports: list[IListeningPort] = []
@@ -204,14 +204,12 @@ class ApiServers:
 
 
 def _native_connections(context: ApiContext, clients_max: int) -> ClientConnections:
-    components, replica = context.components, context.node.driver.replica
+    components, view = context.components, context.node.driver.view
     config, limits = components.config, components.config.protocol.limits
 
     def nodes() -> tuple[NodeLine, ...]:
-        addresses = replica.disks.addresses()
-        return tuple(
-            NodeLine(member.id, member.name, addresses[member.id].client) for member in replica.context.members
-        )
+        addresses = view.addresses()
+        return tuple(NodeLine(member.id, member.name, addresses[member.id].client) for member in view.members)
 
     port_info = PortInfo(
         cluster_id=config.qualified_cluster_id,
@@ -265,7 +263,7 @@ def _drain(context: ApiContext, connections: Connections) -> Drain:
     """Create the node's :class:`Drain`. A node without an etcd port also needs one, to respond to other members."""
     components, driver, network = context.components, context.node.driver, context.node.network
     drain = Drain(
-        driver.replica, driver.events, connections, network.send, components.clock, lambda: components.config.etcd
+        driver.view, driver.events, connections, network.send, components.clock, lambda: components.config.etcd
     )
     driver.on_drain_message = drain.received
     driver.absences.wait_for_drain = drain.wait
@@ -285,7 +283,7 @@ def _etcd_port(
         cluster_id=int.from_bytes(sha256(config.qualified_cluster_id.encode()).digest()[:8], "big"),
         node_id=config.node_id,
         has_tls=config.security is not None,
-        addresses=lambda: {member: at.etcd for member, at in node.driver.replica.disks.addresses().items()},
+        addresses=lambda: {member: at.etcd for member, at in node.driver.view.addresses().items()},
         access=components.users,
         users=context.user_admin,
         by_password=context.authenticator.by_password,

@@ -213,7 +213,7 @@ def make_driver(
 
 def dashboards(network: Network, driver: Driver) -> dict[int, tuple[str, str]]:
     """Return each other member's HTTP address and viewer token key, by node ID. Either is empty if it is unknown."""
-    keys, addresses = network.page_keys(), driver.replica.disks.addresses()
+    keys, addresses = network.page_keys(), driver.view.addresses()
     return {peer: (at.http, keys.get(peer, "")) for peer, at in addresses.items() if peer != driver.config.node_id}
 
 

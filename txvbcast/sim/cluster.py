@@ -308,8 +308,8 @@ class Cluster:
             found.append(f"the nodes have applied different lengths of the log: {sorted(applied)}")
         for node_id, replica in replicas.items():
             journal = replica.journal
-            if replica.own.state != "normal":
-                found.append(f"node {node_id} is {replica.own.state}")
+            if not replica.own.is_normal:
+                found.append(f"node {node_id} is {replica.own.state.value}")
             if node_id in journal.table.removed:
                 found.append(f"node {node_id} was removed and is still running")
             if not journal.applied == journal.tail == journal.stored:
@@ -333,7 +333,7 @@ class Cluster:
                 found.append(f"a membership change is pending on node {node.node_id}")
             if node.recorder.prepared:
                 found.append(f"node {node.node_id} still holds {next(iter(node.recorder.prepared))}")
-            pending = node.driver.replica.submissions.pending
+            pending = node.driver.replica.coordinator.pending
             if pending:  # includes transactions whose client already got a response from another node
                 found.append(f"{pending} transactions are pending on node {node.node_id}")
         return found
@@ -356,7 +356,7 @@ class Cluster:
             journal = replica.journal
             lines.append(
                 f"node {node.node_id}{'' if node.running else ' dead'}{' frozen' if node.frozen else ''}: "
-                f"{replica.own.state}/{replica.mastership.core.role} master {replica.master} epoch "
+                f"{replica.own.state.value}/{replica.mastership.role.value} master {replica.master} epoch "
                 f"{journal.log_epoch}/{journal.promised} tail {journal.tail} stored {journal.stored} "
                 f"committed {journal.committed} applied {journal.applied} "
                 f"sees {[(k, p.core.standing.value) for k, p in replica.peers.items()]}"

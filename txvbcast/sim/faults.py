@@ -292,7 +292,7 @@ def punctual(injector: FaultInjector, node_id: int) -> None:
         else:
             injector.end(node_id, change.change_id, "cancelled")
 
-    if all(node.able and node.driver.replica.own.state == "normal" for node in injector.world.nodes.values()):
+    if all(node.able and node.driver.replica.own.is_normal for node in injector.world.nodes.values()):
         injector.announce(node_id, expected_s, holdable=True, then=go)
 
 

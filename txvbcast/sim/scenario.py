@@ -104,7 +104,7 @@ class Player:
         for node in self.world.nodes.values():
             replica = node.driver.replica
             voters = ", ".join(map(str, replica.journal.table.voters))
-            alive = "dead" if not node.running else "frozen" if node.frozen else replica.own.state
+            alive = "dead" if not node.running else "frozen" if node.frozen else replica.own.state.value
             self.emit(f"node {node.node_id}: {alive}, master {replica.master}, voters {voters}")
 
     def do_check(self) -> None:

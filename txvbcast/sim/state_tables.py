@@ -20,6 +20,7 @@ from automat import TypeMachine
 from txvbcast.core.flight_machines import CoordinatorInputs, CoordinatorMachine, ParticipantInputs, ParticipantMachine
 from txvbcast.core.mastership import MastershipInputs, MastershipMachine
 from txvbcast.core.standing import OwnInputs, OwnMachine, PeerInputs, PeerMachine
+from txvbcast.core.states import CoordinatorPhase, MastershipRole, OwnState, ParticipantPhase
 
 #: Automat's name for the output of a transition declared with ``.returns(None)``, which does nothing.
 _NO_BEHAVIOUR = "returns(None)"
@@ -262,7 +263,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "they see `leaving` as `normal` and `returning` as `catching_up`.",
         OwnMachine,
         OwnInputs,
-        ("normal", "leaving", "inactive", "returning", "catching_up"),
+        tuple(state.value for state in OwnState),
         FORBIDDEN["OwnMachine"],
     ),
     StateTable(
@@ -274,7 +275,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "and otherwise when this node has applied it. If a flight is fenced, its transactions are proposed again.",
         CoordinatorMachine,
         CoordinatorInputs,
-        ("voting", "decided", "applied", "done"),
+        tuple(state.value for state in CoordinatorPhase),
         FORBIDDEN["CoordinatorMachine"],
     ),
     StateTable(
@@ -286,7 +287,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "ends in exactly one commit or abort.",
         ParticipantMachine,
         ParticipantInputs,
-        ("held", "preparing", "voted", "over"),
+        tuple(state.value for state in ParticipantPhase),
         FORBIDDEN["ParticipantMachine"],
     ),
     StateTable(
@@ -298,7 +299,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "linearizable reads only once it is `master`.",
         MastershipMachine,
         MastershipInputs,
-        ("follower", "probing", "claiming", "starting", "master", "handing_over"),
+        tuple(state.value for state in MastershipRole),
         FORBIDDEN["MastershipMachine"],
     ),
 )

@@ -280,8 +280,8 @@ class Trace(Watcher):
             return
         replica = node.driver.replica
         incarnation = node.incarnation if node.running else 0
-        role = replica.mastership.core.role
-        phase = Phase(now_s, incarnation, node.frozen, replica.own.state, role, replica.journal.log_epoch)
+        role = replica.mastership.role.value
+        phase = Phase(now_s, incarnation, node.frozen, replica.own.state.value, role, replica.journal.log_epoch)
         phases = self.phases.setdefault(node.node_id, deque(maxlen=KEPT_MAX))
         if phases and attrs.evolve(phases[-1], at_s=now_s) == phase:
             return

@@ -100,7 +100,7 @@ class Backups:
         self._store.pin_log(after)
         members = tuple(member.id for member in config.members)
         origin = (config.cluster_name, config.cluster_id, config.node_id, members)
-        level = self._driver.replica.journal.table.level
+        level = self._driver.view.table.level
         header = BackupHeader(seq, *origin, time.time(), snapshot.size, without_quorum, level, config.generation)
         snapshot_chunks = read_verified(config.data_dir / DIRECTORY_NAME, snapshot, CHUNK_BYTES)
         parts = pack(header, snapshot_chunks, self._entries(after, seq))
@@ -116,7 +116,7 @@ class Backups:
             raise
 
     def _on_unreadable(self, error: StoreError, upto: int) -> None:
-        is_written = self._driver.replica.journal.stored >= upto  # otherwise the disk may only be stalled
+        is_written = self._driver.view.stored >= upto  # otherwise the disk may only be stalled
         if is_written or isinstance(error, CorruptStore):
             self._driver.log_reader.on_unreadable(error, upto)
 

@@ -136,7 +136,7 @@ class DiskMonitor:
         """
         absence, stalled_s = self._absence, self._stalled_s
         if absence is None:
-            if self._driver.replica.own.state != "normal":
+            if not self._driver.view.is_normal:
                 return
             notice = Notice("storage", {}, source="disk", holdable=False, expected_s=stalled_s)
             self._absence = self._driver.absences.hold(notice)

@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from txvbcast.config import Config
 from txvbcast.core import epochs
-from txvbcast.core.disk_identity import defaults_to_small_jump
+from txvbcast.core.bootstrap import defaults_to_small_jump
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import database, database_open, segments

@@ -17,14 +17,14 @@ from txvbcast.wire.messages import MEMBERS_LEVEL
 class StoredSide(Side):
     """The server side of the port, backed by a fake node.
 
-    :ivar driver: a fake node that applies every transaction immediately. Its ``replica.master`` sets the master.
+    :ivar driver: a fake node that applies every transaction immediately. Its ``view.master`` sets the master.
     :ivar addresses: the etcd API addresses, by node ID.
     """
 
     def __init__(self, settings: EtcdConfig | None = None) -> None:
         self.settings = settings
         self.driver: Any = FakeNode()
-        self.driver.replica = SimpleNamespace(master=1, journal=SimpleNamespace(log_epoch=1))
+        self.driver.view = SimpleNamespace(master=1, log_epoch=1)
         self.addresses: dict[int, str] = {}
         self.store = self.driver.kv.store
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)

@@ -49,9 +49,7 @@ class Ours:
     def __init__(self, case: SynchronousTestCase) -> None:
         self.case = case
         self.driver: Any = FakeNode()
-        self.driver.replica = SimpleNamespace(
-            master=1, journal=SimpleNamespace(log_epoch=1, committed=1, applied=1), context=SimpleNamespace(members=())
-        )
+        self.driver.view = SimpleNamespace(master=1, log_epoch=1, committed=1, applied=1, members=())
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)
         users = self.driver.users
         admin = UserAdmin(self.driver, users)

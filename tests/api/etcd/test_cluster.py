@@ -9,6 +9,7 @@ from txvbcast.api.etcd.health_service import POLL_INTERVAL_S
 from txvbcast.api.etcd.proto.enums import ServingStatus
 from txvbcast.api.etcd.proto.messages import HealthCheckRequest
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.core.states import OwnState
 from txvbcast.errors import NoQuorum
 from txvbcast.wire.messages import Role
 
@@ -28,11 +29,11 @@ class ClusterTests(ServicesCase):
 
     def setUp(self) -> None:
         super().setUp()
-        replica, roles = self.driver.replica, dict(enumerate(Role, 1))
+        view, roles = self.driver.view, dict(enumerate(Role, 1))
         members = [SimpleNamespace(id=k, name=f"node{k}", peer=f"host{k}:8410") for k in roles]
         table = _Table({k: SimpleNamespace(node_id=k, role=role) for k, role in roles.items()})
-        replica.context = SimpleNamespace(members=members)
-        vars(replica.journal).update(committed=3, applied=3, table=table)
+        view.members = members
+        vars(view).update(committed=3, applied=3, table=table)
         self.side.addresses.update({k: f"host{k}:8413" for k in roles})
 
     def test_member_list_has_client_urls_except_for_a_witness(self) -> None:
@@ -69,7 +70,7 @@ class HealthTests(ServicesCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.driver.replica.own = SimpleNamespace(state="normal")
+        self.driver.view.is_normal = True
 
     def statuses(self, stream: int) -> list[int]:
         """Let the node poll once, and return the statuses that have arrived since the last call."""
@@ -78,12 +79,12 @@ class HealthTests(ServicesCase):
 
     def test_check_reports_whether_there_is_a_master(self) -> None:
         self.assertEqual(self.ask(CHECK).status, ServingStatus.SERVING)
-        self.driver.replica.master = 0
+        self.driver.view.master = 0
         self.assertEqual(self.ask(CHECK).status, ServingStatus.NOT_SERVING)
 
     def test_absence_fails_a_check_but_does_not_turn_a_watching_client_away(self) -> None:
         stream = self.client.call(WATCH, HealthCheckRequest())
-        self.driver.replica.own.state = "inactive"
+        self.driver.view.is_normal, self.driver.view.state = False, OwnState.INACTIVE
         self.assertEqual(self.ask(CHECK).status, ServingStatus.NOT_SERVING)
         self.assertEqual(self.statuses(stream), [ServingStatus.SERVING])
 
@@ -97,7 +98,7 @@ class HealthTests(ServicesCase):
         stream = self.client.call(WATCH, HealthCheckRequest())
         self.assertEqual(self.statuses(stream), [ServingStatus.SERVING])
         for master, sent in ((2, []), (0, [ServingStatus.NOT_SERVING]), (0, []), (1, [ServingStatus.SERVING])):
-            self.driver.replica.master = master
+            self.driver.view.master = master
             self.assertEqual(self.statuses(stream), sent)
         self.client.h2.reset_stream(stream)
         self.client.pump()

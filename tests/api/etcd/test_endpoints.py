@@ -12,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.grpc.in_memory_port import Client, Side
 from tests.api.grpc.test_gateway import parse_responses, request
 from txvbcast.api.etcd.server import documents
+from txvbcast.core.states import OwnState
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import NOBODY, AuthContext, Trust, Unauthenticated
 from txvbcast.wire.kv_limits import Alarm, AlarmKind
@@ -28,9 +29,9 @@ class EndpointSide(Side):
         self.stopping = ""
         self.alarms: list[Alarm] = []
         self.rendering: Deferred[tuple[bytes, str]] = Deferred()
-        self.replica = SimpleNamespace(master=1, own=SimpleNamespace(state="normal"))
+        self.view = SimpleNamespace(master=1, is_normal=True)
         node: Any = SimpleNamespace(
-            driver=SimpleNamespace(replica=self.replica),
+            driver=SimpleNamespace(view=self.view),
             kv=SimpleNamespace(alarms=self.alarms),
             access=self,
             stalled=str,
@@ -68,12 +69,13 @@ class EndpointTests(SynchronousTestCase):
         self.assertEqual(self.get("/livez?verbose"), (200, "[+]serializable_read ok\nok\n"))
 
     def test_node_that_is_not_normal_is_live_but_not_ready(self) -> None:
-        for self.side.replica.own.state in ("leaving", "inactive", "returning", "catching_up"):
+        self.side.view.is_normal = False
+        for self.side.view.state in set(OwnState) - {OwnState.NORMAL}:
             self.assertEqual(self.statuses(), [503, 503, 200, 200])
         self.assertIn("[-]linearizable_read failed: the node is catching up\n", self.get("/readyz")[1])
 
     def test_node_without_a_master_is_live_but_not_ready(self) -> None:
-        self.side.replica.master = 0
+        self.side.view.master = 0
         self.assertEqual(self.statuses(), [503, 503, 200, 200])
         self.assertEqual(json.loads(self.get("/health")[1]), {"health": "false", "reason": "RAFT NO LEADER"})
         paths = ("/readyz?exclude=linearizable_read", "/readyz/data_corruption", "/readyz/linearizable_read")
@@ -86,10 +88,10 @@ class EndpointTests(SynchronousTestCase):
     def test_health_that_is_not_strict_fails_only_without_a_master(self) -> None:
         self.patch(EndpointSide, "strict_health", False)
         self.setUp()
-        self.side.replica.own.state = "inactive"
+        self.side.view.is_normal, self.side.view.state = False, OwnState.INACTIVE
         self.side.alarms.append(Alarm(AlarmKind.NOSPACE, 0))
         self.assertEqual(self.statuses(), [503, 200, 200, 200])
-        self.side.replica.master = 0
+        self.side.view.master = 0
         self.assertEqual(self.statuses(), [503, 503, 200, 200])
 
     def test_alarms_count_as_in_etcd(self) -> None:
@@ -100,7 +102,7 @@ class EndpointTests(SynchronousTestCase):
         self.assertEqual(self.statuses(), [503, 503, 200, 503])
 
     def test_query_string_is_read_over_http_2(self) -> None:
-        self.side.replica.master = 0
+        self.side.view.master = 0
         client = Client(self.side)
         stream = client.begin("/health?serializable=true", verb="GET")
         client.send(stream, b"")

@@ -70,9 +70,9 @@ class LoginTests(SynchronousTestCase):
     def test_login_waits_for_committed_changes_unless_there_is_no_master(self) -> None:
         self.ours.driver.failure = NoQuorum("no response from the master")
         self.assertEqual(self.log_in("old"), (14, "etcdserver: request timed out"))
-        self.ours.driver.failure, self.ours.driver.replica.master = NoQuorum("no master"), 0
+        self.ours.driver.failure, self.ours.driver.view.master = NoQuorum("no master"), 0
         self.assertEqual(self.log_in("old"), "eve")
 
     def test_node_without_a_master_does_not_call_a_password_wrong_that_may_be_new(self) -> None:
-        self.ours.driver.replica.master = 0
+        self.ours.driver.view.master = 0
         self.assertEqual(self.log_in("new"), (14, "etcdserver: request timed out"))

@@ -27,7 +27,7 @@ class NewNodeTests(ServicesCase):
         return stream
 
     def test_no_data_is_served_without_a_quorum(self):
-        self.driver.read_barrier, self.driver.replica.master = lambda timeout_s: fail(NoQuorum("no master")), 0
+        self.driver.read_barrier, self.driver.view.master = lambda timeout_s: fail(NoQuorum("no master")), 0
         for path in (LEASES, "/etcdserverpb.Maintenance/HashKV"):
             self.assertEqual(self.ask(path)[0], UNAVAILABLE)
         for path in (in_memory_port.WATCH, "/v3electionpb.Election/Observe", "/etcdserverpb.Maintenance/Snapshot"):

@@ -56,7 +56,7 @@ class MasterTests(ServicesCase):
 
     def lose_master(self) -> None:
         """Remove the master, so that the node waits for one."""
-        self.driver.replica.master = 0
+        self.driver.view.master = 0
         self.driver.holding = []
 
     def test_write_waits_for_a_master(self) -> None:
@@ -137,7 +137,7 @@ class MasterTests(ServicesCase):
         streams = [self.client.begin(path, HAS_LEADER) for path in (in_memory_port.WATCH, in_memory_port.KEEP_ALIVE)]
         other = self.client.begin(in_memory_port.WATCH)
         for master in [0] * (FAILED_POLLS_MAX - 1) + [2] + [0] * (FAILED_POLLS_MAX - 1):
-            self.driver.replica.master = master
+            self.driver.view.master = master
             self.side.clock.advance(POLL_INTERVAL_S)
         self.client.pump()
         self.assertEqual([self.client.status(stream) for stream in streams], [None, None])

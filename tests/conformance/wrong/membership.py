@@ -20,7 +20,7 @@ WRONG = (
     WrongNode(
         name="raises_the_level_too_far",
         case="test_feature_level_rises_only_as_far_as_every_member_supports",
-        module="txvbcast.core.disk_identity",
+        module="txvbcast.core.member_entries",
         old="min(identity.level, LEVEL)",
         new="LEVEL",
     ),

@@ -175,7 +175,7 @@ class AuthService:
 
         Without a master, this returns False at once, so that clients can still log in for serializable reads.
         """
-        if not self._node.driver.replica.master:
+        if not self._node.driver.view.master:
             return False
         await self._node.read_barrier()
         return True

@@ -13,6 +13,7 @@ from txvbcast.api.etcd.proto.messages import ResponseHeader
 from txvbcast.api.failures import report_of
 from txvbcast.api.grpc.calls import CallError, Code, invalid
 from txvbcast.core import epochs
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.kv.reader import CommandFailed, KvReader
 from txvbcast.kv.service import REQUEST_S, KeyValueService
@@ -47,8 +48,8 @@ class BackendHost(Protocol):
     """The part of the node's driver that the etcd services use."""
 
     @property
-    def replica(self) -> Any:
-        """The node's replica, which holds its view of the cluster."""
+    def view(self) -> ReplicaView:
+        """The node's view of the cluster."""
 
     @property
     def has_caught_up(self) -> bool:
@@ -99,7 +100,7 @@ class Backend:
     @property
     def epoch(self) -> int:
         """The number of the master's epoch, which is reported as etcd's Raft term."""
-        return epochs.number_of(self.driver.replica.journal.log_epoch)
+        return epochs.number_of(self.driver.view.log_epoch)
 
     def header(self, revision: int = 0) -> Any:
         """Build a response header with the current term, and with ``revision`` or else the current revision."""
@@ -114,7 +115,7 @@ class Backend:
         :raises CallError: if the command failed or its outcome is unknown.
         """
         try:
-            if not self.driver.replica.master:  # wait for an election instead of failing immediately
+            if not self.driver.view.master:  # wait for an election instead of failing immediately
                 await self.driver.read_barrier(REQUEST_S)
             return await self.kv.execute(command)
         except SubmissionError as error:

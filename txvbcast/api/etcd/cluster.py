@@ -87,12 +87,12 @@ class ClusterService:
         """List all members, with their advertised etcd API addresses as client URLs. Witnesses serve no clients."""
         if request.linearizable:
             await self._node.read_barrier()
-        replica, addresses = self._node.driver.replica, self._node.addresses()
+        view, addresses = self._node.driver.view, self._node.addresses()
         peer_scheme = "https" if self._node.has_tls else "http"
         client_scheme = "http" if caller.auth == OPEN else "https"  # the scheme that the caller itself used
         found = []
-        for member in replica.context.members:
-            role, address = replica.journal.table[member.id].role, addresses.get(member.id)
+        for member in view.members:
+            role, address = view.table[member.id].role, addresses.get(member.id)
             found.append(
                 Member(
                     ID=member.id,
@@ -110,20 +110,20 @@ class ClusterService:
 
     def status(self, request: Any, caller: CallInfo) -> Any:
         """Report the node's commit and apply progress, the store's size and alarms, and the current master."""
-        replica, node = self._node.driver.replica, self._node
+        view, node = self._node.driver.view, self._node
         size = max(1, node.kv.size_bytes)  # etcdctl 3.6 divides by it
-        errors = [] if replica.master else ["etcdserver: no leader"]
+        errors = [] if view.master else ["etcdserver: no leader"]
         errors += [f"memberID:{alarm.member} alarm:{alarm.kind.value} " for alarm in node.kv.alarms]
-        members = replica.journal.table.members
+        members = view.table.members
         return StatusResponse(
             header=node.header(),
             version=VERSION,
             dbSize=size,
             dbSizeInUse=size,
-            leader=replica.master,
-            raftIndex=replica.journal.committed,
+            leader=view.master,
+            raftIndex=view.committed,
             raftTerm=node.epoch,
-            raftAppliedIndex=replica.journal.applied,
+            raftAppliedIndex=view.applied,
             errors=errors,
             isLearner=any(each.node_id == node.node_id and each.role is Role.LEARNER for each in members),
             storageVersion=CLUSTER_VERSION,
@@ -189,8 +189,8 @@ class ClusterService:
 
     async def move_leader(self, request: Any, caller: CallInfo) -> Any:
         """Hand mastership over to another member. Only the master accepts this request."""
-        replica = self._node.driver.replica
-        if replica.master != self._node.node_id:
+        view = self._node.driver.view
+        if view.master != self._node.node_id:
             raise NOT_LEADER
         try:
             await self._node.driver.move_master(request.targetID)

@@ -19,12 +19,12 @@ _NO_LEADER: Final = "RAFT NO LEADER"  # the same text as etcd's
 
 def why_not_ready(node: Backend) -> str:
     """Return why clients should prefer another node, or an empty string if this node is normal and has a master."""
-    replica = node.driver.replica
+    view = node.driver.view
     if stalled := node.stalled():
         return stalled
-    if not replica.master:
+    if not view.master:
         return _NO_LEADER
-    return "" if replica.own.state == "normal" else f"the node is {replica.own.state.replace('_', ' ')}"
+    return "" if view.is_normal else f"the node is {view.state.value.replace('_', ' ')}"
 
 
 class HealthEndpoints:
@@ -64,7 +64,7 @@ class HealthEndpoints:
         return next((f"ALARM {kind}" for kind in kinds if kind not in excluded), "")
 
     def _why_no_master(self) -> str:
-        return self._node.stalled() or ("" if self._node.driver.replica.master else _NO_LEADER)
+        return self._node.stalled() or ("" if self._node.driver.view.master else _NO_LEADER)
 
     def _why_corrupt(self) -> str:
         is_corrupt = any(alarm.kind is AlarmKind.CORRUPT for alarm in self._node.kv.alarms)

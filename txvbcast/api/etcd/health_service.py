@@ -54,7 +54,7 @@ class HealthService:
         gRPC clients send no calls to a server that is not serving, so one that knows only this node would be locked out
         for the whole absence. The others are notified when their connection is drained.
         """
-        return _status(bool(self._node.driver.replica.master) and not self._node.stalled())
+        return _status(bool(self._node.driver.view.master) and not self._node.stalled())
 
     def add(self, watch: HealthWatch) -> None:
         """Keep a watch informed of the status, until :meth:`remove` is called."""

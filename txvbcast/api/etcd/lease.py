@@ -115,7 +115,7 @@ class LeaseService:
     async def list(self, request: Any, caller: CallInfo) -> Any:
         """List the leases that the caller may see. If a master is available, they are sorted by expiry."""
         leases = (await self._node.read(is_local=True)).lease_ids()
-        if self._node.driver.replica.master:
+        if self._node.driver.view.master:
             with suppress(NoQuorum):  # the master was just lost
                 leases = [lease for lease, _ in await self._node.kv.leases()]
         visibility = Visibility(self._node.access, caller.auth)

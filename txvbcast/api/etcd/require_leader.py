@@ -90,7 +90,7 @@ class LeaderGuard:
 
     def _poll(self) -> None:
         self._timer = None
-        self._failed_polls = 0 if self._node.driver.replica.master else self._failed_polls + 1
+        self._failed_polls = 0 if self._node.driver.view.master else self._failed_polls + 1
         try:
             if self._failed_polls >= FAILED_POLLS_MAX:
                 call_all([partial(guarded.stream.end, NO_LEADER) for guarded in self._streams])

@@ -78,7 +78,7 @@ class Snapshot:
         with suppress(SubmissionError):  # a stale snapshot may be all that can be saved
             await node.driver.read_barrier(QUORUM_S)
             is_current = True
-        if not is_current and node.driver.replica.has_quorum:  # the file cannot be marked as stale
+        if not is_current and node.driver.view.has_quorum:  # the file cannot be marked as stale
             self._stream.end(BEHIND)
             return
         reader = await node.kv.reader(is_range=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from txvbcast.core.states import OwnState
 from txvbcast.managers.external.votes import ExternalVotes
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
@@ -19,10 +20,10 @@ class ReturnGrace:
     The node sends its clients away before the other members stop waiting for its vote, and the clients return only
     after it is normal again. A refusal in either interval would abort a transaction because of the absence alone.
 
-    :param state: the node's current state, as in ``own_standing`` events.
+    :param state: the node's current state.
     """
 
-    def __init__(self, votes: Sequence[ExternalVotes], events: EventLog, clock: Clock, state: str) -> None:
+    def __init__(self, votes: Sequence[ExternalVotes], events: EventLog, clock: Clock, state: OwnState) -> None:
         self._votes = votes
         self._clock = clock
         self._timer: Timer | None = None
@@ -36,11 +37,11 @@ class ReturnGrace:
 
     def _on_event(self, event: Mapping[str, object]) -> None:
         if event["kind"] == "own_standing" and "state" in event:
-            self._on_state(event["state"])
+            self._on_state(OwnState(event["state"]))
 
-    def _on_state(self, state: object) -> None:
+    def _on_state(self, state: OwnState) -> None:
         self._begin()
-        if state == "normal" and self._votes:
+        if state is OwnState.NORMAL and self._votes:
             self._timer = self._clock.callLater(GRACE_S, self._end)
 
     def _begin(self) -> None:

@@ -22,9 +22,8 @@ from txvbcast.config.units import DURATION_S_MAX, format_duration
 from txvbcast.core import effects, inputs
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.membership_table import leave_step, unsafe_now
-from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
-from txvbcast.core.status import absence_of
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, ChangeReceipt, ChangeRecord
 from txvbcast.node.absence.deferrable_changes import WAIT_S, DeferrableChange, Notice, cancel, check_outcome
 from txvbcast.node.event_log import EventLog
@@ -55,6 +54,7 @@ class Absences:
     """The VM changes that this node has announced, for itself or on behalf of other members.
 
     :param step: passes an input to the replica.
+    :param learn: passes a past absence to the replica's estimator.
     :param wall_s: returns the wall-clock time in seconds, for display.
     :param remember: persists the record of a change that has begun or ended.
     :ivar held: the changes that are still waiting for permission to proceed.
@@ -63,8 +63,9 @@ class Absences:
 
     def __init__(
         self,
-        replica: Replica,
+        view: ReplicaView,
         step: Callable[[Input], None],
+        learn: Callable[[PastAbsence], None],
         clock: Clock,
         wall_s: Callable[[], float],
         events: EventLog,
@@ -72,7 +73,8 @@ class Absences:
     ) -> None:
         self.clock = clock
         self.events = events
-        self._replica = replica
+        self._view = view
+        self._learn = learn
         self._step = step
         self._wall_s = wall_s
         self._remember = remember
@@ -87,19 +89,19 @@ class Absences:
     @property
     def retry_s(self) -> float:
         """The time in seconds for which a VM change waits after it has withdrawn its announcement."""
-        return self._replica.context.config.heartbeat.timeout_s
+        return self._view.config.heartbeat.timeout_s
 
     @property
     def poll_s(self) -> float:
         """The interval in seconds at which a deferred VM change checks the absence slots."""
-        return self._replica.context.config.heartbeat.interval_s
+        return self._view.config.heartbeat.interval_s
 
     def stagger_s(self, member: int) -> float:
         """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it.
 
         They go in the order of their IDs, but the master goes last, so that it hands over to a member that is done.
         """
-        master, members = self._replica.master, self._replica.context.members
+        master, members = self._view.master, self._view.members
         before = sum((other.id == master, other.id) < (member == master, member) for other in members)
         return before * STAGGER_POLLS * self.poll_s
 
@@ -151,7 +153,7 @@ class Absences:
         deferred: Deferred[ChangeReceipt] = Deferred()
         self._opening[ticket] = _Opening(deferred, wait_s, opened)
         facts = dict(facts or {})
-        if node == self._replica.context.me:
+        if node == self._view.node_id:
             self._step(inputs.ChangeBegan(ticket, kind, expected_s, facts, holdable, source))
         else:
             self._step(inputs.MemberAbsent(ticket, node, kind, expected_s, facts, source))
@@ -200,12 +202,11 @@ class Absences:
             arguments.seconds("the expected time", expected_s)
 
     def _known_member(self, member: int | None) -> int:
-        context = self._replica.context
-        if member is None or member == context.me:
-            return context.me
-        if not context.is_member(member):
-            ids = ", ".join(str(known.id) for known in context.members)
-            raise ValueError(f"node {member} is not a member; the members are: {ids}")
+        if member is None or member == self._view.node_id:
+            return self._view.node_id
+        ids = [known.id for known in self._view.members]
+        if member not in ids:
+            raise ValueError(f"node {member} is not a member; the members are: {', '.join(map(str, ids))}")
         return member
 
     # --- admission ------- -------------------------------------------------------------------
@@ -216,20 +217,20 @@ class Absences:
         :param member: the member, or None for this node.
         :param expected_s: the expected duration of the absence in seconds.
         """
-        replica, config = self._replica, self._replica.context.config
+        view, config = self._view, self._view.config
         node = self._known_member(member)
-        if not replica.master:
+        if not view.master:
             return "no master is known, so the absence cannot be checked"
         if expected_s is not None and expected_s > config.inactivity.max_s:
             longest = format_duration(config.inactivity.max_s)
             return f"{format_duration(expected_s)} is longer than inactivity.max ({longest}), the limit for an absence"
-        unsafe = leave_step(replica.journal.table, node, config.quorum.planned_floor).unsafe
+        unsafe = leave_step(view.table, node, config.quorum.planned_floor).unsafe
         if unsafe:
             return unsafe
         absent = [
-            f"node {node_id} is {peer.core.standing.value}{_for(peer.core.kind)}"
-            for node_id, peer in sorted(replica.peers.items())
-            if node_id != node and peer.core.standing in (Standing.INACTIVE, Standing.CATCHING_UP)
+            f"node {other.id} is {view.standing_of(other.id).value}{_for(view.absence_kind_of(other.id))}"
+            for other in view.members
+            if other.id != node and view.standing_of(other.id) in (Standing.INACTIVE, Standing.CATCHING_UP)
         ]
         return self._slots_full(absent)
 
@@ -238,9 +239,9 @@ class Absences:
 
         It must wait if ``inactivity.at_once`` other members are already inactive, and their absences were logged first.
         """
-        table = self._replica.journal.table
+        table = self._view.table
         own = table[member]
-        since = own.since if own.standing is Standing.INACTIVE else self._replica.journal.tail + 1
+        since = own.since if own.standing is Standing.INACTIVE else self._view.tail + 1
         absent = [
             f"node {other.node_id} is inactive{_for(other.kind)}"
             for other in table.members
@@ -249,7 +250,7 @@ class Absences:
         return self._slots_full(absent)
 
     def _slots_full(self, absent: list[str]) -> str:
-        at_once = self._replica.context.config.inactivity.at_once
+        at_once = self._view.config.inactivity.at_once
         if len(absent) < at_once:
             return ""
         return f"{', '.join(absent)}; inactivity.at_once allows only {at_once} absent at a time"
@@ -286,10 +287,10 @@ class Absences:
             basis=effect.basis,
             began_s=self.clock.seconds(),
             began_unix_s=self._wall_s(),
-            name=absence_of(self._replica, effect.member),
+            name=self._view.absence_of(effect.member),
         )
         self._records.append(record)
-        if record.member == self._replica.context.me:
+        if record.member == self._view.node_id:
             self._remember(msgspec.structs.replace(record.past(), outcome=BEGUN))
         if opening is not None:
             record.waiting = opening.answer
@@ -332,7 +333,7 @@ class Absences:
                 record.outcome = effect.outcome
                 record.actual_s = self.clock.seconds() - record.began_s
                 self._log(record)
-                if record.member == self._replica.context.me or record.confirmed:
+                if record.member == self._view.node_id or record.confirmed:
                     # An unconfirmed proxy announcement is not an absence: the member has announced its own.
                     self._remember(record.past())
 
@@ -341,13 +342,13 @@ class Absences:
 
         :param records: the stored records, oldest first.
         """
-        replica = self._replica
-        if replica.journal.table[replica.context.me].standing is not Standing.INACTIVE:
+        view = self._view
+        if view.table[view.node_id].standing is not Standing.INACTIVE:
             return  # the absences had already ended, or never reached the cluster
-        unsafe = unsafe_now(replica.journal.table)
+        unsafe = unsafe_now(view.table)
         for begun in unfinished(records):
-            past = concluded(begun, self._wall_s(), replica.context.config.inactivity.margin, unsafe)
-            replica.context.learn(past.kind, past.source, past.actual_s, past.outcome)
+            past = concluded(begun, self._wall_s(), view.config.inactivity.margin, unsafe)
+            self._learn(past)
             self._remember(past)
 
     def _log(self, record: ChangeRecord) -> None:

@@ -17,11 +17,11 @@ from msgspec import UNSET
 from twisted.internet.defer import Deferred
 
 from txvbcast.config import EtcdConfig
-from txvbcast.core.replica import Replica
+from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.deferrable_changes import cancel
 from txvbcast.node.event_log import Event, EventLog
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, Clients, Draining, DrainMessage, Standing
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Clients, Draining, DrainMessage, Standing
 
 #: How often an absent node asks the other members for their clients, and decides again which connections to drain.
 POLL_INTERVAL_S: Final = 0.2
@@ -72,14 +72,14 @@ class Drain:
 
     def __init__(
         self,
-        replica: Replica,
+        view: ReplicaView,
         events: EventLog,
         port: DrainablePort,
         send: Callable[[int, DrainMessage], None],
         clock: Clock,
         settings: Callable[[], EtcdConfig],
     ) -> None:
-        self._replica = replica
+        self._view = view
         self._port = port
         self._send = send
         self._clock = clock
@@ -102,7 +102,7 @@ class Drain:
         It fires after ``limit_s`` or ``etcd.drain_timeout`` at the latest.
         """
         drained: Deferred[None] = Deferred()
-        is_own = member == self._replica.context.me
+        is_own = member == self._view.node_id
         if is_own or (member in self._peers() and member not in self._drained_peers):
             timeout = self._clock.callLater(min(limit_s, self._settings().drain_timeout_s), self._fire, drained)
             self._waiting[drained] = member, timeout
@@ -114,7 +114,7 @@ class Drain:
     def leave(self) -> Deferred[None]:
         """Drain all clients, because the node is shutting down. Return a Deferred like that of :meth:`wait`."""
         self._is_stopping = True
-        return self.wait(self._replica.context.me, self._settings().drain_timeout_s)
+        return self.wait(self._view.node_id, self._settings().drain_timeout_s)
 
     def stop(self) -> None:
         """Cancel all timers, and release everything that waits for a drain."""
@@ -139,12 +139,12 @@ class Drain:
     @property
     def _can_take_clients(self) -> bool:
         """Whether this node serves clients. It may briefly have no master, because the absent node is handing over."""
-        return self._replica.own.state == "normal" and not self._replica.submissions.refusing and not self._is_stopping
+        return self._view.is_normal and not self._view.no_quorum_reason and not self._is_stopping
 
     @property
     def _has_announced(self) -> bool:
         """Whether this node has announced an absence, and will serve clients again after it."""
-        return (self._is_absent or self._replica.own.state in ("leaving", "inactive")) and not self._is_stopping
+        return (self._is_absent or self._view.is_away) and not self._is_stopping
 
     @property
     def _is_undecided(self) -> bool:
@@ -164,7 +164,7 @@ class Drain:
 
     def _peers(self) -> list[int]:
         """Return the linked members that understand the messages of a drain."""
-        return [peer for peer, identity in self._replica.context.links.items() if identity.level >= OPERATIONS_LEVEL]
+        return [peer for peer, identity in self._view.links.items() if identity.level >= OPERATIONS_LEVEL]
 
     def _on_event(self, event: Event) -> None:
         if event["kind"] == "own_standing":
@@ -178,16 +178,16 @@ class Drain:
 
     def _poll(self) -> None:
         """Follow this node's state. While it is absent, ask the other members for their clients."""
-        replica = self._replica
-        if replica.own.state == "normal" and not self._is_stopping:
+        view = self._view
+        if view.is_normal and not self._is_stopping:
             self._resume()
             return
         if not self._is_absent:
-            if replica.own.state not in ("leaving", "inactive") and not self._is_stopping:
-                self._release(replica.context.me)
+            if not view.is_away and not self._is_stopping:
+                self._release(view.node_id)
                 return
             self._is_absent, self._is_done = True, False
-            self._unanswered = {peer for peer in self._peers() if replica.peers[peer].core.standing is Standing.NORMAL}
+            self._unanswered = {peer for peer in self._peers() if view.standing_of(peer) is Standing.NORMAL}
         for peer, report in tuple(self._reports.items()):
             report.missed_polls += 1
             if report.missed_polls > MISSED_POLLS_MAX:
@@ -201,7 +201,7 @@ class Drain:
         self._is_absent = False
         self._reports.clear()
         self._port.resume()
-        self._release(self._replica.context.me)
+        self._release(self._view.node_id)
 
     def _drain(self) -> None:
         mode = self._settings().drain
@@ -220,9 +220,9 @@ class Drain:
         if self._port.is_draining or self._is_undecided:
             return
         self._is_done = True
-        if self._replica.changes and self._replica.changes.source != SELF:  # a proxy is waiting
+        if self._view.is_announced_by_proxy:  # a proxy is waiting
             self._send_all()
-        self._release(self._replica.context.me)
+        self._release(self._view.node_id)
 
     def _send_all(self) -> None:
         for peer in self._peers():

@@ -17,9 +17,9 @@ from msgspec import UNSET
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
+from txvbcast.core.bootstrap import defaults_to_small_jump
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.disk_identity import defaults_to_small_jump
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.journal import INCARNATION_BITS, Journal
 from txvbcast.core.membership_table import RESTORED, initial

@@ -33,16 +33,16 @@ class LimitCheck(Check):
         return {Propose: self._on_proposed, Order: self._on_proposed, Forward: self._on_proposed}
 
     def _on_submitted(self, node: SimNode, event: Submitted) -> None:
-        submissions = node.driver.replica.submissions
-        waiting = [each for queue in submissions.queued.values() for each in queue]
+        coordinator = node.driver.replica.coordinator
+        waiting = [each for queue in coordinator.queued.values() for each in queue]
         gathered, gathered_bytes = (
             sum(each.tx_slice.count for each in waiting),
             sum(each.flight_bytes for each in waiting),
         )
-        flying = sum(flight.core.waiting_clients for flight in submissions.in_progress.values())
-        forwarded = submissions.forwarding.waiting_clients
+        flying = sum(flight.core.waiting_clients for flight in coordinator.in_progress.values())
+        forwarded = coordinator.forwarding.waiting_clients
         _check(node, "clients' transactions", gathered + flying + forwarded, node.driver.config.limits.pending)
-        if (gathered, gathered_bytes) != (submissions.queued_count, submissions.queued_bytes):
+        if (gathered, gathered_bytes) != (coordinator.queued_count, coordinator.queued_bytes):
             raise Violation(f"the queue counters of node {node.node_id} do not match its queued transactions")
 
     def _on_read(self, node: SimNode, event: ReadRequested) -> None:
@@ -52,18 +52,18 @@ class LimitCheck(Check):
 
     def _on_propose(self, node: SimNode, event: Received) -> None:
         replica = node.driver.replica
-        _check(node, "proposals", len(replica.proposals.held), FLIGHTS_MAX * len(replica.peers))
+        _check(node, "proposals", len(replica.participant.held), FLIGHTS_MAX * len(replica.peers))
 
     def _on_order(self, node: SimNode, event: Received) -> None:
         replica = node.driver.replica
-        _check(node, "proposals", len(replica.proposals.held), FLIGHTS_MAX * len(replica.peers))
-        ahead = replica.following.ahead
+        _check(node, "proposals", len(replica.participant.held), FLIGHTS_MAX * len(replica.peers))
+        ahead = replica.follower.ahead
         _check(node, "orders ahead of the log", len(ahead), AHEAD_MAX)
         _check(node, "payloads in buffered orders", sum(order.proposal is not None for order in ahead.values()), 0)
 
     def _on_proposed(self, node: SimNode, effect: Send) -> None:
-        submissions = node.driver.replica.submissions
-        in_progress = len(submissions.in_progress) + len(submissions.forwarding.in_progress)
+        coordinator = node.driver.replica.coordinator
+        in_progress = len(coordinator.in_progress) + len(coordinator.forwarding.in_progress)
         _check(node, "outstanding flights", in_progress, node.driver.config.limits.flights)
 
 

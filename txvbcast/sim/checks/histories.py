@@ -98,7 +98,7 @@ class NoFalseAlarm(Watcher):
 
 def _serves_clients(node: SimNode) -> bool:
     replica = node.driver.replica
-    return node.able and replica.has_quorum and replica.own.state == "normal"
+    return node.able and replica.has_quorum and replica.own.is_normal
 
 
 def _differ(one: SimNode, other: SimNode, upto: int = U64_MAX) -> bool:

@@ -13,6 +13,7 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist, ReplyCommitted, Send
 from txvbcast.core.inputs import Prepared, Received
+from txvbcast.core.states import CoordinatorPhase
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
@@ -77,8 +78,8 @@ class Votes(Check):
         if ballot is None:
             return
         # A vote that was not required may arrive too late to count. It was in time if the flight is still voting.
-        known = node.driver.replica.submissions.in_progress.get(flight.number)
-        voting = known is not None and known.core.flight.id == flight and known.core.phase == "voting"
+        known = node.driver.replica.coordinator.in_progress.get(flight.number)
+        voting = known is not None and known.core.flight.id == flight and known.core.phase is CoordinatorPhase.VOTING
         if voting or (peer in ballot.needed and peer not in ballot.refused):
             ballot.refused[peer] = frozenset(refusal.index for refusal in refused)
 
@@ -132,7 +133,7 @@ class Everywhere(Check):
         if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
             return
         for other in self.facts.world.alive:
-            serves = other.driver.replica.own.state in ("normal", "leaving")
+            serves = other.driver.replica.own.is_present
             if serves and self.facts.members.normal(other.node_id) and not self.facts.holds(other.node_id, entry):
                 raise Violation(
                     f"invariant 10: node {node.node_id} reported a 3pc transaction as committed before node "

@@ -22,6 +22,7 @@ from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import members_of
 from txvbcast.core.membership_table import renamed
 from txvbcast.core.replica import Replica
+from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.errors import StateDiffers
 from txvbcast.sim.explore.scopes import Scope
 from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S, InternTable, RestorableReplica, renumber
@@ -125,8 +126,8 @@ class NodeSummary:
     :ivar log: all of the node's entries, durable or not.
     """
 
-    state: str
-    role: str
+    state: OwnState
+    role: MastershipRole
     term: int
     opened: bool
     promised: int
@@ -225,7 +226,7 @@ class StepOutcome:
         return self.notable or self.resets or bool(self.prompt)
 
 
-def quiet_time(tick: Callable[[], None], role: Callable[[], str], nodes: int) -> int:
+def quiet_time(tick: Callable[[], None], role: Callable[[], MastershipRole], nodes: int) -> int:
     """Call ``tick`` until the node's election role changes or every timeout has expired. Return the number of calls."""
     before = role()
     ticks_max = int(TIMEOUT_S / TICK_S) + 2 * nodes + 2
@@ -533,7 +534,7 @@ def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLo
             durable = durable.after(operation)
     return NodeSummary(
         state=replica.own.state,
-        role=replica.mastership.core.role,
+        role=replica.mastership.role,
         term=term.epoch if term is not None else 0,
         opened=term is not None and term.opened,
         promised=journal.promised,
@@ -604,7 +605,7 @@ def _silence(step: NodeStep, *silent: int) -> None:
         for peer in others:
             step.do(inputs.Received(peer, STALE_REPLY))
 
-    quiet_time(tick, lambda: step.replica.mastership.core.role, step.scope.nodes)
+    quiet_time(tick, lambda: step.replica.mastership.role, step.scope.nodes)
 
 
 def _beat(step: NodeStep) -> None:

@@ -237,7 +237,7 @@ class ReplayNode:
                 self.driver.received(peer, STALE_REPLY)
                 self.finish_turn()
 
-        quiet_time(tick, lambda: replica.mastership.core.role, self._scope.nodes)
+        quiet_time(tick, lambda: replica.mastership.role, self._scope.nodes)
 
     def on_beat(self) -> None:
         """Advance time to the next heartbeat."""

@@ -169,7 +169,7 @@ class Scope:
         replica.server.window = self.window
         for node_id in self.node_ids:
             replica.peers.setdefault(node_id, Peer.make(replica.context, node_id))
-        replica.submissions.forwarding.refused_s = dict.fromkeys(self.node_ids, inf)
+        replica.coordinator.forwarding.refused_s = dict.fromkeys(self.node_ids, inf)
 
 
 def _named(*scopes: Scope) -> dict[str, Scope]:

@@ -19,6 +19,7 @@ from functools import partial
 import attrs
 
 from txvbcast.core import epochs
+from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.explore.invariants import InvariantChecker, Past
 from txvbcast.sim.explore.nodes import Event, Local, Locals, Packet, StepOutcome, another_disk
@@ -242,7 +243,7 @@ class Search:
                 return ("deliver", packet)
         facts = [self.locals.states[state[node_id - 1]].facts for node_id in self.scope.first_ids]
         tails = {(len(each.log), each.applied, each.committed) for each in facts if each is not None}
-        if all(each is not None and each.state == "normal" for each in facts) and len(tails) == 1:
+        if all(each is not None and each.state is OwnState.NORMAL for each in facts) and len(tails) == 1:
             return None
         masters = [each for each, found in zip(self.scope.first_ids, facts, strict=True) if found and found.term]
         return ("beat", masters[0]) if masters else ("silence", 1, *self.scope.first_ids[1:])
@@ -273,7 +274,9 @@ class Search:
         others = tuple(peer for peer in self.scope.node_ids if peer != node_id)
         for timed_out in (*others, *[node_id] * _PATIENCE_MAX):
             facts = self.locals.states[state[timed_out - 1]].facts
-            if facts is not None and not (timed_out != node_id and (facts.term or facts.role == "probing")):
+            if facts is not None and not (
+                timed_out != node_id and (facts.term or facts.role is MastershipRole.PROBING)
+            ):
                 silent = (peer for peer in self.scope.node_ids if peer != timed_out)
                 state = self._act(state, timed_out, ("silence", *silent))
             if self._claimed(state, node_id) != claimed:
@@ -405,7 +408,7 @@ class Search:
             if submission.node_id == me:
                 left = len(scope.submissions) - number + 1
                 yield Option(("submit", me, number), ("submit", number), _SHIFTS["submits"], left)
-        if me in scope.claiming and facts.role != "claiming":
+        if me in scope.claiming and facts.role is not MastershipRole.CLAIMING:
             yield Option(("claim", me), ("claim",), _SHIFTS["claims"])
         if me in scope.silent:
             others = tuple(peer for peer in scope.node_ids if peer != me)
@@ -429,7 +432,7 @@ class Search:
                 yield Option(("crash", me, keeps), ("crash", keeps), _SHIFTS["crashes"])
         if me in scope.frozen:
             yield Option(("wake", me), ("wake",), _SHIFTS["freezes"])
-        if me in scope.leaving and not facts.changes and facts.state == "normal":
+        if me in scope.leaving and not facts.changes and facts.state is OwnState.NORMAL:
             yield Option(("leave", me, 0), ("leave", 0), _SHIFTS["leaves"])
         for change_id in facts.changes:
             yield Option(("end", me, change_id), ("end", change_id), _SHIFTS["ends"])

@@ -77,12 +77,12 @@ class SnapshotServiceTests(SynchronousTestCase):
 
     def test_node_without_a_quorum_sends_its_data_and_warns(self) -> None:
         self.apply(PutOp(b"a", b"", 0))
-        self.driver.failure, self.driver.replica.has_quorum = NoQuorum("alone"), False
+        self.driver.failure, self.driver.view.has_quorum = NoQuorum("alone"), False
         self.assertEqual(len(self.read(Stream(self.service, OPEN)).keys), 1)
         self.assertIn("may be stale", formatEvent(self.logged[-1]))
 
     def test_node_that_lags_behind_a_working_cluster_sends_nothing(self) -> None:
-        self.driver.failure, self.driver.replica.has_quorum = NoQuorum("this node is lagging"), True
+        self.driver.failure, self.driver.view.has_quorum = NoQuorum("this node is lagging"), True
         stream = Stream(self.service, OPEN)
         self.assertEqual(([error.code.name for error in stream.ends], stream.sent), (["UNAVAILABLE"], []))
 

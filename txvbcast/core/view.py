@@ -1,0 +1,234 @@
+"""The questions that code outside the core may ask of a replica."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from txvbcast.config import ProtocolConfig
+from txvbcast.core.addresses import member_addresses
+from txvbcast.core.check_report import CheckReport
+from txvbcast.core.inputs import Identity
+from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.membership_table import MembershipTable
+from txvbcast.core.replica import Replica
+from txvbcast.core.states import OwnState
+from txvbcast.core.status import absence_of
+from txvbcast.wire.messages import SELF, Addresses, FlightId, MemberLine, Standing
+
+
+class ReplicaView:
+    """A read-only view of a replica, which hides how the core is divided into components.
+
+    The answers are those of the replica's latest step.
+    """
+
+    __slots__ = ("_replica",)
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+
+    # --- this node ---------------------------------------------------------------------
+
+    @property
+    def node_id(self) -> int:
+        """This node's ID."""
+        return self._replica.context.me
+
+    @property
+    def incarnation(self) -> int:
+        """This node's current incarnation."""
+        return self._replica.context.incarnation
+
+    @property
+    def config(self) -> ProtocolConfig:
+        """The protocol's settings in effect."""
+        return self._replica.context.config
+
+    @property
+    def state(self) -> OwnState:
+        """This node's progress through its own absence."""
+        return self._replica.own.state
+
+    @property
+    def is_normal(self) -> bool:
+        """Whether this node has no VM change in progress, and has missed no entries."""
+        return self._replica.own.is_normal
+
+    @property
+    def is_away(self) -> bool:
+        """Whether a VM change is in progress on this node: it is leaving or inactive."""
+        return self._replica.own.is_away
+
+    @property
+    def is_returning(self) -> bool:
+        """Whether this node may have missed entries: it is returning or catching up."""
+        return self._replica.own.is_returning
+
+    @property
+    def is_announced_by_proxy(self) -> bool:
+        """Whether another node has announced this node's current absence."""
+        return bool(self._replica.changes) and self._replica.changes.source != SELF
+
+    @property
+    def no_quorum_reason(self) -> str:
+        """The reason why this node rejects transactions, or an empty string if it accepts them."""
+        return self._replica.coordinator.refusing
+
+    def is_own(self, flight: FlightId) -> bool:
+        """Return whether this process proposed the flight."""
+        return self._replica.context.is_own(flight)
+
+    # --- time --------------------------------------------------------------------------
+
+    @property
+    def tick_s(self) -> float:
+        """The interval of the replica's periodic timer."""
+        return self._replica.liveness.tick_s
+
+    @property
+    def paused_after_s(self) -> float:
+        """The time after which the replica takes its next step for the end of a pause."""
+        return self._replica.liveness.stopped_after_s
+
+    @property
+    def awaits_turn(self) -> bool:
+        """Whether the replica has work to send at the end of this reactor turn."""
+        return self._replica.context.turn_armed
+
+    # --- the master --------------------------------------------------------------------
+
+    @property
+    def master(self) -> int:
+        """The ID of the master whose log this node has adopted, or 0 if none is known."""
+        return self._replica.watch.master
+
+    @property
+    def has_had_master(self) -> bool:
+        """Whether this process has known a master at some time."""
+        return bool(self._replica.watch.reported_master)
+
+    @property
+    def master_heard_s(self) -> float:
+        """The time of the master's latest message."""
+        return self._replica.election.master_heard_s
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether this node is, or follows, a master with a quorum."""
+        return self._replica.has_quorum
+
+    @property
+    def term(self) -> MasterTerm | None:
+        """The current term, or None if this node is not the master."""
+        return self._replica.term
+
+    @property
+    def preceding_epoch(self) -> int:
+        """The epoch of the log that this node adopted when it last became the master."""
+        return self._replica.mastership.core.follows
+
+    @property
+    def promised(self) -> int:
+        """The highest epoch for which this node has voted."""
+        return self._replica.journal.promised
+
+    # --- the log -----------------------------------------------------------------------
+
+    @property
+    def log_epoch(self) -> int:
+        """The epoch of the master whose log this node has."""
+        return self._replica.journal.log_epoch
+
+    @property
+    def tail(self) -> int:
+        """The seq of the last entry, which may not be durable yet."""
+        return self._replica.journal.tail
+
+    @property
+    def stored(self) -> int:
+        """The seq of the last durable entry."""
+        return self._replica.journal.stored
+
+    @property
+    def committed(self) -> int:
+        """The seq of the last entry that this node knows to be committed."""
+        return self._replica.journal.committed
+
+    @property
+    def applied(self) -> int:
+        """The seq of the last entry that the core has passed on to be applied."""
+        return self._replica.journal.applied
+
+    @property
+    def has_applied_admission(self) -> bool:
+        """Whether the entry that registers this node's disk has been applied."""
+        return self._replica.journal.has_applied_admission
+
+    @property
+    def last_check(self) -> CheckReport | None:
+        """The result of the latest corruption check, if any."""
+        return self._replica.checksums.checks.last
+
+    def check_report(self, seq: int) -> CheckReport:
+        """Return what is known of the corruption check at ``seq``."""
+        return self._replica.checksums.checks.report(seq)
+
+    # --- the members -------------------------------------------------------------------
+
+    @property
+    def members(self) -> tuple[MemberLine, ...]:
+        """All members according to the log, or to the configuration until the log lists them."""
+        return self._replica.context.members
+
+    @property
+    def table(self) -> MembershipTable:
+        """The membership table as of the last entry, which may not be committed."""
+        return self._replica.journal.table
+
+    @property
+    def applied_table(self) -> MembershipTable:
+        """The membership table as of the last applied entry."""
+        return self._replica.journal.applied_table
+
+    @property
+    def links(self) -> Mapping[int, Identity]:
+        """The identity of the peer on each open link."""
+        return self._replica.context.links
+
+    def addresses(self) -> dict[int, Addresses]:
+        """Return the addresses at which each member is reached, by node ID. An unknown address is empty."""
+        return member_addresses(self._replica.context, self.table, self._replica.disks.identities)
+
+    def standing_of(self, member: int) -> Standing:
+        """Return a member's standing, including an announcement that the log does not record yet."""
+        return self._replica.peers[member].core.standing
+
+    def absence_kind_of(self, member: int) -> str:
+        """Return the kind of VM change of a member's latest absence, or an empty string."""
+        return self._replica.peers[member].core.kind
+
+    def absence_of(self, member: int) -> str:
+        """Return the ID of a member's latest absence, or an empty string."""
+        return absence_of(self._replica, member)
+
+    def process_of(self, peer: int) -> int:
+        """Return the random ID of the peer's current process, or 0 if the peer has not sent one."""
+        return self._replica.disks.start_of(peer)
+
+    # --- new links ---------------------------------------------------------------------
+
+    def rejection_reason(self, peer: int, identity: Identity) -> str | None:
+        """Return the reason to reject a link from a peer with this identity, or None to accept it."""
+        return self._replica.disks.rejection_reason(peer, identity)
+
+    def divergence_reason(self, peer: int, identity: Identity) -> str | None:
+        """Return how the peer's log conflicts with this node's, or None if it does not."""
+        return self._replica.divergence.check(peer, identity)
+
+    def removal_notice(self, peer: int) -> str | None:
+        """Return the message that tells a removed member's process to exit, or None if ``peer`` was not removed."""
+        return self._replica.disks.removal_notice(peer)
+
+    def is_registered_disk(self, member: int, disk_id: str) -> bool:
+        """Return whether ``disk_id`` is the member's trusted, registered disk."""
+        return self._replica.disks.counts(member, disk_id)
