@@ -14,22 +14,26 @@ _T = TypeVar("_T")
 def extended(test: _T) -> _T:
     """Move a test to ``scripts/test --extended``.
 
-    A test belongs there if it is slow, needs root or a system package, or if its result can depend on the commit ID
-    or on the machine's speed.
+    A test belongs there if it is slow, or needs root or a system package.
     """
     test.is_extended = True
     return test
 
 
 def thorough(test: _T) -> _T:
-    """Skip a test class unless ``scripts/test --thorough`` runs it. It is for slow tests of the project's own tools."""
+    """Run a test only with ``scripts/test --thorough``, and not in CI.
+
+    A test belongs there if it is a long search, a slow test of the project's own tools, or a heavy variant of another
+    test.
+    """
+    test.is_thorough = True
     if not THOROUGH:
         test.skip = "runs only with --thorough"
     return test
 
 
 def exclusive(test: _T) -> _T:
-    """Run a test while no other test runs, because it measures time."""
+    """Run a test while no other test runs, because it measures time or needs the default heartbeat timeout."""
     test.is_exclusive = True
     return test
 

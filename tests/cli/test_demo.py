@@ -24,7 +24,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cli.test_commands import Child, until
 from tests.net.samples import free_port
-from tests.tiers import extended
+from tests.tiers import exclusive, extended
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli import main as cli
@@ -80,6 +80,7 @@ class RunTests(unittest.TestCase):
         self.addCleanup(stop)
         return child
 
+    @exclusive
     async def test_full_demo_passes_every_check(self) -> None:
         directory = Path(self.mktemp()) / "a cluster"
         child = self.start("--json", "--directory", str(directory))

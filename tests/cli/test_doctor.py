@@ -16,7 +16,7 @@ from twisted.trial import unittest
 from tests.cli.test_commands import CliCase
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.store.samples import absence
-from tests.tiers import extended, is_marked
+from tests.tiers import extended
 from txvbcast.adapters.pause import Clocks
 from txvbcast.cli.diagnostics import doctor
 from txvbcast.cli.diagnostics.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
@@ -492,8 +492,7 @@ class RealNodeTests(unittest.SynchronousTestCase):
         """Start a cluster, and wait until the lowest id is master."""
         self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes)
         self.addCleanup(self.cluster.stop)
-        if not is_marked(self, "is_extended"):
-            tolerate_stalls(self.cluster)
+        tolerate_stalls(self.cluster)
         self.cluster.start()
         wait_for_lowest_master(self.cluster)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -19,7 +20,6 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
-from tests.tiers import is_marked
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
 from txvbcast.deploy.init_files import CERTS
@@ -124,10 +124,14 @@ def tolerate_stalls(cluster: LocalCluster) -> None:
 
 
 def set_long_heartbeat_timeout(configs: Iterable[Path]) -> None:
-    """Append the long heartbeat timeout to configuration files. Native clients adopt it as their silence timeout."""
+    """Set the long heartbeat timeout in configuration files. Native clients adopt it as their silence timeout."""
+    set_heartbeat(configs, f"interval: 50ms, timeout: {LONG_TIMEOUT_S}s")
+
+
+def set_heartbeat(configs: Iterable[Path], settings: str) -> None:
+    """Set or replace the ``heartbeat`` line of configuration files, with ``settings`` such as "preset: wan"."""
     for path in configs:
-        with path.open("a") as config:
-            config.write(f"heartbeat: {{interval: 50ms, timeout: {LONG_TIMEOUT_S}s}}\n")
+        path.write_text(re.sub(r"(?m)^heartbeat: \{.*\n", "", path.read_text()) + f"heartbeat: {{{settings}}}\n")
 
 
 def wait_for_lowest_master(cluster: LocalCluster) -> None:
@@ -156,11 +160,11 @@ class ClusterCase(unittest.TestCase):
     :ivar submissions: the test's transactions, except for those submitted by :meth:`load`.
     :ivar has_other_clients: whether the cluster receives transactions that the test does not record.
     :ivar closed: whether the cluster is TLS-only. False for tests of plaintext traffic and of earlier versions.
-    :ivar tolerates_stalls: whether extended tests use the long heartbeat timeout, as those of the default tier do.
+    :ivar tolerates_stalls: whether the nodes use the long heartbeat timeout. False for exclusive tests of the default.
     """
 
     timeout = 120
-    tolerates_stalls = False
+    tolerates_stalls = True
     has_other_clients = False
     closed = True
     cluster: LocalCluster
@@ -193,7 +197,7 @@ class ClusterCase(unittest.TestCase):
         """
         directory = Path(self.mktemp()).absolute() / folder
         self.cluster = LocalCluster(directory, nodes, host=host, program=program, closed=self.closed)
-        if self.tolerates_stalls or not is_marked(self, "is_extended"):
+        if self.tolerates_stalls:
             tolerate_stalls(self.cluster)
         self.addCleanup(self.cluster.stop)
         self.addCleanup(self.check_cluster)  # cleanups run in reverse order

@@ -1,16 +1,18 @@
-"""Commit gaps under load while the master is absent, with and without an announcement."""
+"""A cluster under load while its master is absent, with and without an announcement."""
 
 from __future__ import annotations
 
 import itertools
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import attrs
 from twisted.logger import Logger
 
 from tests.cluster.load import Load
-from tests.cluster.running import ClusterCase
-from tests.tiers import exclusive, extended
+from tests.cluster.running import LONG_TIMEOUT_S, ClusterCase
+from tests.tiers import exclusive, extended, thorough
 
 log = Logger()
 
@@ -37,35 +39,25 @@ class Gaps:
         return f"longest gap between commits: {absence_ms:.0f} ms, without an absence {quiet_ms:.0f} ms"
 
 
-@exclusive
-@extended
-class AnnouncedAbsenceTests(ClusterCase):
-    """The master announces an absence, is frozen, and returns."""
+class AnnouncedCase(ClusterCase):
+    """Base class for tests in which the master announces an absence, is frozen, and returns."""
 
-    def freeze_master(self) -> None:
-        """Announce an absence of node 1, freeze and thaw it, and wait until it is master again."""
+    @contextmanager
+    def master_frozen(self, expected_s: float) -> Iterator[None]:
+        """Announce an absence of node 1, freeze it during the block, and then wait until it is master again."""
         master = self.cluster[1]
-        answer = master.api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": round(FREEZE_S * 1000)})
+        body = {"kind": "freeze", "expected_ms": round(expected_s * 1000)}
+        answer = master.api.send("POST", "/v1/inactive", body=body)
         self.assertTrue(answer.field("confirmed", bool), answer.to_json())
         self.assertNotIn("unsafe", answer.to_json())
         master.freeze()
-        time.sleep(FREEZE_S)
-        master.thaw()
+        try:
+            yield
+        finally:
+            master.thaw()
         master.api.send("DELETE", f"/v1/inactive/{answer.field('change_id', int)}")
         self.wait_until("node 1 is master again", lambda: len(self.events(2, "master_changed")) > 1)
         self.wait_home()
-
-    def measure(self, load: Load) -> Gaps:
-        """Measure one absence, and a baseline period before and after it."""
-        self.mark_events()
-        times = [time.monotonic(), load.wait_committed(QUIET_COMMITS)]
-        self.freeze_master()
-        times += [load.wait_committed(1), load.wait_committed(QUIET_COMMITS)]
-        self.check_events()
-        before, absence, after = (load.longest_gap_s(*span) for span in itertools.pairwise(times))
-        gaps = Gaps(absence, max(before, after))
-        log.info("{gaps}", gaps=gaps)
-        return gaps
 
     def check_events(self) -> None:
         """Check that mastership moved to another node and back, and that no node failed."""
@@ -76,6 +68,46 @@ class AnnouncedAbsenceTests(ClusterCase):
             self.assertEqual(self.events(node_id, "node_failed", "quorum_lost"), [])
             gone = {event["node_id"] for event in self.events(node_id, "node_inactive")}
             self.assertEqual(gone, {1}, f"absences as node {node_id} saw them")
+
+
+class AnnouncedFreezeTests(AnnouncedCase):
+    def check_freeze(self, nodes: int) -> None:
+        """Check that transactions commit during a freeze that outlasts the heartbeat timeout, and that none fails."""
+        self.start(nodes)
+        with self.load(*range(2, nodes + 1), per_s=50) as load:
+            load.wait_committed(10)
+            with self.master_frozen(expected_s=120):
+                timeout_s = time.monotonic() + LONG_TIMEOUT_S
+                self.wait_until("the heartbeat timeout has passed", lambda: load.wait_committed(10) > timeout_s + 0.5)
+            load.wait_committed(10)
+        self.assert_all_committed(load)
+        self.check_events()
+
+    def test_three_nodes_keep_committing_while_the_master_is_frozen(self) -> None:
+        self.check_freeze(3)
+
+    @extended
+    def test_two_nodes_keep_committing_while_the_master_is_frozen(self) -> None:
+        self.check_freeze(2)
+
+
+@exclusive
+@extended
+class AnnouncedGapTests(AnnouncedCase):
+    tolerates_stalls = False
+
+    def measure(self, load: Load) -> Gaps:
+        """Measure one absence, and a baseline period before and after it."""
+        self.mark_events()
+        times = [time.monotonic(), load.wait_committed(QUIET_COMMITS)]
+        with self.master_frozen(FREEZE_S):
+            time.sleep(FREEZE_S)
+        times += [load.wait_committed(1), load.wait_committed(QUIET_COMMITS)]
+        self.check_events()
+        before, absence, after = (load.longest_gap_s(*span) for span in itertools.pairwise(times))
+        gaps = Gaps(absence, max(before, after))
+        log.info("{gaps}", gaps=gaps)
+        return gaps
 
     def check_absence(self, nodes: int) -> None:
         """Check that an announced 4 s freeze at 200 transactions/s causes no failure and no long gap."""
@@ -93,20 +125,13 @@ class AnnouncedAbsenceTests(ClusterCase):
     def test_commit_gap_is_short_with_three_nodes(self) -> None:
         self.check_absence(3)
 
+    @thorough
     def test_commit_gap_is_short_with_two_nodes(self) -> None:
         self.check_absence(2)
 
 
-@exclusive
-@extended
-class UnannouncedAbsenceTests(ClusterCase):
-    def check_gap(self, load: Load, since_s: float) -> None:
-        """Check that commits resumed in time."""
-        until_s = time.monotonic()
-        gap_s = load.longest_gap_s(since_s, until_s)
-        message = f"longest gap between commits: {1000 * gap_s:.0f} ms"
-        log.info(message)
-        self.assertLessEqual(gap_s, GAP_OF_UNANNOUNCED_S, message)
+class UnannouncedCase(ClusterCase):
+    """Base class for tests in which the master fails and returns."""
 
     def check_changes(self, nodes: tuple[int, ...]) -> None:
         """Check that mastership moved to another node and back to node 1, and that only node 1 failed.
@@ -119,6 +144,38 @@ class UnannouncedAbsenceTests(ClusterCase):
             self.assertEqual(masters, [event["master"] for event in self.events(2, "master_changed")])
             self.assertEqual([event["node_id"] for event in self.events(node_id, "node_failed")], [1])
 
+
+class CrashTests(UnannouncedCase):
+    def test_no_transaction_fails_when_the_master_is_killed_and_it_catches_up(self) -> None:
+        cluster = self.start()
+        with self.load(2, 3, per_s=50) as load:
+            load.wait_committed(10)
+            cluster[1].kill()
+            load.wait_committed(20)
+            self.wait_until("node 1 has failed", lambda: all(self.events(k, "node_failed") for k in (2, 3)))
+            missed = cluster[2].api.get("/v1/status").field("committed", int)
+            self.restart(1)
+            self.wait_home()
+            load.wait_committed(10)
+        self.assert_all_committed(load)
+        self.check_changes((2, 3))
+        self.assertGreater(cluster[1].api.get("/v1/status").field("applied", int), missed)
+
+
+@exclusive
+@extended
+class UnannouncedGapTests(UnannouncedCase):
+    tolerates_stalls = False
+
+    def check_gap(self, load: Load, since_s: float) -> None:
+        """Check that commits resumed in time."""
+        until_s = time.monotonic()
+        gap_s = load.longest_gap_s(since_s, until_s)
+        message = f"longest gap between commits: {1000 * gap_s:.0f} ms"
+        log.info(message)
+        self.assertLessEqual(gap_s, GAP_OF_UNANNOUNCED_S, message)
+
+    @thorough
     def test_commits_resume_in_time_after_the_master_is_killed(self) -> None:
         cluster = self.start()
         with self.load(2, 3) as load:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 
 from tests.actions.real_nodes import BLOCK, RealActionCase
-from tests.cluster.running import set_long_heartbeat_timeout
 from tests.tiers import extended
 
 
@@ -19,10 +18,6 @@ class ActionTests(RealActionCase):
     def setUp(self) -> None:
         super().setUp()
         self.configure(3)
-
-    def run_cluster(self) -> None:
-        set_long_heartbeat_timeout(node.config for node in self.cluster.nodes.values())
-        super().run_cluster()
 
     def announce(self, node_id: int) -> int:
         body = {"kind": "migrate_out", "expected_ms": 120_000}
@@ -104,7 +99,6 @@ class SnapshotTests(RealActionCase):
         self.configure(4, "snapshot_every: 1KiB\nqueue: {max_bytes: 1KiB}\n")
         witness = self.cluster[4].config
         witness.write_text(witness.read_text().replace("node:\n", "node:\n  witness: true\n", 1))
-        set_long_heartbeat_timeout(node.config for node in self.cluster.nodes.values())
         self.run_cluster()
         self.assertEqual(self.deploy("before").code, 0)
         self.cluster[3].stop()

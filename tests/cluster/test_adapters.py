@@ -11,13 +11,11 @@ from typing import Any
 
 import yaml
 
-from tests.cluster.running import ClusterCase
+from tests.cluster.running import LONG_TIMEOUT_S, ClusterCase
 from tests.tiers import extended
 from txvbcast.deploy.local_cluster import LocalNode
 
 TIMEOUT_S = 30.0
-#: The heartbeat timeout in the proxy announcement test. The announcement must arrive before it expires.
-SILENCE_S = 2
 
 
 class AdaptersCase(ClusterCase):
@@ -89,11 +87,7 @@ class CommandAdapterTests(AdaptersCase):
 @extended
 class ProxyAnnouncementTests(AdaptersCase):
     def test_frozen_member_does_not_fail_if_another_node_announces_for_it(self) -> None:
-        self.make()
-        for node in self.cluster.nodes.values():
-            with node.config.open("a") as config:
-                config.write(f"heartbeat: {{interval: 100ms, timeout: {SILENCE_S}s}}\n")
-        self.run_cluster()
+        self.start()
         with self.load(1, 2) as load:
             load.wait_committed(50)
             self.cluster[3].freeze()
@@ -101,7 +95,7 @@ class ProxyAnnouncementTests(AdaptersCase):
             answer = self.cluster[2].api.send("POST", "/v1/inactive", body=body)
             self.assertTrue(answer.field("confirmed", bool), answer.to_json())
             began_s = time.monotonic()
-            while time.monotonic() - began_s < 2 * SILENCE_S:
+            while time.monotonic() - began_s < 2 * LONG_TIMEOUT_S:
                 load.wait_committed(20)
             self.cluster[3].thaw()
             self.wait_home()

@@ -11,7 +11,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.embedded import stop
-from tests.cluster.running import ProgramNode
+from tests.cluster.running import ProgramNode, tolerate_stalls
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_round_trip import RoundTripCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
@@ -73,6 +73,7 @@ class EarlierVersionTests(BackupsCase):
         """Configure a cluster that runs the version in ``self.code``."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), size, program=self.code)
         self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
         return cluster
 
     def upgrade(self, cluster: LocalCluster) -> None:

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node
-from tests.cluster.running import ProgramNode, load_on
+from tests.cluster.running import ProgramNode, load_on, tolerate_stalls
 from tests.node.test_backup_format import pieces, title
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import ExitCode
@@ -45,6 +45,7 @@ class BackupsCase(unittest.TestCase):
         """Configure a cluster without starting it. The cluster is stopped when the test ends."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
         self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
         for k, node in cluster.nodes.items():
             facts = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
             words = (frequent_snapshots_node.__file__, node.config.name, str(state_bytes))

@@ -30,7 +30,6 @@ class BurstTests(ClusterCase):
     """The turns are measured in CPU time and relative to the whole burst, so the machine's speed does not decide."""
 
     timeout = 300
-    tolerates_stalls = True
 
     def turns_s(self) -> list[float]:
         """Return the CPU time of the master's turns since the last call, longest first."""

@@ -17,14 +17,21 @@ from typing import Any
 
 import attrs
 
-from tests.cluster.running import ClusterCase, Place, endpoint, environment_of_clients, live_transactions
+from tests.cluster.running import (
+    LONG_TIMEOUT_S,
+    ClusterCase,
+    Place,
+    endpoint,
+    environment_of_clients,
+    live_transactions,
+)
 from tests.tiers import extended
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import inspect
 
 CHILD = Path(__file__).parent / "client_child.py"
 #: How long a node stays frozen. This is longer than the heartbeat timeout.
-FREEZE_S = 3.0
+FREEZE_S = LONG_TIMEOUT_S + 1.0
 COMMITTED = "committed"
 
 

@@ -6,7 +6,7 @@ import json
 
 from click.testing import CliRunner, Result
 
-from tests.cluster.running import load_on, tolerate_stalls
+from tests.cluster.running import load_on
 from tests.cluster.test_backups import BackupsCase
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import ExitCode
@@ -22,8 +22,6 @@ class CorruptionCheckTests(BackupsCase):
         cluster[defective].words += ("bad",)
         for node in cluster.nodes.values():
             node.config.write_text(f"{node.config.read_text()}\ncorruption_check_interval: {interval}\n")
-        if nodes == 2:  # a stall of either node would cost the quorum
-            tolerate_stalls(cluster)
         cluster.start()
         cluster.wait_settled()
         return cluster

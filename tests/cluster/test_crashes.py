@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
-from tests.cluster.running import ClusterCase, Place, live_transactions
+from tests.cluster.running import ClusterCase, Place, live_transactions, set_heartbeat
 from tests.cluster.stalled_disk import stalled_disk
 from tests.tiers import extended
 from txvbcast.config import HEARTBEAT_PRESETS
@@ -26,8 +26,6 @@ def last_seq(node: LocalNode) -> int:
 @extended
 class UncommittedEntryTests(ClusterCase):
     """The master dies after ORDER and before COMMITTED."""
-
-    tolerates_stalls = True
 
     def start_idle(self) -> LocalCluster:
         """Start a cluster, and wait until every node has the entry with the master's quota."""
@@ -111,9 +109,7 @@ class ConnectProbeTests(ClusterCase):
     def test_commits_resume_before_the_heartbeat_timeout(self) -> None:
         heartbeat = HEARTBEAT_PRESETS["wan"]  # longer than a busy machine takes for all of this
         cluster = self.make()
-        for node in cluster.nodes.values():
-            with node.config.open("a") as config:
-                config.write("heartbeat: {preset: wan}\n")
+        set_heartbeat((node.config for node in cluster.nodes.values()), "preset: wan")
         self.run_cluster()
         killed_s = time.monotonic()
         cluster[1].kill()

@@ -147,8 +147,6 @@ class WipedDiskTests(DisksCase):
 
 @extended
 class CopiedDiskTests(DisksCase):
-    tolerates_stalls = True
-
     def test_rolled_back_disk_is_readmitted(self) -> None:
         """The node itself detects a rollback into new files. The other members detect one into the same files."""
         cluster = self.start()

@@ -103,8 +103,6 @@ def wrong_datagrams(config: Config, rng: random.Random) -> Iterator[bytes]:
 class UndisturbedCase(ClusterCase):
     """Base class for tests in which the cluster must remain undisturbed."""
 
-    tolerates_stalls = True
-
     def start_watched(self) -> None:
         """Start a cluster, and record the size of each node's log file."""
         self.start()

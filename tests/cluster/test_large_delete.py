@@ -5,17 +5,18 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.running import ClusterCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, thorough
 
 #: Deleting this many keys in one reactor turn takes more than twice the heartbeat timeout.
 KEYS = 256_000
 BATCH = 128
 
 
-@extended
+@thorough
 @exclusive
 class LargeDeleteTests(ClusterCase):
     timeout = 300
+    tolerates_stalls = False
 
     def check_cluster(self) -> None:
         """Skip the comparison of the logs, which are compacted."""

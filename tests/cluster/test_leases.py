@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.cluster.running import ClusterCase, common_master, tolerate_stalls
+from tests.cluster.running import ClusterCase, common_master
 from tests.tiers import extended
 
 TTL_MS = 250_000
@@ -16,8 +16,7 @@ class HandoverTests(ClusterCase):
 
     def setUp(self) -> None:
         super().setUp()
-        tolerate_stalls(self.make())
-        self.run_cluster()
+        self.start()
         self.cluster[1].api.send("POST", "/v1/leases", body={"ttl_s": TTL_MS // 1000, "lease": 7})
         self.wait_until("part of the TTL is used up", lambda: self.left_ms() < TTL_MS - USED_MS)
 

@@ -216,6 +216,7 @@ class TlsOnlyJoinTests(MembersCase):
     def test_join_waits_for_the_first_master(self) -> None:
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 2, closed=True)
         self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
         cluster[1].start()
         cluster.wait("node 1 answers", lambda: cluster[1].status() is not None)
         with ThreadPoolExecutor(1) as pool:
@@ -256,6 +257,7 @@ class WitnessTests(MembersCase):
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
         self.snapshot_frequently(cluster)
+        tolerate_stalls(cluster)
         cluster.start()
         wait_for_lowest_master(cluster)
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.cluster.running import ClusterCase, endpoint, tolerate_stalls
+from tests.cluster.running import ClusterCase, endpoint
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.client import blocking
@@ -22,9 +22,7 @@ class QuotaTests(ClusterCase):
         self.wait_until(f"all nodes have a quota of {quota_bytes} bytes", is_used)
 
     def test_reloaded_quota_of_the_master_applies_on_a_restarted_follower(self) -> None:
-        cluster = self.make()
-        tolerate_stalls(cluster)
-        self.run_cluster()
+        cluster = self.start()
         self.wait_for_quota(2 << 30)
         cluster[1].config.write_text(cluster[1].config.read_text().replace("quota: 2GiB", "quota: 1KiB"))
         self.assertEqual(cluster[1].api.send("POST", "/v1/reload").to_json()["changed"], ["kv"])

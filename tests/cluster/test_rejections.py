@@ -133,8 +133,6 @@ class Relay:
 
 @extended
 class DatagramTests(RejectionCase):
-    tolerates_stalls = True
-
     def test_replayed_altered_truncated_and_plaintext_datagrams_are_dropped_and_logged(self) -> None:
         cluster = self.make()
         peer = load(cluster[3].config).listen.peer

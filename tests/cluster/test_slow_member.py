@@ -7,7 +7,6 @@ import time
 from selectors import EVENT_READ, DefaultSelector
 
 from tests.cluster.closed_loop import BusyClient, ClosedLoopCase
-from tests.cluster.running import tolerate_stalls
 from tests.tiers import exclusive, extended
 
 OUTSTANDING = 64
@@ -29,8 +28,7 @@ class SlowMemberTests(ClosedLoopCase):
 
     def test_slow_follower_leaves_at_least_half_of_the_throughput(self) -> None:
         """Windows with and without the slow member alternate."""
-        tolerate_stalls(self.make())
-        self.run_cluster()
+        self.start()
         client = self.client(1, OUTSTANDING)
         client.run(f"count {20 * OUTSTANDING}")
         before = client.run(f"seconds {WINDOW_S}")

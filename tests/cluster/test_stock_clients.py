@@ -23,7 +23,7 @@ from typing import Any
 
 from tests import ROOT
 from tests.api.etcd.servers import etcd_address
-from tests.cluster.running import ClusterCase, tolerate_stalls
+from tests.cluster.running import ClusterCase
 from tests.tiers import extended
 from tests.tools import path_with, tool
 from txvbcast.api.etcd.proto.messages import WatchRequest, WatchResponse
@@ -43,7 +43,6 @@ class StockClientCase(ClusterCase):
 
     def start_nodes(self) -> None:
         cluster = self.make()
-        tolerate_stalls(cluster)
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
                 config.write("etcd: {drain_timeout: 20s}\n")

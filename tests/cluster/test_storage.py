@@ -7,14 +7,20 @@ import resource
 import shutil
 
 from tests.cluster.load import COMMITTED, Submission, put
-from tests.cluster.running import ClusterCase
+from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.cluster.stalled_disk import stalled_disk
 from tests.tiers import extended
-from txvbcast.deploy.local_cluster import LocalNode
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 
 @extended
 class StorageTests(ClusterCase):
+    def start_impatient(self, nodes: int) -> LocalCluster:
+        """Start a cluster whose nodes announce a stalled disk after 3 s, which is three heartbeat timeouts."""
+        set_heartbeat((node.config for node in self.make(nodes).nodes.values()), "interval: 50ms, timeout: 1s")
+        self.run_cluster()
+        return self.cluster
+
     def announced_ms(self, node_id: int) -> int:
         """Return the shortest storage absence that the other nodes show for a node, or 0 if any shows none."""
         found = []
@@ -26,7 +32,7 @@ class StorageTests(ClusterCase):
 
     def check_master_stall(self, nodes: int) -> None:
         """Stall the master's disk, and check that another node takes over and that none of its clients fails."""
-        cluster = self.start(nodes)
+        cluster = self.start_impatient(nodes)
         with self.load(2) as load:
             load.wait_committed(20)
             with stalled_disk(cluster[1]):
@@ -48,7 +54,7 @@ class StorageTests(ClusterCase):
         self.check_master_stall(2)
 
     def test_3pc_commits_once_a_follower_with_a_stalled_disk_is_inactive(self) -> None:
-        cluster = self.start()
+        cluster = self.start_impatient(3)
         with stalled_disk(cluster[3]):
             submission = put(1)
             submission = Submission(submission.request_id, 1, "kv", submission.payload, "3pc")

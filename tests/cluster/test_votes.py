@@ -111,8 +111,6 @@ def _is_balanced(calls: list[str], cut_short: bool) -> bool:
 class VotingTests(ClusterCase):
     """Resource managers that vote no, or vote late."""
 
-    tolerates_stalls = True
-
     def notes_of(self, node_id: int) -> Path:
         """Return the path of a node's notes file."""
         return self.cluster.directory / f"notes{node_id}.txt"

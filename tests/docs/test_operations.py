@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.docs.pages import DOCS, blocks, rows
-from tests.tiers import extended
+from tests.tiers import exclusive, extended
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.config import LOG_PARTS, HookConfig
 from txvbcast.config.validation import HOOKS_MAX
@@ -21,6 +21,7 @@ from txvbcast.node.processes import command_process, hooks
 
 
 @extended
+@exclusive
 class GettingStartedTests(unittest.TestCase):
     """The commands of ``README.md`` and ``docs/getting-started.md``."""
 

@@ -21,7 +21,7 @@ PROGRAM = Path(__file__).with_name("client_program.py")
 @extended
 class ReleasedClientTests(ClusterCase):
     timeout = 300
-    tolerates_stalls = has_other_clients = True
+    has_other_clients = True
 
     def setUp(self):
         super().setUp()

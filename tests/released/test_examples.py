@@ -15,7 +15,6 @@ class Version01:
     """Makes a test of today's examples use those of a release."""
 
     commit = VERSION_0_1
-    tolerates_stalls = True
 
     @property
     def examples(self):

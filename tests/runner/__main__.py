@@ -9,14 +9,20 @@ import shutil
 import signal
 import sys
 import tempfile
+import time
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from tests import ROOT
-from tests.runner.plan import all_modules, plan
+from tests.runner import durations
+from tests.runner.plan import Tier, all_modules, plan
 from tests.runner.scheduler import Scheduler
 from tests.runner.tasks import Check, Result, Task, Trial
+
+#: The default number of jobs of normal priority that run at once. Most of them wait for nodes half of the time.
+SLOTS: Final = 4
 
 CHECKS: Final = (
     Check("types", ("mypy", "--strict", "txvbcast")),
@@ -35,35 +41,54 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("names", nargs="*", metavar="NAME", help="run only this package, module, class or test")
     tier = parser.add_mutually_exclusive_group()
     tier.add_argument("--extended", action="store_true", help="run the tests that are slow or need system packages")
-    tier.add_argument("--thorough", action="store_true", help="run both tiers, with the long searches in full")
-    parser.add_argument("--slowest", type=int, default=0, metavar="N", help="list the N slowest tests")
-    return parser.parse_args()
+    tier.add_argument("--ci", action="store_true", help="run the checks, and the default and extended tiers together")
+    tier.add_argument("--thorough", action="store_true", help="run all tests, with the long searches in full")
+    parser.add_argument("--jobs", type=int, default=SLOTS, metavar="N", help=f"run N jobs at once (default: {SLOTS})")
+    parser.add_argument("--slowest", type=int, default=0, metavar="N", help="list the N slowest jobs and tests")
+    parser.add_argument("--record", action="store_true", help="record the jobs' durations, which decide their order")
+    arguments = parser.parse_args()
+    if arguments.jobs < 1:
+        parser.error(f"--jobs must be at least 1, got {arguments.jobs}")
+    return arguments
 
 
-def run(arguments: argparse.Namespace, scratch: Path) -> list[Result]:
-    both_tiers = arguments.thorough or arguments.names and not arguments.extended
-    jobs = plan(arguments.names or all_modules(ROOT), None if both_tiers else arguments.extended)
+def selected_tiers(arguments: argparse.Namespace) -> set[Tier]:
+    if arguments.extended:
+        return {Tier.EXTENDED}
+    if arguments.ci:
+        return {Tier.DEFAULT, Tier.EXTENDED}
+    return set(Tier) if arguments.thorough or arguments.names else {Tier.DEFAULT}
+
+
+def run(arguments: argparse.Namespace, scratch: Path) -> tuple[list[Result], list[durations.Times]]:
+    """Run the selected checks and tests, and return their results and the times of the jobs."""
+    jobs = plan(arguments.names or all_modules(ROOT), selected_tiers(arguments))
     if not jobs:
-        return [Result("selection", "failed", "No test matches the arguments.", "scripts/test --help")]
+        return [Result("selection", "failed", "No test matches the arguments.", "scripts/test --help")], []
     tasks: list[Task] = [] if arguments.names or arguments.extended else list(CHECKS)
     # The names are short because tests create Unix sockets in these directories.
     tasks += [Trial(job, scratch / str(n), ROOT / f"_trial_temp-{os.getpid():x}-{n}") for n, job in enumerate(jobs)]
-    # Tests of the default tier tolerate a busy machine. In the others, a node that is starved for 0.4 s has failed.
-    slots = 1 if both_tiers or arguments.extended else 4
+    recorded_s = durations.load()
+    tasks.sort(key=lambda task: -recorded_s.get(task.name, 0))  # a long job that starts late would finish alone
+    scheduler = Scheduler(tasks, scratch, arguments.jobs)
     results, obsolete = [], []
-    with contextlib.closing(Scheduler(tasks, scratch, slots).run()) as finished:
+    with contextlib.closing(scheduler.run()) as finished:
         for task, its_results in finished:
             results += its_results
             if isinstance(task, Trial) and all(result.outcome != "failed" for result in its_results):
                 obsolete.append(task.directory)
     for directory in obsolete:  # not earlier: deleting many files can stall the disk under other tests
         shutil.rmtree(directory, ignore_errors=True)
-    return results
+    return results, scheduler.times
 
 
-def report(results: list[Result], slowest: int) -> None:
-    for result in sorted(results, key=lambda result: -result.wall_s)[:slowest]:
-        print(f"{result.wall_s:7.2f} s {result.cpu_s:7.2f} s CPU  {result.name}")
+def list_slowest(what: str, timed: Sequence[Result | durations.Times], count: int) -> None:
+    print(f"\nSlowest {what}:")
+    for each in sorted(timed, key=lambda each: -each.wall_s)[:count]:
+        print(f"{each.wall_s:7.1f} s {each.cpu_s:7.1f} s CPU  {each.name}")
+
+
+def report(results: list[Result]) -> None:
     for reason, count in Counter(result.detail for result in results if result.outcome == "skipped").items():
         print(f"skipped {count}: {reason}")
     failures = [result for result in results if result.outcome == "failed"]
@@ -83,13 +108,20 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
             signal.signal(number, signal.default_int_handler)
+    began_s = time.monotonic()
     try:
         with tempfile.TemporaryDirectory(prefix="txvbcast-test-") as scratch:
-            results = run(arguments, Path(scratch))
+            results, jobs = run(arguments, Path(scratch))
     except KeyboardInterrupt:
         print("\ninterrupted")
         return 130
-    report(results, arguments.slowest)
+    if arguments.record:
+        durations.save(jobs)
+    if arguments.slowest:
+        list_slowest("jobs", jobs, arguments.slowest)
+        list_slowest("tests", results, arguments.slowest)
+        print(f"\nTotal: {time.monotonic() - began_s:.0f} s, {sum(job.cpu_s for job in jobs):.0f} s CPU")
+    report(results)
     return int(any(result.outcome == "failed" for result in results))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 from unittest import TestSuite
@@ -13,8 +13,16 @@ from twisted.trial.runner import ErrorHolder, TestLoader
 
 from tests.tiers import is_marked
 
-#: This package is too slow for one process. Each module is a job, and these jobs run last, to keep all slots busy.
-_SPLIT_PACKAGE: Final = "tests.cluster."
+#: Packages whose default tests are too slow for one process, so that each module is a job.
+_SPLIT_PACKAGES: Final = ("tests.cluster",)
+
+
+class Tier(enum.Enum):
+    """The tier of a test (``tests/tiers.py``)."""
+
+    DEFAULT = "default"
+    EXTENDED = "extended"
+    THOROUGH = "thorough"
 
 
 class Priority(enum.Enum):
@@ -60,31 +68,38 @@ def _flatten(test: Any) -> Iterator[Any]:
         yield test
 
 
-def plan(names: Sequence[str], extended: bool | None) -> list[Job]:
-    """Group the named tests into one job per package and priority.
+def plan(names: Sequence[str], tiers: Collection[Tier]) -> list[Job]:
+    """Group the named tests of these tiers into jobs: one per package and priority, or per module for slow tests.
 
     The tests in each process are the same in every run, so the state that they share cannot vary with timing.
-
-    :param extended: True or False selects that tier; None selects both.
     """
     jobs: dict[tuple[str, Priority], Job] = {}
     seen: set[str] = set()
     for name in names:
         for test in load(name):
-            is_selected = isinstance(test, ErrorHolder) or extended in (None, is_marked(test, "is_extended"))
+            is_selected = isinstance(test, ErrorHolder) or _tier(test) in tiers
             if not is_selected or test.id() in seen:
                 continue
             seen.add(test.id())
             key = _group(test, name), _priority(test)
             jobs.setdefault(key, Job(*key)).tests.setdefault(name, []).append(test.id())
-    return sorted(jobs.values(), key=lambda job: job.name.startswith(_SPLIT_PACKAGE))
+    return list(jobs.values())
 
 
 def _group(test: Any, name: str) -> str:
     module = type(test).__module__
     if not module.startswith("tests."):
         return name
-    return module if module.startswith(_SPLIT_PACKAGE) else module.rpartition(".")[0]
+    package = module.rpartition(".")[0]
+    if _priority(test) is Priority.EXCLUSIVE:
+        return package
+    return module if package in _SPLIT_PACKAGES or _tier(test) is not Tier.DEFAULT else package
+
+
+def _tier(test: Any) -> Tier:
+    if is_marked(test, "is_thorough"):
+        return Tier.THOROUGH
+    return Tier.EXTENDED if is_marked(test, "is_extended") else Tier.DEFAULT
 
 
 def _priority(test: Any) -> Priority:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from tests.runner.durations import Times
 from tests.runner.plan import Priority
 from tests.runner.tasks import Process, Result, Task
 
@@ -19,10 +20,11 @@ _CLEANUP_S: Final = 5.0
 
 
 class Scheduler:
-    """Runs the exclusive tasks one at a time, and then all others side by side.
+    """Runs the exclusive tasks one at a time, and then all others side by side, in the given order.
 
     :param scratch: a directory for the tasks' output.
     :param slots: the number of tasks of normal priority that run at once.
+    :ivar times: the times of the finished tasks.
     """
 
     def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int) -> None:
@@ -32,6 +34,7 @@ class Scheduler:
         self._scratch = scratch
         self._total = sum(task.size for task in tasks)
         self._finished = 0
+        self.times: list[Times] = []
         self._printed_s = time.monotonic()
 
     def run(self) -> Iterator[tuple[Task, list[Result]]]:
@@ -40,7 +43,7 @@ class Scheduler:
             while self._waiting or self._running:
                 self._start_tasks()
                 time.sleep(_POLL_INTERVAL_S)
-                for task in [task for task, process in self._running.items() if process.popen.poll() is not None]:
+                for task in [task for task, process in self._running.items() if process.has_exited()]:
                     yield task, self._finish(task)
                 if time.monotonic() - self._printed_s > _SILENCE_S:
                     self._print("running " + ", ".join(task.name for task in self._running))
@@ -62,7 +65,9 @@ class Scheduler:
         self._finished += task.size
         failed = sum(result.outcome == "failed" for result in results)
         outcome = f"{failed} FAILED" if failed else "ok"
-        self._print(f"{task.name}: {outcome} ({time.monotonic() - process.began_s:.0f} s)")
+        times = Times(task.name, time.monotonic() - process.began_s, process.cpu_s)
+        self.times.append(times)
+        self._print(f"{task.name}: {outcome} ({times.wall_s:.0f} s, {times.cpu_s:.0f} s CPU)")
         return results
 
     def _print(self, text: str) -> None:
@@ -75,7 +80,7 @@ class Scheduler:
         for process in processes:
             process.signal_group(signal.SIGINT)
         until_s = time.monotonic() + _CLEANUP_S
-        while time.monotonic() < until_s and any(process.popen.poll() is None for process in processes):
+        while time.monotonic() < until_s and not all(process.has_exited() for process in processes):
             time.sleep(_POLL_INTERVAL_S)
         for process in processes:
             process.signal_group(signal.SIGKILL)

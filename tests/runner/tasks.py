@@ -41,11 +41,15 @@ class Result:
 
 @attrs.define(eq=False)
 class Process:
-    """A command that runs in a process group of its own, so that its children can be stopped with it."""
+    """A command that runs in a process group of its own, so that its children can be stopped with it.
+
+    :ivar cpu_s: the CPU time of the process and of the children that it has waited for, once it has exited.
+    """
 
     popen: subprocess.Popen[bytes]
     output: Path
     began_s: float = attrs.field(factory=time.monotonic)
+    cpu_s: float = 0.0
 
     @classmethod
     def start(cls, command: Sequence[str], priority: Priority, output: Path) -> Process:
@@ -55,6 +59,14 @@ class Process:
                 [*niceness, *command], stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
             )
         return cls(popen, output)
+
+    def has_exited(self) -> bool:
+        if self.popen.returncode is None:
+            pid, status, usage = os.wait4(self.popen.pid, os.WNOHANG)
+            if pid:
+                self.popen.returncode = os.waitstatus_to_exitcode(status)
+                self.cpu_s = usage.ru_utime + usage.ru_stime
+        return self.popen.returncode is not None
 
     def signal_group(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):

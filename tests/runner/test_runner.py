@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -20,7 +21,7 @@ import os, signal, time
 from pathlib import Path
 from twisted.trial import unittest
 from tests import ROOT
-from tests.tiers import THOROUGH, cpu_bound, exclusive, extended
+from tests.tiers import THOROUGH, cpu_bound, exclusive, extended, thorough
 """
 
 #: Stands in for ruff, mypy and lint-imports, and fails if its command line contains $FAILING.
@@ -40,6 +41,8 @@ class Base(unittest.TestCase): pass
 
 class Inherited(Base):
     def test_slow(self): pass
+    @thorough
+    def test_slowest(self): pass
 """
 
 
@@ -79,8 +82,9 @@ class RunnerTests(unittest.TestCase):
         self.add_module("test_tiers", TIERS)
         self.expect("1 passed, 0 failed", 0)
         self.expect("2 passed, 0 failed", 0, "--extended")
+        self.expect("3 passed, 0 failed", 0, "--ci")
         self.environment["EXPECT_THOROUGH"] = "yes"
-        self.expect("3 passed, 0 failed", 0, "--thorough")
+        self.expect("4 passed, 0 failed", 0, "--thorough")
         self.assertEqual(list(self.root.glob("_trial_temp*")), [])
 
     def test_named_tests_run_whatever_their_tier(self) -> None:
@@ -158,6 +162,24 @@ class RunnerTests(unittest.TestCase):
             """,
         )
         self.expect("3 passed, 0 failed", 0)
+
+    def test_jobs_start_in_the_order_of_their_recorded_durations_and_report_their_times(self) -> None:
+        source = """
+            class T(unittest.TestCase):
+                def test_computes(self):
+                    until_s = time.process_time() + 0.2
+                    while time.process_time() < until_s: pass
+            """
+        for name in ("a", "b", "c"):
+            self.add_module(f"{name}/test_job", source)
+        recorded = self.root / "tests" / "runner" / "durations.txt"
+        recorded.write_text("  20 tests.b\n 900 tests.c\n  30 tests.deleted\n")
+        output = self.expect("3 passed, 0 failed", 0, "--jobs=1", "--slowest=9", "--record")
+        self.assertEqual(re.findall(r"tests\.(.): ok", output), ["c", "b", "a"])
+        cpu_s = {name: float(seconds) for seconds, name in re.findall(r"([\d.]+) s CPU  (.*)", output)}
+        self.assertGreaterEqual(cpu_s["tests.a"], cpu_s["tests.a.test_job.T.test_computes"])
+        self.assertGreaterEqual(cpu_s["tests.a.test_job.T.test_computes"], 0.2)
+        self.assertNotIn("tests.deleted", recorded.read_text())
 
     def test_interruption_kills_a_worker_that_ignores_it(self) -> None:
         self.add_module(

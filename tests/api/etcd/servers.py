@@ -13,6 +13,7 @@ import yaml
 
 from tests.api.etcd.over_json import JsonConnection
 from tests.api.etcd.requests import Document
+from tests.cluster.running import tolerate_stalls
 from tests.tools import tool
 from txvbcast.bench import baselines
 from txvbcast.config import LimitsConfig
@@ -59,6 +60,7 @@ def txvbcast(directory: Path, lost: int = 0) -> Iterator[list[str]]:
     """
     cluster = LocalCluster(directory)
     try:
+        tolerate_stalls(cluster)
         cluster.start()
         _wait_until_leases_run(cluster)
         left = list(cluster.nodes.values())[: 3 - lost]
