@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from txvbcast.bench import host_info
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import MOST, PAYLOAD_BYTES, on_this_machine
 from txvbcast.bench.options import beside_option, payload_option, seconds_option
+from txvbcast.bench.peak import PeakSampler
 from txvbcast.bench.report import number, progress, ratio, write_report
 from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
 from txvbcast.cli.output.tables import console, table
@@ -98,7 +98,7 @@ def _measure(
 ) -> GrowthStage:
     nodes.wait_until_settled()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
-    with _PeakDiskUse(nodes) as peak, LoadProcesses(spec) as load:
+    with PeakSampler(lambda: _disk_use(nodes), POLL_INTERVAL_S) as disk, LoadProcesses(spec) as load:
         load.begin(seconds, WARM_UP_S)
         result = load.result()
     done = before + result.total
@@ -107,33 +107,16 @@ def _measure(
         transactions=done,
         committed_per_s=result.answered / seconds,
         p99_ms=result.quantile_ms(0.99),
-        disk_bytes=peak.size_bytes,
+        disk_bytes=disk.peak,
         memory_bytes=max(memory),
         longest_step_ms=longest_step_ms(nodes),
         start_s=_restart(nodes) if done >= settled else None,
     )
 
 
-class _PeakDiskUse:
-    """A context manager that samples the nodes' peak disk use, which varies as snapshots are written and deleted."""
-
-    def __init__(self, nodes: LocalNodes) -> None:
-        self._directories = [node.data_dir for node in nodes.cluster.nodes.values()]
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._poll, daemon=True)
-        self.size_bytes = 0
-
-    def __enter__(self) -> _PeakDiskUse:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._over.set()
-        self._thread.join()
-
-    def _poll(self) -> None:
-        while not self._over.wait(POLL_INTERVAL_S):
-            self.size_bytes = max(self.size_bytes, *map(_size_of, self._directories))
+def _disk_use(nodes: LocalNodes) -> int:
+    """Return the highest disk use of any node, which varies as snapshots are written and deleted."""
+    return max(_size_of(node.data_dir) for node in nodes.cluster.nodes.values())
 
 
 def longest_step_ms(nodes: LocalNodes) -> float | None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from typing import Any
 
 import attrs
 import click
@@ -14,6 +12,7 @@ from txvbcast.bench import host_info
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import SOME, on_this_machine
 from txvbcast.bench.options import payload_option, seconds_option
+from txvbcast.bench.peak import PeakSampler
 from txvbcast.bench.report import number, progress, ratio, write_report
 from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
 from txvbcast.cli.output.tables import console, table
@@ -114,8 +113,9 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
     began_s = time.monotonic()
     member.start()
     joined = []
-    with _PeakMemory(member) as memory:
-        while memory.normal_s is None:
+    catch_up = _CatchUp(member)
+    with PeakSampler(catch_up.memory_bytes, POLL_INTERVAL_S) as memory:
+        while catch_up.normal_s is None:
             progress(f"node {member.node_id} has been catching up for {time.monotonic() - began_s:.0f} s")
             joined.append(window()[1])
     nodes.wait_until_settled()
@@ -124,35 +124,30 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
         before_per_s=before_per_s,
         away_per_s=sum(rates) / len(rates),
         meanwhile_per_s=sum(joined) / len(joined),
-        took_s=memory.normal_s - began_s,
-        most_bytes=memory.most_bytes,
+        took_s=catch_up.normal_s - began_s,
+        most_bytes=memory.peak,
         after_bytes=host_info.memory_bytes(member.pid) or 0,
     )
 
 
-class _PeakMemory:
-    """A context manager that samples a member's peak memory use until the member is normal."""
+class _CatchUp:
+    """Observes a member until it is normal.
+
+    :ivar normal_s: the time at which the member was first seen to be normal.
+    """
 
     def __init__(self, member: LocalNode) -> None:
         self._member, self._pid = member, member.pid
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._poll, daemon=True)
-        self.most_bytes = 0
         self.normal_s: float | None = None
 
-    def __enter__(self) -> _PeakMemory:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: Any) -> None:
-        self._over.set()
-        self._thread.join()
-
-    def _poll(self) -> None:
-        while self.normal_s is None and not self._over.wait(POLL_INTERVAL_S):
-            self.most_bytes = max(self.most_bytes, host_info.memory_bytes(self._pid) or 0)
-            if (status := self._member.status()) and status["standing"] == "normal":
-                self.normal_s = time.monotonic()
+    def memory_bytes(self) -> int:
+        """Return the member's memory use, or 0 once it has caught up."""
+        if self.normal_s is not None:
+            return 0
+        used = host_info.memory_bytes(self._pid) or 0
+        if (status := self._member.status()) and status["standing"] == "normal":
+            self.normal_s = time.monotonic()
+        return used
 
 
 def _show(found: JoinResult, payload_bytes: int) -> None:
