@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar
 
@@ -19,7 +19,7 @@ from txvbcast.bench.etcd_client import connected
 from txvbcast.bench.idle_cost import KINDS, IdleCost, measure_held
 from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import PUT, READ, SERIALIZABLE_READ, TRANSACTION, keys_of, put
-from txvbcast.bench.options import payload_option, seconds_option, several_option
+from txvbcast.bench.options import count_option, payload_option, seconds_option, several_option
 from txvbcast.bench.report import latencies, number, progress, show_conditions, show_remarks, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
@@ -91,21 +91,16 @@ class EtcdApiResults:
         }
 
 
-def _count_option(flag: str, default: int, most: int, help: str) -> Callable[[Any], Any]:
-    kind = click.IntRange(1, most)
-    return click.option(flag, type=kind, metavar="N", default=default, show_default=True, help=help)
-
-
 @click.command(name="etcd-api", short_help="Compare the etcd API's performance with etcd's.")
 @several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Groups of measurements to run.")
-@_count_option("--rounds", 3, 99, "Number of rounds for rates and watchers. The median ratio is used.")
-@_count_option("--keys", 10_000, 1_000_000, "Number of keys to write and read.")
-@_count_option("--key-bytes", 32, 120, "Size of each key, in bytes.")
+@count_option("--rounds", 3, 99, "Number of rounds for rates and watchers. The median ratio is used.")
+@count_option("--keys", 10_000, 1_000_000, "Number of keys to write and read.")
+@count_option("--key-bytes", 32, 120, "Size of each key, in bytes.")
 @payload_option(PAYLOAD_BYTES)
-@_count_option("--watchers", 1000, 100_000, "Number of watchers on the keys' common prefix.")
-@_count_option("--puts", 100, 100_000, "Number of sequential puts that the watchers are notified of.")
-@_count_option("--held", 10_000, 1_000_000, "Number of watches or leases that one node holds.")
-@_count_option("--connections", 50, 1000, "Number of connections that watchers or lease holders share.")
+@count_option("--watchers", 1000, 100_000, "Number of watchers on the keys' common prefix.")
+@count_option("--puts", 100, 100_000, "Number of sequential puts that the watchers are notified of.")
+@count_option("--held", 10_000, 1_000_000, "Number of watches or leases that one node holds.")
+@count_option("--connections", 50, 1000, "Number of connections that watchers or lease holders share.")
 @seconds_option(3.0)
 @json_command
 def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool, **sizes: int) -> int:

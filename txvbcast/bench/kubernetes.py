@@ -20,7 +20,7 @@ from txvbcast.bench import baselines, tools
 from txvbcast.bench.apiserver import NAMESPACE, ApiServer, KubeConnection, running_apiserver
 from txvbcast.bench.clusters import Baseline, local_nodes
 from txvbcast.bench.conditions import NODES, with_baselines
-from txvbcast.bench.options import payload_option, seconds_option
+from txvbcast.bench.options import count_option, payload_option, seconds_option
 from txvbcast.bench.report import number, progress, show_conditions, write_report
 from txvbcast.bench.runner import OURS
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
@@ -52,14 +52,7 @@ class Round:
 
 
 @click.command(short_help="Compare Kubernetes' API server on txvbcast and on etcd.")
-@click.option(
-    "--rounds",
-    type=click.IntRange(1, 99),
-    metavar="N",
-    default=7,
-    show_default=True,
-    help="Number of rounds. The median ratio is used.",
-)
+@count_option("--rounds", 7, 99, "Number of rounds. The median ratio is used.")
 @payload_option(2048)
 @seconds_option(1.0)
 @json_command

@@ -54,6 +54,11 @@ def several_option(
     )
 
 
+def count_option(flag: str, default: int, most: int, help: str) -> Callable[[Command], Command]:
+    """Return an option that takes a number from 1 to ``most``."""
+    return click.option(flag, type=click.IntRange(1, most), metavar="N", default=default, show_default=True, help=help)
+
+
 def outstanding_option(default: Sequence[int]) -> Callable[[Command], Command]:
     """Return the ``--outstanding`` option, which takes a list of concurrency levels to measure one after another."""
     text = "Number of outstanding transactions, summed over all clients."

@@ -12,7 +12,7 @@ from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import MOST, NODES, PAYLOAD_BYTES, on_this_machine
 from txvbcast.bench.growth import KEYS, longest_step_ms
-from txvbcast.bench.options import seconds_option
+from txvbcast.bench.options import count_option, seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
 from txvbcast.bench.runner import OURS, WITHOUT_SNAPSHOTS, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
@@ -31,14 +31,7 @@ HEADINGS = ("cluster", ">committed/s", ">p50 ms", ">p99 ms", ">max ms")
 
 
 @click.command(short_help="Measure the cost of writing snapshots.")
-@click.option(
-    "--rounds",
-    type=click.IntRange(1, 99),
-    metavar="N",
-    default=5,
-    show_default=True,
-    help="Number of rounds. The median is used.",
-)
+@count_option("--rounds", 5, 99, "Number of rounds. The median is used.")
 @seconds_option(6.0)
 @json_command
 def snapshots(rounds: int, seconds: float, as_json: bool) -> int:

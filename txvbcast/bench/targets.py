@@ -28,7 +28,7 @@ from txvbcast.bench.conditions import (
 from txvbcast.bench.copy_baseline import CopyComparison, compare
 from txvbcast.bench.failover import Kill, measure_kill, show_kills
 from txvbcast.bench.floods import Floods, measure_floods, show_floods
-from txvbcast.bench.options import beside_option, seconds_option, several_option
+from txvbcast.bench.options import beside_option, count_option, seconds_option, several_option
 from txvbcast.bench.report import (
     number,
     progress,
@@ -110,13 +110,11 @@ class TargetResults:
 
 @click.command(short_help="Check the performance targets.")
 @several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Groups of measurements to run.")
-@click.option(
+@count_option(
     "--rounds",
-    type=click.IntRange(1, 99),
-    metavar="N",
-    default=5,
-    show_default=True,
-    help="Number of rounds for rates, absences and floods. The median is used, except for the master's gaps and "
+    5,
+    99,
+    "Number of rounds for rates, absences and floods. The median is used, except for the master's gaps and "
     "memory (the worst round) and failures (the total). The master is always killed ten times, and a follower is "
     "absent at least ten times.",
 )

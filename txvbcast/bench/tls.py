@@ -9,7 +9,7 @@ import click
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, on_this_machine
-from txvbcast.bench.options import payload_option, seconds_option
+from txvbcast.bench.options import count_option, payload_option, seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
 from txvbcast.bench.runner import OURS, TLS_ONLY, Measurement, Point
 from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
@@ -26,14 +26,7 @@ HEADINGS = (
 
 
 @click.command(short_help="Measure the overhead of TLS.")
-@click.option(
-    "--rounds",
-    type=click.IntRange(1, 99),
-    metavar="N",
-    default=5,
-    show_default=True,
-    help="Number of rounds. The median is used.",
-)
+@count_option("--rounds", 5, 99, "Number of rounds. The median is used.")
 @payload_option(PAYLOAD_BYTES)
 @seconds_option(3.0)
 @json_command
