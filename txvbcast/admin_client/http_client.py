@@ -327,7 +327,7 @@ class Api:
 
         :raises CommandError: if the connection or the verification fails.
         """
-        if self._login or self._credentials is not None and self._credentials.names_somebody:
+        if self._login or self._credentials is not None and self._credentials.has_identity:
             return self._connect_by_tcp(timeout_s)
         try:
             local = dial(self._host, self._port, timeout_s, is_trusted if self._checks_owner else is_trusted_or_system)

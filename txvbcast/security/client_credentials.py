@@ -127,9 +127,12 @@ class ClientCredentials:
         return f"<credentials of {own.principal if own else 'nobody'}{', with a token' if self.token else ''}>"
 
     @property
-    def names_somebody(self) -> bool:
+    def has_identity(self) -> bool:
         """Whether these credentials include a client certificate or a token."""
         return self._files is not None or bool(self.token)
+
+    #: The former name of :attr:`has_identity`.
+    names_somebody = has_identity
 
     @property
     def context(self) -> ssl.SSLContext:

@@ -125,7 +125,7 @@ def apis(given: str | None) -> list[Api]:
     """
     credentials, login = given_credentials(), given_login()
     if given is None:
-        given = default_node(over_tcp=login is not None or credentials is not None and credentials.names_somebody)
+        given = default_node(over_tcp=login is not None or credentials is not None and credentials.has_identity)
     addresses = given.replace(",", " ").split()
     if not addresses:
         raise ValueError(f"expected HOST:PORT, got {given!r}")
