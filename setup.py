@@ -22,6 +22,10 @@ setup(
     long_description=description(),
     long_description_content_type="text/markdown",
     packages=[*find_packages(include=["txvbcast", "txvbcast.*"]), "twisted.plugins"],
-    package_data={"txvbcast.api.dashboard": ["static/*"], "txvbcast.conformance": ["spec/*.md"]},
+    package_data={
+        "txvbcast.api.dashboard": ["static/*"],
+        "txvbcast.api.etcd.proto": ["*.binpb", "*.proto", "*.pyi"],
+        "txvbcast.conformance": ["spec/*.md"],
+    },
     package_dir={"": "."},
 )

@@ -21,7 +21,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.tiers import extended
-from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.etcd.rpcs import UNARY
 from txvbcast.deploy.local_cluster import claim_base_port
 
 HOST = "127.0.0.1"

@@ -16,7 +16,7 @@ from tests.api.http.test_app import HttpCase
 from tests.api.http.test_users import allow
 from tests.api.native.test_protocol import ClientCase, submit
 from tests.cli.test_commands import CliCase
-from txvbcast.api.etcd.proto.enums import AlarmAction, AlarmType
+from txvbcast.api.etcd.proto.messages import AlarmRequest, AlarmType
 from txvbcast.client.failures import CallFailure
 from txvbcast.errors import NoSpace
 from txvbcast.wire import client_messages as m
@@ -77,7 +77,7 @@ class CommandLineTests(CliCase):
 
 
 class EtcdTests(ServicesCase):
-    def alarms(self, action: AlarmAction = AlarmAction.GET, **request: Any) -> list[tuple[int, int]]:
+    def alarms(self, action: int = AlarmRequest.GET, **request: Any) -> list[tuple[int, int]]:
         return [(each.memberID, each.alarm) for each in self.ask(ALARM, action=action, **request).alarms]
 
     def test_full_store_rejects_puts_and_has_an_alarm_until_its_size_falls(self) -> None:
@@ -101,16 +101,16 @@ class EtcdTests(ServicesCase):
         self.driver.kv.on_level(KV_LIMITS_LEVEL, 1)
         nospace, corrupt = ((1 << 64) - 1, AlarmType.NOSPACE), (2, AlarmType.CORRUPT)
         for member, kind in (nospace, corrupt):
-            self.assertEqual(self.alarms(AlarmAction.ACTIVATE, memberID=member, alarm=kind), [(member, kind)])
-        self.assertEqual(self.alarms(AlarmAction.ACTIVATE), [])
+            self.assertEqual(self.alarms(AlarmRequest.ACTIVATE, memberID=member, alarm=kind), [(member, kind)])
+        self.assertEqual(self.alarms(AlarmRequest.ACTIVATE), [])
         self.assertEqual((self.alarms(), self.alarms(alarm=AlarmType.NOSPACE)), ([corrupt, nospace], [nospace]))
         self.assertEqual(self.ask(PUT, key=b"a"), NO_SPACE)
         for cleared in ([nospace], []):
-            self.assertEqual(self.alarms(AlarmAction.DEACTIVATE, memberID=nospace[0], alarm=nospace[1]), cleared)
+            self.assertEqual(self.alarms(AlarmRequest.DEACTIVATE, memberID=nospace[0], alarm=nospace[1]), cleared)
         self.assertTrue(self.ask(PUT, key=b"a").header.revision)
 
     def test_alarm_cannot_be_raised_during_an_upgrade(self) -> None:
-        code, message = self.ask(ALARM, action=AlarmAction.ACTIVATE, alarm=AlarmType.NOSPACE)
+        code, message = self.ask(ALARM, action=AlarmRequest.ACTIVATE, alarm=AlarmType.NOSPACE)
         self.assertEqual((code, "older version" in message), (9, True))
 
 

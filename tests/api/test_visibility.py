@@ -18,7 +18,7 @@ from txvbcast.api.dashboard import live
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.lease import LeaseService
 from txvbcast.api.etcd.permissions import DENIED
-from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.etcd.rpcs import UNARY
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.api.native.registry import ClientConnections

@@ -12,7 +12,7 @@ import grpc
 from tests.blackbox.lab import RECOVERY_S, Lab, endpoint
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.client import Unreachable, blocking
 from txvbcast.client.failures import LockNotFree
 from txvbcast.deploy.init_files import CERTS

@@ -9,7 +9,7 @@ import textwrap
 from twisted.trial import unittest
 
 from tests.docs.pages import DOCS, rows
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.native import permissions
 from txvbcast.managers import users

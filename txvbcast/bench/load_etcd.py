@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle, islice
 from typing import Any
 
-from txvbcast.api.etcd.proto.enums import CompareTarget
 from txvbcast.api.etcd.proto.messages import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, run_over_connections
@@ -36,7 +35,7 @@ def put(key: bytes, value: bytes) -> Any:
 
 def _transaction(key: bytes, value: bytes) -> Any:
     """Return an etcd transaction that compares a key's value, and writes the key whatever the result."""
-    compare = Compare(key=key, target=CompareTarget.VALUE, value=value)
+    compare = Compare(key=key, target=Compare.VALUE, value=value)
     write = RequestOp(request_put=put(key, value))
     return TxnRequest(compare=[compare], success=[write], failure=[write])
 

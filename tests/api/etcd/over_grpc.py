@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from tests.api.etcd.over_json import TIMEOUT_S, Response
 from tests.api.etcd.requests import Document
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 
 _UNARY: Final = {method.json_path.removeprefix("/v3/"): method for method in UNARY.values()}
 _KEEP_ALIVE: Final = STREAMING["/etcdserverpb.Lease/LeaseKeepAlive"]

@@ -20,7 +20,7 @@ from tests.api.fake_node import FakeNode
 from tests.tiers import extended
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.proto.messages import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.api.etcd.server import methods
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Method

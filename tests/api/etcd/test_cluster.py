@@ -6,9 +6,8 @@ from types import SimpleNamespace
 
 from tests.api.etcd.test_services import STATUS, ServicesCase
 from txvbcast.api.etcd.health_service import POLL_INTERVAL_S
-from txvbcast.api.etcd.proto.enums import ServingStatus
-from txvbcast.api.etcd.proto.messages import HealthCheckRequest
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.proto.messages import HealthCheckRequest, HealthCheckResponse
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.core.states import OwnState
 from txvbcast.errors import NoQuorum
 from txvbcast.wire.messages import Role
@@ -78,26 +77,31 @@ class HealthTests(ServicesCase):
         return [each.status for each in self.client.take_responses(WATCH, stream)]
 
     def test_check_reports_whether_there_is_a_master(self) -> None:
-        self.assertEqual(self.ask(CHECK).status, ServingStatus.SERVING)
+        self.assertEqual(self.ask(CHECK).status, HealthCheckResponse.SERVING)
         self.driver.view.master = 0
-        self.assertEqual(self.ask(CHECK).status, ServingStatus.NOT_SERVING)
+        self.assertEqual(self.ask(CHECK).status, HealthCheckResponse.NOT_SERVING)
 
     def test_absence_fails_a_check_but_does_not_turn_a_watching_client_away(self) -> None:
         stream = self.client.call(WATCH, HealthCheckRequest())
         self.driver.view.is_normal, self.driver.view.state = False, OwnState.INACTIVE
-        self.assertEqual(self.ask(CHECK).status, ServingStatus.NOT_SERVING)
-        self.assertEqual(self.statuses(stream), [ServingStatus.SERVING])
+        self.assertEqual(self.ask(CHECK).status, HealthCheckResponse.NOT_SERVING)
+        self.assertEqual(self.statuses(stream), [HealthCheckResponse.SERVING])
 
     def test_unknown_service_fails_a_check_but_not_a_watch(self) -> None:
         self.assertEqual(self.ask(CHECK, service="other"), (5, "unknown service"))
         stream = self.client.call(WATCH, HealthCheckRequest(service="other"))
         self.assertIsNone(self.client.status(stream))
-        self.assertEqual(self.statuses(stream), [ServingStatus.SERVICE_UNKNOWN])
+        self.assertEqual(self.statuses(stream), [HealthCheckResponse.SERVICE_UNKNOWN])
 
     def test_watch_gets_the_status_and_each_change_and_leaves_no_timer(self) -> None:
         stream = self.client.call(WATCH, HealthCheckRequest())
-        self.assertEqual(self.statuses(stream), [ServingStatus.SERVING])
-        for master, sent in ((2, []), (0, [ServingStatus.NOT_SERVING]), (0, []), (1, [ServingStatus.SERVING])):
+        self.assertEqual(self.statuses(stream), [HealthCheckResponse.SERVING])
+        for master, sent in (
+            (2, []),
+            (0, [HealthCheckResponse.NOT_SERVING]),
+            (0, []),
+            (1, [HealthCheckResponse.SERVING]),
+        ):
             self.driver.view.master = master
             self.assertEqual(self.statuses(stream), sent)
         self.client.h2.reset_stream(stream)

@@ -12,11 +12,11 @@ from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
 from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.drain import fingerprint
-from txvbcast.api.etcd.proto.enums import ServingStatus
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
     DeleteRangeRequest,
     HealthCheckRequest,
+    HealthCheckResponse,
     LeaderRequest,
     WatchRequest,
 )
@@ -199,7 +199,7 @@ class StreamTests(SynchronousTestCase):
         self.drain()
         self.assertEqual(self.client.status(stream), STOPPED)
         statuses = [each.status for each in self.client.take_responses(path, stream)]
-        self.assertEqual(statuses, [ServingStatus.SERVING, ServingStatus.NOT_SERVING])
+        self.assertEqual(statuses, [HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING])
 
     def test_stream_that_crosses_the_goaway_ends_too(self) -> None:
         self.client.reads = False

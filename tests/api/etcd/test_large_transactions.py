@@ -8,7 +8,7 @@ from twisted.trial import unittest
 
 from tests.api.etcd.stored import StoredClient, StoredSide
 from txvbcast.api.etcd import ranges
-from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.etcd.rpcs import UNARY
 from txvbcast.api.grpc import json_codec
 from txvbcast.kv import executor, past
 from txvbcast.runtime.steps import finish

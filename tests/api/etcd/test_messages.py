@@ -16,7 +16,8 @@ from twisted.trial.unittest import TestCase
 
 from tests.tiers import extended
 from tests.tools import tool
-from txvbcast.api.etcd.proto import messages
+from txvbcast.api.etcd.method import streaming, unary
+from txvbcast.api.etcd.proto import descriptors
 from txvbcast.api.etcd.proto.messages import (
     Compare,
     KeyValue,
@@ -25,7 +26,8 @@ from txvbcast.api.etcd.proto.messages import (
     ResponseHeader,
     WatchCreateRequest,
 )
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY, streaming, unary
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
+from txvbcast.security.requirements import READ_KEYS
 
 #: Like other Go programs, etcd embeds its protobuf descriptors gzip-compressed.
 _GZIP_START = b"\x1f\x8b\x08\x00"
@@ -83,11 +85,11 @@ def definitions_in(files: Iterable[FileDescriptorProto]) -> Definitions:
 
 @extended
 class SchemaTests(TestCase):
-    """A comparison of the schema tables with etcd's descriptors."""
+    """A comparison of the ``.proto`` files with etcd's descriptors."""
 
     def setUp(self) -> None:
         self.files = list(etcds_files(Path(tool("etcd"))))
-        self.ours = definitions_in(messages.files())
+        self.ours = definitions_in(descriptors.files())
 
     def test_messages_match_etcd_except_for_newer_fields(self) -> None:
         theirs = definitions_in(self.files)
@@ -127,10 +129,6 @@ class MessagesTests(TestCase):
     def test_packed_repeated_enum_is_parsed(self) -> None:
         self.assertEqual(list(WatchCreateRequest.FromString(b"\x2a\x02\x00\x01").filters), [0, 1])
 
-    def test_unknown_message_name_raises_attribute_error(self) -> None:
-        with self.assertRaisesRegex(AttributeError, "no message 'Rang'"):
-            _ = messages.Rang
-
     def test_classes_coexist_with_etcd_descriptors_in_the_default_pool(self) -> None:
         theirs = (
             "from google.protobuf import descriptor_pool, descriptor_pb2\n"
@@ -145,11 +143,12 @@ class MessagesTests(TestCase):
 class MethodBindingTests(TestCase):
     """Tests of binding handlers to method definitions."""
 
-    def test_unary_binds_a_handler_to_the_definition(self) -> None:
-        method = unary("/etcdserverpb.KV/Range", lambda request, caller: None)
+    def test_bound_method_keeps_its_definition(self) -> None:
+        method = UNARY["/etcdserverpb.KV/Range"].bind(lambda request, caller: None)
         self.assertEqual((method.request.__name__, method.json_path), ("RangeRequest", "/v3/kv/range"))
         self.assertIsNone(method.open)
 
-    def test_binding_the_wrong_kind_of_handler_raises_key_error(self) -> None:
-        self.assertRaises(KeyError, unary, "/etcdserverpb.Watch/Watch", print)
-        self.assertRaises(KeyError, streaming, "/etcdserverpb.KV/Range", print)
+    def test_definition_without_a_permission_check_raises_type_error(self) -> None:
+        for define in (unary, streaming):
+            with self.assertRaisesRegex(TypeError, "check"):
+                define("/etcdserverpb.KV/New", KeyValue, KeyValue, "", READ_KEYS)

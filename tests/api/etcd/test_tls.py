@@ -22,7 +22,7 @@ from tests.security.samples import CLUSTER
 from tests.tiers import extended
 from tests.tools import tool
 from txvbcast.api.etcd.port import EtcdPort
-from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.etcd.rpcs import UNARY
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet
 from txvbcast.security.access import NOBODY, OPEN, AuthContext, Trust

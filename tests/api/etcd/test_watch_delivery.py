@@ -9,10 +9,10 @@ from tests.api.etcd.test_services import LOCK, ServicesCase
 from tests.api.fake_node import FakeNode
 from tests.api.grpc import in_memory_port
 from tests.kv.snapshots import install_snapshot
-from txvbcast.api.etcd.proto.enums import EventType
 from txvbcast.api.etcd.proto.messages import (
     CampaignRequest,
     CampaignResponse,
+    Event,
     LeaderRequest,
     LockRequest,
     LockResponse,
@@ -95,7 +95,7 @@ class DeliveryCase(ServicesCase):
             elif not response.events:
                 found.append(("progress", response.header.revision))
             for event in response.events:
-                found.append(("delete" if event.type == EventType.DELETE else "put", event.kv.mod_revision))
+                found.append(("delete" if event.type == Event.DELETE else "put", event.kv.mod_revision))
         return found
 
 
@@ -126,7 +126,7 @@ class SlowReaderTests(DeliveryCase):
         self.apply(put(b"a", LARGE), put(b"other"), delete(b"a"), Compact(4))
         self.read()
         _, deleted = [event for response in self.responses() for event in response.events]
-        self.assertEqual((deleted.type, deleted.kv.mod_revision, deleted.prev_kv.value), (EventType.DELETE, 4, LARGE))
+        self.assertEqual((deleted.type, deleted.kv.mod_revision, deleted.prev_kv.value), (Event.DELETE, 4, LARGE))
 
 
 class CompactionTests(DeliveryCase):
@@ -138,7 +138,7 @@ class CompactionTests(DeliveryCase):
         events = [event for response in self.responses() for event in response.events]
         self.assertEqual(
             [(event.type, event.kv.mod_revision, event.HasField("prev_kv")) for event in events],
-            [(EventType.DELETE, 3, False), (EventType.PUT, 4, False), (EventType.DELETE, 5, True)],
+            [(Event.DELETE, 3, False), (Event.PUT, 4, False), (Event.DELETE, 5, True)],
         )
 
     def test_revision_jump_cancels_watches_that_wait_for_a_skipped_revision(self) -> None:

@@ -37,7 +37,7 @@ from txvbcast.api.etcd.proto.messages import (
     SnapshotResponse,
     TxnResponse,
 )
-from txvbcast.api.etcd.proto.services import streaming, unary
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
 from txvbcast.api.listeners.caller import CallInfo
@@ -122,15 +122,15 @@ class Services:
 
     def methods(self) -> list[Method]:
         return [
-            unary(PUT, self.put),
-            unary(RANGE, lambda request, caller: RangeResponse(kvs=[KeyValue(value=bytes(request.limit))])),
-            unary(DELETE, self.delete),
-            unary(TXN, self.fail),
-            unary(COMPACT, self.compact),
-            unary(GRANT, lambda request, caller: "no message" if request.ID else LeaseGrantResponse(ID=1 << 40)),
-            streaming(KEEP_ALIVE, KeepAlive),
-            streaming(WATCH, self.watch),
-            streaming(SNAPSHOT, Snapshot),
+            UNARY[PUT].bind(self.put),
+            UNARY[RANGE].bind(lambda request, caller: RangeResponse(kvs=[KeyValue(value=bytes(request.limit))])),
+            UNARY[DELETE].bind(self.delete),
+            UNARY[TXN].bind(self.fail),
+            UNARY[COMPACT].bind(self.compact),
+            UNARY[GRANT].bind(lambda request, caller: "no message" if request.ID else LeaseGrantResponse(ID=1 << 40)),
+            STREAMING[KEEP_ALIVE].bind(KeepAlive),
+            STREAMING[WATCH].bind(self.watch),
+            STREAMING[SNAPSHOT].bind(Snapshot),
         ]
 
     def put(self, request: Any, caller: CallInfo) -> Any:

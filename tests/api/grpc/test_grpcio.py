@@ -24,7 +24,7 @@ from txvbcast.api.etcd.proto.messages import (
     WatchRequest,
     WatchResponse,
 )
-from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.rpcs import STREAMING, UNARY
 
 reactor: Any = _reactor
 TIMEOUT_S = 60

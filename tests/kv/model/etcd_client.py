@@ -16,7 +16,7 @@ from tests.kv.model.client import Client
 from tests.kv.model.reference import KeyState, Mismatch
 from tests.kv.model.subscription import Subscription
 from txvbcast.api.etcd.proto import messages as pb
-from txvbcast.api.etcd.proto.enums import EventType, FilterType
+from txvbcast.api.etcd.proto.messages import Event, WatchCreateRequest
 from txvbcast.api.grpc.calls import Code
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
 from txvbcast.wire.key_names import range_of_prefix
@@ -112,7 +112,7 @@ class EtcdClient(Client):
             "start_revision": watch.start,
             "prev_kv": watch.prev_kv,
             "fragment": random.random() < 0.5,
-            "filters": [FilterType.NOPUT] * subscription.omits_puts,
+            "filters": [WatchCreateRequest.NOPUT] * subscription.omits_puts,
         }
         self._send(create_request=request)
 
@@ -183,7 +183,7 @@ class EtcdClient(Client):
 
     def _on_events(self, watch: StreamWatch, response: Any) -> None:
         states = [state_of(event.kv) for event in response.events]
-        if [event.type == EventType.PUT for event in response.events] != [bool(state.writes) for state in states]:
+        if [event.type == Event.PUT for event in response.events] != [bool(state.writes) for state in states]:
             raise Mismatch(f"wrong event types: {response}")
         watch.previous += [state_of(event.prev_kv) if event.HasField("prev_kv") else None for event in response.events]
         expected = watch.subscription.on_events(states[-1].revision, states, not response.fragment)

@@ -4,33 +4,51 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import TIMED_OUT, TOO_MANY, Backend
 from txvbcast.api.etcd.convert import end_of
-from txvbcast.api.etcd.proto.enums import PermissionType
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.proto.messages import (
+    AuthDisableRequest,
     AuthDisableResponse,
+    AuthEnableRequest,
     AuthEnableResponse,
+    AuthenticateRequest,
     AuthenticateResponse,
+    AuthRoleAddRequest,
     AuthRoleAddResponse,
+    AuthRoleDeleteRequest,
     AuthRoleDeleteResponse,
+    AuthRoleGetRequest,
     AuthRoleGetResponse,
+    AuthRoleGrantPermissionRequest,
     AuthRoleGrantPermissionResponse,
+    AuthRoleListRequest,
     AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest,
     AuthRoleRevokePermissionResponse,
+    AuthStatusRequest,
     AuthStatusResponse,
+    AuthUserAddRequest,
     AuthUserAddResponse,
+    AuthUserChangePasswordRequest,
     AuthUserChangePasswordResponse,
+    AuthUserDeleteRequest,
     AuthUserDeleteResponse,
+    AuthUserGetRequest,
     AuthUserGetResponse,
+    AuthUserGrantRoleRequest,
     AuthUserGrantRoleResponse,
+    AuthUserListRequest,
     AuthUserListResponse,
+    AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse,
     Permission,
+    ResponseHeader,
 )
-from txvbcast.api.etcd.proto.services import unary
-from txvbcast.api.grpc.calls import CallError, Code, Method, invalid
+from txvbcast.api.grpc.calls import CallError, Code, invalid
 from txvbcast.api.listeners.authentication import Paused
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Overloaded, SubmissionError
@@ -71,16 +89,15 @@ _FAILURES: Final[Mapping[UserFailure, CallError]] = {
     UserFailure.LAST_ADMIN: INVALID,
     UserFailure.BUILT_IN: INVALID,
 }
-_ALLOWED: Final[Mapping[int, Allowed]] = {
-    PermissionType.READ: Allowed.READ,
-    PermissionType.WRITE: Allowed.WRITE_ONLY,
-    PermissionType.READWRITE: Allowed.WRITE,
+_ALLOWED: Final[Mapping[Permission.Type.ValueType, Allowed]] = {
+    Permission.READ: Allowed.READ,
+    Permission.WRITE: Allowed.WRITE_ONLY,
+    Permission.READWRITE: Allowed.WRITE,
 }
 _TYPES: Final = {allowed: number for number, allowed in _ALLOWED.items()}
-#: The range of all keys, which RoleGet reports for the built-in roles ``read`` and ``write``. The other built-in roles
+#: The access to all keys that RoleGet reports for the built-in roles ``read`` and ``write``. The other built-in roles
 #: list no permissions, like etcd's ``root``.
-_EVERYTHING: Final = {"key": b"", "range_end": b"\0"}
-_BUILT_IN: Final = {"read": PermissionType.READ, "write": PermissionType.READWRITE}
+_BUILT_IN: Final = {"read": Permission.READ, "write": Permission.READWRITE}
 
 
 def role_of(name: str) -> str:
@@ -114,27 +131,26 @@ class AuthService:
     def __init__(self, node: Backend) -> None:
         self._node = node
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""
-        service = "/etcdserverpb.Auth"
         return (
-            unary(f"{service}/AuthEnable", self.enable),
-            unary(f"{service}/AuthDisable", self.disable),
-            unary(f"{service}/AuthStatus", self.status),
-            unary(f"{service}/Authenticate", self.log_in),
-            unary(f"{service}/UserAdd", self.add_user),
-            unary(f"{service}/UserGet", self.look_up_user),
-            unary(f"{service}/UserList", self.list_users),
-            unary(f"{service}/UserDelete", self.remove_user),
-            unary(f"{service}/UserChangePassword", self.set_password),
-            unary(f"{service}/UserGrantRole", self.grant),
-            unary(f"{service}/UserRevokeRole", self.revoke),
-            unary(f"{service}/RoleAdd", self.add_role),
-            unary(f"{service}/RoleGet", self.look_up_role),
-            unary(f"{service}/RoleList", self.list_roles),
-            unary(f"{service}/RoleDelete", self.remove_role),
-            unary(f"{service}/RoleGrantPermission", self.grant_permission),
-            unary(f"{service}/RoleRevokePermission", self.revoke_permission),
+            rpcs.AUTH_ENABLE.bind(self.enable),
+            rpcs.AUTH_DISABLE.bind(self.disable),
+            rpcs.AUTH_STATUS.bind(self.status),
+            rpcs.AUTHENTICATE.bind(self.log_in),
+            rpcs.USER_ADD.bind(self.add_user),
+            rpcs.USER_GET.bind(self.look_up_user),
+            rpcs.USER_LIST.bind(self.list_users),
+            rpcs.USER_DELETE.bind(self.remove_user),
+            rpcs.USER_CHANGE_PASSWORD.bind(self.set_password),
+            rpcs.USER_GRANT_ROLE.bind(self.grant),
+            rpcs.USER_REVOKE_ROLE.bind(self.revoke),
+            rpcs.ROLE_ADD.bind(self.add_role),
+            rpcs.ROLE_GET.bind(self.look_up_role),
+            rpcs.ROLE_LIST.bind(self.list_roles),
+            rpcs.ROLE_DELETE.bind(self.remove_role),
+            rpcs.ROLE_GRANT_PERMISSION.bind(self.grant_permission),
+            rpcs.ROLE_REVOKE_PERMISSION.bind(self.revoke_permission),
         )
 
     @property
@@ -147,7 +163,7 @@ class AuthService:
             raise NO_USERS
         return self._node.users
 
-    async def _submit(self, command: Command) -> Any:
+    async def _submit(self, command: Command) -> ResponseHeader:
         """Commit a change to users or roles, and return the response header.
 
         :raises CallError: if the change is rejected or times out.
@@ -161,7 +177,7 @@ class AuthService:
             raise TIMED_OUT from error
         return self._node.header()
 
-    async def _hash(self, request: Any) -> bytes:
+    async def _hash(self, request: AuthUserAddRequest | AuthUserChangePasswordRequest) -> bytes:
         """Return the hash to store for a request's ``password`` or, if that is empty, its ``hashedPassword``."""
         if request.hashedPassword and not request.password:
             return _supplied_hash(request.hashedPassword)
@@ -182,26 +198,26 @@ class AuthService:
 
     # --- authentication ---------------------------------------------------------------------------
 
-    def enable(self, request: Any, caller: CallInfo) -> Any:
+    def enable(self, request: AuthEnableRequest, caller: CallInfo) -> AuthEnableResponse:
         """Handle AuthEnable: succeed if this connection already requires authentication, and fail otherwise."""
         if caller.auth.trust is Trust.OPEN:
             raise SET_BY_CONFIG
         return AuthEnableResponse(header=self._node.header())
 
-    def disable(self, request: Any, caller: CallInfo) -> Any:
+    def disable(self, request: AuthDisableRequest, caller: CallInfo) -> AuthDisableResponse:
         """Handle AuthDisable: succeed if this connection requires no authentication anyway, and fail otherwise."""
         if caller.auth.trust is not Trust.OPEN:
             raise SET_BY_CONFIG
         return AuthDisableResponse(header=self._node.header())
 
-    async def status(self, request: Any, caller: CallInfo) -> Any:
+    async def status(self, request: AuthStatusRequest, caller: CallInfo) -> AuthStatusResponse:
         """Report whether this connection requires authentication, and the revision of the users and roles."""
         await self._catch_up()
         revision = 0 if self._node.users is None else self._node.users.users.revision
         is_enabled = caller.auth.trust is not Trust.OPEN
         return AuthStatusResponse(header=self._node.header(), enabled=is_enabled, authRevision=max(1, revision))
 
-    async def log_in(self, request: Any, caller: CallInfo) -> Any:
+    async def log_in(self, request: AuthenticateRequest, caller: CallInfo) -> AuthenticateResponse:
         """Handle Authenticate: exchange a user name and password for a session token."""
         if caller.auth.trust is Trust.OPEN:
             raise NOT_ENABLED
@@ -222,7 +238,7 @@ class AuthService:
 
     # --- users ------------------------------------------------------------------------------------
 
-    async def add_user(self, request: Any, caller: CallInfo) -> Any:
+    async def add_user(self, request: AuthUserAddRequest, caller: CallInfo) -> AuthUserAddResponse:
         """Add a user, with or without a password."""
         if not request.name:
             raise NO_USER_NAME
@@ -233,7 +249,7 @@ class AuthService:
         password = b"" if request.options.no_password else await self._hash(request)
         return AuthUserAddResponse(header=await self._submit(commands.AddUser(request.name, password)))
 
-    async def look_up_user(self, request: Any, caller: CallInfo) -> Any:
+    async def look_up_user(self, request: AuthUserGetRequest, caller: CallInfo) -> AuthUserGetResponse:
         """Return a user's roles."""
         await self._node.read_barrier()
         user = self._admin.users.users.get(request.name)
@@ -241,26 +257,28 @@ class AuthService:
             raise NO_SUCH_USER
         return AuthUserGetResponse(header=self._node.header(), roles=sorted(map(_name_of, user.roles)))
 
-    async def list_users(self, request: Any, caller: CallInfo) -> Any:
+    async def list_users(self, request: AuthUserListRequest, caller: CallInfo) -> AuthUserListResponse:
         """Return the names of all users."""
         await self._node.read_barrier()
         return AuthUserListResponse(header=self._node.header(), users=sorted(self._admin.users.users))
 
-    async def remove_user(self, request: Any, caller: CallInfo) -> Any:
+    async def remove_user(self, request: AuthUserDeleteRequest, caller: CallInfo) -> AuthUserDeleteResponse:
         """Remove a user."""
         return AuthUserDeleteResponse(header=await self._submit(commands.RemoveUser(_existing_user(request.name))))
 
-    async def set_password(self, request: Any, caller: CallInfo) -> Any:
+    async def set_password(
+        self, request: AuthUserChangePasswordRequest, caller: CallInfo
+    ) -> AuthUserChangePasswordResponse:
         """Change a user's password."""
         command = commands.ChangeUser(_existing_user(request.name), password=await self._hash(request))
         return AuthUserChangePasswordResponse(header=await self._submit(command))
 
-    async def grant(self, request: Any, caller: CallInfo) -> Any:
+    async def grant(self, request: AuthUserGrantRoleRequest, caller: CallInfo) -> AuthUserGrantRoleResponse:
         """Grant a role to a user."""
         command = commands.ChangeUser(_existing_user(request.user), grant=(_existing_role(request.role),))
         return AuthUserGrantRoleResponse(header=await self._submit(command))
 
-    async def revoke(self, request: Any, caller: CallInfo) -> Any:
+    async def revoke(self, request: AuthUserRevokeRoleRequest, caller: CallInfo) -> AuthUserRevokeRoleResponse:
         """Revoke a role from a user."""
         command = commands.ChangeUser(
             _existing_user(request.name), revoke=(_existing(role_of(request.role), NOT_GRANTED),)
@@ -269,7 +287,7 @@ class AuthService:
 
     # --- roles ------------------------------------------------------------------------------------
 
-    async def add_role(self, request: Any, caller: CallInfo) -> Any:
+    async def add_role(self, request: AuthRoleAddRequest, caller: CallInfo) -> AuthRoleAddResponse:
         """Add a role that has no permissions yet."""
         if not request.name:
             raise NO_ROLE_NAME
@@ -277,29 +295,31 @@ class AuthService:
             raise invalid(f"role name must be at most {NAME_CHARS_MAX} characters, got {len(request.name)}")
         return AuthRoleAddResponse(header=await self._submit(commands.AddRole(request.name)))
 
-    async def look_up_role(self, request: Any, caller: CallInfo) -> Any:
+    async def look_up_role(self, request: AuthRoleGetRequest, caller: CallInfo) -> AuthRoleGetResponse:
         """Return a role's permissions."""
         await self._node.read_barrier()
         name, roles = role_of(request.role), self._admin.users.roles
         if name in BUILT_IN:
-            found = [Permission(permType=_BUILT_IN[name], **_EVERYTHING)] if name in _BUILT_IN else []
+            found = [Permission(permType=_BUILT_IN[name], range_end=b"\0")] if name in _BUILT_IN else []
         elif name in roles:
             found = sorted(map(_permission, roles[name]), key=lambda each: each.key)
         else:
             raise NO_SUCH_ROLE
         return AuthRoleGetResponse(header=self._node.header(), perm=found)
 
-    async def list_roles(self, request: Any, caller: CallInfo) -> Any:
+    async def list_roles(self, request: AuthRoleListRequest, caller: CallInfo) -> AuthRoleListResponse:
         """Return the names of all roles, including the built-in ones."""
         await self._node.read_barrier()
         names = sorted(map(_name_of, (*BUILT_IN, *self._admin.users.roles)))
         return AuthRoleListResponse(header=self._node.header(), roles=names)
 
-    async def remove_role(self, request: Any, caller: CallInfo) -> Any:
+    async def remove_role(self, request: AuthRoleDeleteRequest, caller: CallInfo) -> AuthRoleDeleteResponse:
         """Remove a role, and revoke it from its users."""
         return AuthRoleDeleteResponse(header=await self._submit(commands.RemoveRole(_existing_role(request.role))))
 
-    async def grant_permission(self, request: Any, caller: CallInfo) -> Any:
+    async def grant_permission(
+        self, request: AuthRoleGrantPermissionRequest, caller: CallInfo
+    ) -> AuthRoleGrantPermissionResponse:
         """Grant a role a permission on a key range."""
         if not request.HasField("perm") or request.perm.permType not in _ALLOWED:
             raise invalid("permission not given")
@@ -312,7 +332,9 @@ class AuthService:
         command = commands.ChangeRole(_existing_role(request.name), allow=(permission,))
         return AuthRoleGrantPermissionResponse(header=await self._submit(command))
 
-    async def revoke_permission(self, request: Any, caller: CallInfo) -> Any:
+    async def revoke_permission(
+        self, request: AuthRoleRevokePermissionRequest, caller: CallInfo
+    ) -> AuthRoleRevokePermissionResponse:
         """Revoke a role's permission on a key range."""
         command = commands.ChangeRole(_existing_role(request.role), forbid=((request.key, end_of(request)),))
         return AuthRoleRevokePermissionResponse(header=await self._submit(command))
@@ -330,7 +352,7 @@ def _supplied_hash(text: str) -> bytes:
         raise invalid(f"invalid hashedPassword: {error}") from None
 
 
-def _permission(stored: commands.Permission) -> Any:
+def _permission(stored: commands.Permission) -> Permission:
     """Convert a stored permission to etcd's ``Permission`` message."""
     single = stored.key + b"\0"
     end = b"" if stored.end == single else b"\0" if stored.end is None else stored.end

@@ -102,7 +102,7 @@ class Backend:
         """The number of the master's epoch, which is reported as etcd's Raft term."""
         return epochs.number_of(self.driver.view.log_epoch)
 
-    def header(self, revision: int = 0) -> Any:
+    def header(self, revision: int = 0) -> ResponseHeader:
         """Build a response header with the current term, and with ``revision`` or else the current revision."""
         revision = revision or self.kv.revision or 1
         return ResponseHeader(

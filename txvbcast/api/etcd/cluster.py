@@ -5,30 +5,40 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Final, NoReturn
 
+from google.protobuf.message import Message
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from zlib_ng.zlib_ng import crc32
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import TIMED_OUT, Backend, etcd_errors
 from txvbcast.api.etcd.convert import key_value
-from txvbcast.api.etcd.proto.enums import AlarmAction, AlarmType
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.proto.messages import (
     AlarmMember,
+    AlarmRequest,
     AlarmResponse,
+    AlarmType,
+    DefragmentRequest,
     DefragmentResponse,
     DowngradeInfo,
+    HashKVRequest,
     HashKVResponse,
+    HashRequest,
     HashResponse,
     Member,
+    MemberListRequest,
     MemberListResponse,
+    MoveLeaderRequest,
     MoveLeaderResponse,
+    ResponseHeader,
+    StatusRequest,
     StatusResponse,
 )
-from txvbcast.api.etcd.proto.services import UNARY, unary
 from txvbcast.api.etcd.ranges import ROWS_AT_ONCE
-from txvbcast.api.grpc.calls import CallError, Code, Method, UnaryHandler
+from txvbcast.api.grpc.calls import CallError, Code
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.security.access import OPEN
@@ -50,10 +60,10 @@ BAD_TARGET: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: bad leader 
 TOO_MANY_ALARMS: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many alarms are raised")
 NO_ALARMS_YET: Final = CallError(Code.FAILED_PRECONDITION, f"etcdserver: {not_yet('alarms')}")
 
-_ALARM_KINDS: Final = {int(AlarmType[kind.value]): kind for kind in AlarmKind}
+_ALARM_KINDS: Final = {AlarmType.Value(kind.value): kind for kind in AlarmKind}
 
 
-def _reject(error: CallError, request: Any, caller: CallInfo) -> Any:
+def _reject(error: CallError, request: Message, caller: CallInfo) -> NoReturn:
     raise error
 
 
@@ -64,26 +74,26 @@ class ClusterService:
         self._node = node
         self._clock = clock
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the services' gRPC methods. Membership changes and downgrades are rejected as unimplemented."""
-        served: dict[str, UnaryHandler] = {
-            "/etcdserverpb.Cluster/MemberList": self.members,
-            "/etcdserverpb.Maintenance/Status": self.status,
-            "/etcdserverpb.Maintenance/Alarm": self.alarms,
-            "/etcdserverpb.Maintenance/Defragment": self.defragment,
-            "/etcdserverpb.Maintenance/Hash": self.hash,
-            "/etcdserverpb.Maintenance/HashKV": self.hash_keys,
-            "/etcdserverpb.Maintenance/MoveLeader": self.move_leader,
-            "/etcdserverpb.Maintenance/Downgrade": partial(_reject, NO_DOWNGRADE),
-        }
-        for path in UNARY:
-            if path.startswith("/etcdserverpb.Cluster/"):
-                served.setdefault(path, partial(_reject, BY_VBCAST))
-        return tuple(unary(path, handler) for path, handler in served.items())
+        return (
+            rpcs.MEMBER_LIST.bind(self.members),
+            rpcs.MEMBER_ADD.bind(partial(_reject, BY_VBCAST)),
+            rpcs.MEMBER_REMOVE.bind(partial(_reject, BY_VBCAST)),
+            rpcs.MEMBER_UPDATE.bind(partial(_reject, BY_VBCAST)),
+            rpcs.MEMBER_PROMOTE.bind(partial(_reject, BY_VBCAST)),
+            rpcs.STATUS.bind(self.status),
+            rpcs.ALARM.bind(self.alarms),
+            rpcs.DEFRAGMENT.bind(self.defragment),
+            rpcs.HASH.bind(self.hash),
+            rpcs.HASH_KV.bind(self.hash_keys),
+            rpcs.MOVE_LEADER.bind(self.move_leader),
+            rpcs.DOWNGRADE.bind(partial(_reject, NO_DOWNGRADE)),
+        )
 
     # --- members ----------------------------------------------------------------------------------
 
-    async def members(self, request: Any, caller: CallInfo) -> Any:
+    async def members(self, request: MemberListRequest, caller: CallInfo) -> MemberListResponse:
         """List all members, with their advertised etcd API addresses as client URLs. Witnesses serve no clients."""
         if request.linearizable:
             await self._node.read_barrier()
@@ -108,7 +118,7 @@ class ClusterService:
 
     # --- maintenance ------------------------------------------------------------------------------
 
-    def status(self, request: Any, caller: CallInfo) -> Any:
+    def status(self, request: StatusRequest, caller: CallInfo) -> StatusResponse:
         """Report the node's commit and apply progress, the store's size and alarms, and the current master."""
         view, node = self._node.driver.view, self._node
         size = max(1, node.kv.size_bytes)  # etcdctl 3.6 divides by it
@@ -131,13 +141,13 @@ class ClusterService:
             downgradeInfo=DowngradeInfo(enabled=False),
         )
 
-    async def alarms(self, request: Any, caller: CallInfo) -> Any:
+    async def alarms(self, request: AlarmRequest, caller: CallInfo) -> AlarmResponse:
         """List the alarms, or raise or clear one and return it."""
-        if request.action not in tuple(map(int, AlarmAction)):
+        if request.action not in AlarmRequest.AlarmAction.values():
             raise CallError(Code.UNKNOWN, "etcdserver: unknown alarm action")
         kv, kind = self._node.kv, _ALARM_KINDS.get(request.alarm)
         await self._node.read_barrier()
-        if request.action == AlarmAction.GET:
+        if request.action == AlarmRequest.GET:
             return self._alarm_response(
                 each for each in kv.alarms if request.alarm == AlarmType.NONE or each.kind is kind
             )
@@ -145,34 +155,34 @@ class ClusterService:
             return self._alarm_response(())
         if not kv.has_alarms:
             raise NO_ALARMS_YET
-        alarm, is_raised = Alarm(kind, request.memberID), request.action == AlarmAction.ACTIVATE
+        alarm, is_raised = Alarm(kind, request.memberID), request.action == AlarmRequest.ACTIVATE
         with etcd_errors():
             is_applied = await kv.set_alarm(alarm, is_raised)
         if is_raised and not is_applied:
             raise TOO_MANY_ALARMS
         return self._alarm_response([alarm] if is_applied else [])
 
-    def _alarm_response(self, alarms: Iterable[Alarm]) -> Any:
-        found = [AlarmMember(memberID=each.member, alarm=AlarmType[each.kind.value]) for each in alarms]
+    def _alarm_response(self, alarms: Iterable[Alarm]) -> AlarmResponse:
+        found = [AlarmMember(memberID=each.member, alarm=AlarmType.Value(each.kind.value)) for each in alarms]
         return AlarmResponse(header=self._node.header(), alarms=found)
 
-    def defragment(self, request: Any, caller: CallInfo) -> Any:
+    def defragment(self, request: DefragmentRequest, caller: CallInfo) -> DefragmentResponse:
         """Do nothing: freed space is reused without defragmentation."""
         return DefragmentResponse()
 
-    async def hash(self, request: Any, caller: CallInfo) -> Any:
+    async def hash(self, request: HashRequest, caller: CallInfo) -> HashResponse:
         """Return a checksum of all current keys and values on this node."""
         header, checksum = await self._checksum(0)
         return HashResponse(header=header, hash=checksum)
 
-    async def hash_keys(self, request: Any, caller: CallInfo) -> Any:
+    async def hash_keys(self, request: HashKVRequest, caller: CallInfo) -> HashKVResponse:
         """Return a checksum of all keys and values at a revision."""
         header, checksum = await self._checksum(request.revision)
         revision = request.revision if request.revision > 0 else header.revision
         compacted = self._node.kv.compacted_at
         return HashKVResponse(header=header, hash=checksum, compact_revision=compacted, hash_revision=revision)
 
-    async def _checksum(self, revision: int) -> tuple[Any, int]:
+    async def _checksum(self, revision: int) -> tuple[ResponseHeader, int]:
         """Compute a checksum of all keys at a revision.
 
         Return the response header as of the start of the scan, and the checksum.
@@ -187,7 +197,7 @@ class ClusterService:
             await deferLater(self._clock, 0.0)
         return header, checksum
 
-    async def move_leader(self, request: Any, caller: CallInfo) -> Any:
+    async def move_leader(self, request: MoveLeaderRequest, caller: CallInfo) -> MoveLeaderResponse:
         """Hand mastership over to another member. Only the master accepts this request."""
         view = self._node.driver.view
         if view.master != self._node.node_id:

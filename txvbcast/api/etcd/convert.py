@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Protocol
 
 from txvbcast.api.etcd.proto.messages import KeyValue
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_values import StoredValue
 
 
-def end_of(request: Any) -> bytes | None:
+class KeyRangeMessage(Protocol):
+    """A message that names a key or a key range."""
+
+    key: bytes
+    range_end: bytes
+
+
+def end_of(request: KeyRangeMessage) -> bytes | None:
     """Return the exclusive end of a request's key range, or None if the range has no upper bound."""
     if not request.range_end:
         return bytes(request.key) + b"\0"
     return None if request.range_end == b"\0" else bytes(request.range_end)
 
 
-def key_value(name: str, value: StoredValue) -> Any:
+def key_value(name: str, value: StoredValue) -> KeyValue:
     """Convert a stored key and value to etcd's ``KeyValue`` message."""
     return KeyValue(
         key=key_of(name),

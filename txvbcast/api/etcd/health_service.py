@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final, TypeAlias
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.health import why_not_ready
-from txvbcast.api.etcd.proto.enums import ServingStatus
-from txvbcast.api.etcd.proto.messages import HealthCheckResponse
-from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.etcd.method import EtcdMethod
+from txvbcast.api.etcd.proto.messages import HealthCheckRequest, HealthCheckResponse
+from txvbcast.api.grpc.calls import CallError, CallStream, Code
 from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.clock import Clock, Timer
@@ -18,11 +18,13 @@ from txvbcast.runtime.clock import Clock, Timer
 #: How often the status is checked while a client watches it.
 POLL_INTERVAL_S: Final = 1.0
 
+ServingStatus: TypeAlias = HealthCheckResponse.ServingStatus.ValueType
+
 UNKNOWN_SERVICE: Final = CallError(Code.NOT_FOUND, "unknown service")
 
 
 def _status(is_serving: bool) -> ServingStatus:
-    return ServingStatus.SERVING if is_serving else ServingStatus.NOT_SERVING
+    return HealthCheckResponse.SERVING if is_serving else HealthCheckResponse.NOT_SERVING
 
 
 class HealthService:
@@ -34,14 +36,14 @@ class HealthService:
         self._watches: dict[HealthWatch, None] = {}
         self._timer: Timer | None = None
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""
         return (
-            unary("/grpc.health.v1.Health/Check", self.check),
-            streaming("/grpc.health.v1.Health/Watch", lambda stream: HealthWatch(self, stream)),
+            rpcs.HEALTH_CHECK.bind(self.check),
+            rpcs.HEALTH_WATCH.bind(lambda stream: HealthWatch(self, stream)),
         )
 
-    def check(self, request: Any, caller: CallInfo) -> Any:
+    def check(self, request: HealthCheckRequest, caller: CallInfo) -> HealthCheckResponse:
         """Report SERVING if the node has a master and is not absent."""
         if request.service:
             raise UNKNOWN_SERVICE
@@ -85,7 +87,7 @@ class HealthWatch:
         self._sent: ServingStatus | None = None
         stream.on_drain = self._drain
 
-    def received(self, message: Any) -> None:
+    def received(self, message: HealthCheckRequest) -> None:
         """Start watching the service that the request names."""
         self._is_known = not message.service
         self._service.add(self)
@@ -93,13 +95,13 @@ class HealthWatch:
 
     def update(self) -> None:
         """Send the status if it has changed, unless the send buffer is full."""
-        status = self._service.watched_status if self._is_known else ServingStatus.SERVICE_UNKNOWN
-        if status is not self._sent and not self._stream.is_full:
+        status = self._service.watched_status if self._is_known else HealthCheckResponse.SERVICE_UNKNOWN
+        if status != self._sent and not self._stream.is_full:
             self._sent = status
             self._stream.send(HealthCheckResponse(status=status))
 
     def _drain(self) -> None:
-        self._stream.send(HealthCheckResponse(status=ServingStatus.NOT_SERVING))
+        self._stream.send(HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING))
         self._stream.end(STOPPED)
 
     def half_closed(self) -> None:

@@ -4,20 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import TypeVar
 
 import attrs
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend, etcd_errors
 from txvbcast.api.etcd.convert import end_of, key_value
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.proto.messages import (
+    CompactionRequest,
     CompactionResponse,
+    DeleteRangeRequest,
     DeleteRangeResponse,
+    PutRequest,
     PutResponse,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
     ResponseHeader,
+    ResponseOp,
+    TxnRequest,
     TxnResponse,
 )
-from txvbcast.api.etcd.proto.services import unary
 from txvbcast.api.etcd.ranges import range_chunks, split_rows
 from txvbcast.api.etcd.validation import (
     check_delete,
@@ -27,7 +36,7 @@ from txvbcast.api.etcd.validation import (
     put_command,
     txn_command,
 )
-from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
+from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code
 from txvbcast.api.listeners import response_budget
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import SMALL_BYTES, ResponseBudget
@@ -35,6 +44,8 @@ from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import checked
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, OpResponse
+
+_Chunked = TypeVar("_Chunked", RangeResponse, DeleteRangeResponse)
 
 
 @attrs.define
@@ -68,20 +79,19 @@ class KvService:
         self._clock = clock
         self._budget = budget
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""
-        service = "/etcdserverpb.KV"
         return (
-            unary(f"{service}/Range", self.range),
-            unary(f"{service}/Put", self.put),
-            unary(f"{service}/DeleteRange", self.delete),
-            unary(f"{service}/Txn", self.transact),
-            unary(f"{service}/Compact", self.compact),
+            rpcs.RANGE.bind(self.range),
+            rpcs.PUT.bind(self.put),
+            rpcs.DELETE_RANGE.bind(self.delete),
+            rpcs.TXN.bind(self.transact),
+            rpcs.COMPACT.bind(self.compact),
         )
 
     # --- calls --------------------------------------------------------------------------------
 
-    async def range(self, request: Any, caller: CallInfo) -> Any:
+    async def range(self, request: RangeRequest, caller: CallInfo) -> RangeResponse | ChunkedResponse:
         """Read a key range. The result is a :class:`ChunkedResponse` if it takes several steps to build."""
         check_range(request)
         with etcd_errors():
@@ -91,7 +101,7 @@ class KvService:
         first, second = next(chunks), next(chunks, None)
         return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock, self._budget)
 
-    async def put(self, request: Any, caller: CallInfo) -> Any:
+    async def put(self, request: PutRequest, caller: CallInfo) -> PutResponse:
         """Write a key."""
         check_put(request)
         result = await self._node.submit(put_command(request))
@@ -102,7 +112,7 @@ class KvService:
         response.header.CopyFrom(self._node.header(result.revision))
         return response
 
-    async def delete(self, request: Any, caller: CallInfo) -> Any:
+    async def delete(self, request: DeleteRangeRequest, caller: CallInfo) -> DeleteRangeResponse | ChunkedResponse:
         """Delete a key range."""
         check_delete(request)
         result = await self._node.submit(DeleteRangeOp(request.key, end_of(request)))
@@ -116,7 +126,7 @@ class KvService:
             response.MergeFrom(other)
         return response
 
-    async def transact(self, request: Any, caller: CallInfo) -> Any:
+    async def transact(self, request: TxnRequest, caller: CallInfo) -> TxnResponse | ChunkedResponse:
         """Handle Txn: evaluate the comparisons, then run the success or the failure operations."""
         check_txn(request)
         command, ranges = txn_command(request), tuple(_ranges(request))
@@ -134,22 +144,24 @@ class KvService:
         limit = _ReadLimit(response_budget.BUDGET_BYTES + 2 * reader.size_since(position))
         chunks = _txn_chunks(response, _fill_txn(response, reader, request, step, limit))
         first = next(chunks)
-        return first if first is response else ChunkedResponse(chain((first,), chunks), self._clock, self._budget)
+        return response if first is response else ChunkedResponse(chain((first,), chunks), self._clock, self._budget)
 
-    async def compact(self, request: Any, caller: CallInfo) -> Any:
+    async def compact(self, request: CompactionRequest, caller: CallInfo) -> CompactionResponse:
         """Discard the key history before a revision."""
         result = await self._node.submit(Compact(request.revision))
         return CompactionResponse(header=self._node.header(result.revision))
 
 
-def _put_response(reader: KvReader, request: Any, step: OpResponse) -> Any:
+def _put_response(reader: KvReader, request: PutRequest, step: OpResponse) -> PutResponse:
     change = next(reader.events(step.place, 1), None) if request.prev_kv else None
     if change is None or change.before is None:
         return PutResponse()
     return PutResponse(prev_kv=key_value(change.name, change.before))
 
 
-def _delete_chunks(reader: KvReader, request: Any, step: OpResponse, header: Any) -> Iterator[Any]:
+def _delete_chunks(
+    reader: KvReader, request: DeleteRangeRequest, step: OpResponse, header: ResponseHeader
+) -> Iterator[DeleteRangeResponse]:
     """Yield the response to a DeleteRange request in chunks; see :class:`ChunkedResponse`."""
     changes = reader.events(step.place, step.count) if request.prev_kv and step.count else ()
     rows = ((change.name, change.before) for change in changes if change.before is not None)
@@ -158,7 +170,7 @@ def _delete_chunks(reader: KvReader, request: Any, step: OpResponse, header: Any
     yield DeleteRangeResponse(header=header, deleted=step.count)
 
 
-def _txn_chunks(response: Any, steps: Iterator[int | None]) -> Iterator[Any]:
+def _txn_chunks(response: TxnResponse, steps: Iterator[int | None]) -> Iterator[TxnResponse | int]:
     """Yield the growth of a TxnResponse at each pause and whenever it is large, and then the response itself."""
     grown_bytes = 0
     with etcd_errors():
@@ -171,7 +183,7 @@ def _txn_chunks(response: Any, steps: Iterator[int | None]) -> Iterator[Any]:
 
 
 def _fill_txn(
-    response: Any, reader: KvReader, request: Any, step: OpResponse, limit: _ReadLimit
+    response: TxnResponse, reader: KvReader, request: TxnRequest, step: OpResponse, limit: _ReadLimit
 ) -> Iterator[int | None]:
     """Add the responses of all operations in the branch that ran to a TxnResponse.
 
@@ -180,30 +192,32 @@ def _fill_txn(
     """
     response.succeeded = step.succeeded
     for operation, done in zip(request.success if step.succeeded else request.failure, step.steps, strict=True):
-        kind = operation.WhichOneof("request")
-        yield from _fill_op(response.responses.add(), kind, reader, getattr(operation, kind), done, limit)
+        yield from _fill_op(response.responses.add(), reader, operation, done, limit)
 
 
 def _fill_op(
-    response: Any, kind: str, reader: KvReader, request: Any, step: OpResponse, limit: _ReadLimit
+    response: ResponseOp, reader: KvReader, operation: RequestOp, step: OpResponse, limit: _ReadLimit
 ) -> Iterator[int | None]:
     revision = ResponseHeader(revision=step.revision)
+    kind = operation.WhichOneof("request")
     if kind == "request_range":
+        request = operation.request_range
         found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
         yield from limit.counted(_merge(response.response_range, range_chunks(request, found, revision)))
     elif kind == "request_put":
-        response.response_put.MergeFrom(_put_response(reader, request, step))
+        response.response_put.MergeFrom(_put_response(reader, operation.request_put, step))
         response.response_put.header.CopyFrom(revision)
-        if request.prev_kv:
+        if operation.request_put.prev_kv:
             yield response.ByteSize()
     elif kind == "request_delete_range":
-        yield from _merge(response.response_delete_range, _delete_chunks(reader, request, step, revision))
+        chunks = _delete_chunks(reader, operation.request_delete_range, step, revision)
+        yield from _merge(response.response_delete_range, chunks)
     else:
         response.response_txn.header.SetInParent()
-        yield from _fill_txn(response.response_txn, reader, request, step, limit)
+        yield from _fill_txn(response.response_txn, reader, operation.request_txn, step, limit)
 
 
-def _merge(response: Any, chunks: Iterator[Any]) -> Iterator[int | None]:
+def _merge(response: _Chunked, chunks: Iterator[_Chunked]) -> Iterator[int | None]:
     for number, chunk in enumerate(chunks):
         response.MergeFrom(chunk)
         if size_bytes := chunk.ByteSize():
@@ -212,7 +226,7 @@ def _merge(response: Any, chunks: Iterator[Any]) -> Iterator[int | None]:
             yield None
 
 
-def _ranges(request: Any) -> Iterable[Any]:
+def _ranges(request: TxnRequest) -> Iterable[RangeRequest]:
     """Yield all range requests in a transaction, including those in nested transactions."""
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")

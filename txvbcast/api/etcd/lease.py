@@ -6,23 +6,29 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import count
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python import failure
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import NO_LEADER, TIMED_OUT, Backend
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.permissions import denial
 from txvbcast.api.etcd.proto.messages import (
+    LeaseGrantRequest,
     LeaseGrantResponse,
+    LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
+    LeaseLeasesRequest,
     LeaseLeasesResponse,
+    LeaseRevokeRequest,
     LeaseRevokeResponse,
     LeaseStatus,
+    LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import CallError, CallStream, ChunkedResponse, Code, Method
+from txvbcast.api.grpc.calls import CallError, CallStream, ChunkedResponse, Code
 from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import ResponseBudget
@@ -61,18 +67,17 @@ class LeaseService:
         """Return an unused lease ID."""
         return next(self._ids)
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""
-        service = "/etcdserverpb.Lease"
         return (
-            unary(f"{service}/LeaseGrant", self.grant),
-            unary(f"{service}/LeaseRevoke", self.revoke),
-            unary(f"{service}/LeaseTimeToLive", self.look_up),
-            unary(f"{service}/LeaseLeases", self.list),
-            streaming(f"{service}/LeaseKeepAlive", lambda stream: KeepAlive(self._node, stream)),
+            rpcs.LEASE_GRANT.bind(self.grant),
+            rpcs.LEASE_REVOKE.bind(self.revoke),
+            rpcs.LEASE_TIME_TO_LIVE.bind(self.look_up),
+            rpcs.LEASE_LEASES.bind(self.list),
+            rpcs.LEASE_KEEP_ALIVE.bind(lambda stream: KeepAlive(self._node, stream)),
         )
 
-    async def grant(self, request: Any, caller: CallInfo) -> Any:
+    async def grant(self, request: LeaseGrantRequest, caller: CallInfo) -> LeaseGrantResponse:
         """Grant a lease. If the request has no ID, generate one."""
         if request.TTL > TTL_MAX_S:
             raise TOO_LONG
@@ -87,12 +92,14 @@ class LeaseService:
             else:
                 return LeaseGrantResponse(header=self._node.header(), ID=lease, TTL=full_s)
 
-    async def revoke(self, request: Any, caller: CallInfo) -> Any:
+    async def revoke(self, request: LeaseRevokeRequest, caller: CallInfo) -> LeaseRevokeResponse:
         """Revoke a lease, and delete its keys."""
         result = await self._node.submit(RevokeLease(request.ID))
         return LeaseRevokeResponse(header=self._node.header(result.revision))
 
-    async def look_up(self, request: Any, caller: CallInfo) -> Any:
+    async def look_up(
+        self, request: LeaseTimeToLiveRequest, caller: CallInfo
+    ) -> LeaseTimeToLiveResponse | ChunkedResponse:
         """Handle LeaseTimeToLive: return a lease's remaining TTL and, on request, its keys."""
         try:
             found = await self._node.kv.look_up(request.ID, REQUEST_S)
@@ -112,7 +119,7 @@ class LeaseService:
             response.keys.extend(map(key_of, names))
         return response
 
-    async def list(self, request: Any, caller: CallInfo) -> Any:
+    async def list(self, request: LeaseLeasesRequest, caller: CallInfo) -> LeaseLeasesResponse:
         """List the leases that the caller may see. If a master is available, they are sorted by expiry."""
         leases = (await self._node.read(is_local=True)).lease_ids()
         if self._node.driver.view.master:
@@ -123,7 +130,7 @@ class LeaseService:
         return LeaseLeasesResponse(header=self._node.header(), leases=found)
 
 
-def _key_chunks(names: Sequence[str], response: Any) -> Iterator[Any]:
+def _key_chunks(names: Sequence[str], response: LeaseTimeToLiveResponse) -> Iterator[LeaseTimeToLiveResponse]:
     """Yield a LeaseTimeToLiveResponse with the keys ``names`` in chunks; see :class:`ChunkedResponse`."""
     for begin in range(0, len(names), RUN_KEYS):
         yield LeaseTimeToLiveResponse(keys=map(key_of, names[begin : begin + RUN_KEYS]))
@@ -148,7 +155,7 @@ class KeepAlive:
         self._is_ending = False
         stream.on_drain = self._drain
 
-    def received(self, message: Any) -> None:
+    def received(self, message: LeaseKeepAliveRequest) -> None:
         """Renew the lease specified in a keep-alive request."""
         if len(self._waiting) >= WAITING_MAX:
             raise TOO_MANY

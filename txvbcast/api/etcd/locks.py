@@ -4,28 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Final
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import TIMED_OUT, Backend
 from txvbcast.api.etcd.convert import key_value
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.permissions import denial, queue_range
 from txvbcast.api.etcd.proto.messages import (
+    CampaignRequest,
     CampaignResponse,
+    KeyValue,
     LeaderKey,
+    LeaderRequest,
     LeaderResponse,
+    LockRequest,
     LockResponse,
+    ProclaimRequest,
     ProclaimResponse,
+    ResignRequest,
     ResignResponse,
+    UnlockRequest,
     UnlockResponse,
 )
-from txvbcast.api.etcd.proto.services import streaming, unary
 from txvbcast.api.etcd.validation import NO_KEY
-from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.grpc.calls import CallError, CallStream, Code
 from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden, SubmissionError
@@ -75,37 +83,37 @@ class LockService:
         self._clock = clock
         self._new_lease = new_lease
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the services' gRPC methods."""
         return (
-            unary("/v3lockpb.Lock/Lock", self.lock),
-            unary("/v3lockpb.Lock/Unlock", self.unlock),
-            unary("/v3electionpb.Election/Campaign", self.campaign),
-            unary("/v3electionpb.Election/Proclaim", self.proclaim),
-            unary("/v3electionpb.Election/Leader", self.leader),
-            unary("/v3electionpb.Election/Resign", self.resign),
-            streaming("/v3electionpb.Election/Observe", lambda stream: Observer(self._node, stream)),
+            rpcs.LOCK.bind(self.lock),
+            rpcs.UNLOCK.bind(self.unlock),
+            rpcs.CAMPAIGN.bind(self.campaign),
+            rpcs.PROCLAIM.bind(self.proclaim),
+            rpcs.LEADER.bind(self.leader),
+            rpcs.RESIGN.bind(self.resign),
+            rpcs.OBSERVE.bind(lambda stream: Observer(self._node, stream)),
         )
 
-    async def lock(self, request: Any, caller: CallInfo) -> Any:
+    async def lock(self, request: LockRequest, caller: CallInfo) -> LockResponse:
         """Wait until the caller holds the lock. The lock is held until it is unlocked or its lease ends."""
         position, revision = await self._queue(request, None)
         return LockResponse(header=self._node.header(revision), key=position.key)
 
-    async def unlock(self, request: Any, caller: CallInfo) -> Any:
+    async def unlock(self, request: UnlockRequest, caller: CallInfo) -> UnlockResponse:
         """Release a lock by deleting its key."""
         if not request.key:
             raise MISSING_KEY
         result = await self._submit(DeleteRangeOp(request.key, request.key + b"\0"))
         return UnlockResponse(header=self._node.header(result.revision))
 
-    async def campaign(self, request: Any, caller: CallInfo) -> Any:
+    async def campaign(self, request: CampaignRequest, caller: CallInfo) -> CampaignResponse:
         """Wait until the caller is the election's leader, and publish its value."""
         position, revision = await self._queue(request, request.value)
         leader = LeaderKey(name=request.name, key=position.key, rev=position.created, lease=position.lease)
         return CampaignResponse(header=self._node.header(revision), leader=leader)
 
-    async def proclaim(self, request: Any, caller: CallInfo) -> Any:
+    async def proclaim(self, request: ProclaimRequest, caller: CallInfo) -> ProclaimResponse:
         """Update the leader's value without a new election."""
         leader = _leader_key(request)
         lease = leader.lease or await self._implicit_lease()
@@ -116,14 +124,14 @@ class LockService:
             raise NOT_LEADER
         return ProclaimResponse(header=self._node.header(result.revision))
 
-    async def resign(self, request: Any, caller: CallInfo) -> Any:
+    async def resign(self, request: ResignRequest, caller: CallInfo) -> ResignResponse:
         """Give up leadership, so that the next candidate takes over."""
         leader = _leader_key(request)
         step = DeleteRangeOp(leader.key, leader.key + b"\0")
         result = await self._submit(_if_created(leader.key, leader.rev, step))
         return ResignResponse(header=self._node.header(result.revision))
 
-    async def leader(self, request: Any, caller: CallInfo) -> Any:
+    async def leader(self, request: LeaderRequest, caller: CallInfo) -> LeaderResponse:
         """Return the current leader's key and value."""
         with _failing_as_client():
             reader = await self._node.read(is_range=True)
@@ -134,7 +142,7 @@ class LockService:
 
     # --- waiting ------------------------------------------------------------------------------------
 
-    async def _queue(self, request: Any, value: bytes | None) -> tuple[QueuePosition, int]:
+    async def _queue(self, request: LockRequest | CampaignRequest, value: bytes | None) -> tuple[QueuePosition, int]:
         """Join the queue for a lock or election, and wait until the caller is first in it.
 
         The caller's place in the queue is a key under the lock's or election's name.
@@ -238,7 +246,7 @@ def _failing_as_client() -> Iterator[None]:
         raise CallError(Code.UNKNOWN, error.message) from error
 
 
-def _leader_key(request: Any) -> Any:
+def _leader_key(request: ProclaimRequest | ResignRequest) -> LeaderKey:
     """Return the ``LeaderKey`` of a Proclaim or Resign request, or raise :class:`CallError` if it has none."""
     if not request.HasField("leader"):
         raise MISSING_LEADER
@@ -260,7 +268,7 @@ def _predecessor(reader: KvReader, name: bytes, position: QueuePosition) -> byte
     return key_of(max(earlier)[1]) if earlier else None
 
 
-def leader_of(reader: KvReader, name: bytes) -> Any:
+def leader_of(reader: KvReader, name: bytes) -> KeyValue | None:
     """Return the oldest key under an election's name as a ``KeyValue``, or None if there is no candidate."""
     found = list(reader.range(name + b"/", name + b"0"))
     return key_value(*min(found, key=lambda each: each[1].created)) if found else None
@@ -278,7 +286,7 @@ class Observer:
         self._release_permission: Callable[[], None] = lambda: None
         stream.on_drain = lambda: stream.end(STOPPED)
 
-    def received(self, message: Any) -> None:
+    def received(self, message: LeaderRequest) -> None:
         """Start observing the election specified in the request."""
         self._observing.cancel()
         self._release_permission()

@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import attrs
+from google.protobuf.message import Message
 from twisted.internet.defer import Deferred
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import TIMED_OUT, Backend
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.grpc.calls import CallStream, Method, StreamReceiver
 from txvbcast.api.grpc.dispatch import as_call_error
 
-_READING_STREAMS: Final = (
-    "/etcdserverpb.Watch/Watch",
-    "/v3electionpb.Election/Observe",
-    "/etcdserverpb.Maintenance/Snapshot",
-)
+_READING_STREAMS: Final = (rpcs.WATCH.path, rpcs.OBSERVE.path, rpcs.SNAPSHOT.path)
 #: The memory that the requests of a waiting stream may use, and the cost of each beyond its encoded size.
 WAITING_BYTES_MAX: Final = 1 << 16
 _REQUEST_BYTES: Final = 64
 
 
-def once_caught_up(node: Backend, method: Method) -> Method:
+def once_caught_up(node: Backend, method: EtcdMethod) -> EtcdMethod:
     """Return ``method``, wrapped so that a new node passes a read barrier before it opens a stream that reads keys."""
     return attrs.evolve(method, open=partial(_open, node, method)) if method.path in _READING_STREAMS else method
 
@@ -37,7 +36,7 @@ class _WaitingStream:
 
     def __init__(self, node: Backend, method: Method, stream: CallStream) -> None:
         self._receiver: StreamReceiver | None = None
-        self._requests: list[Any] = []
+        self._requests: list[Message] = []
         self._waiting_bytes = 0
         self._is_half_closed = self._is_lost = False
         self._barrier = Deferred.fromCoroutine(node.read_barrier())
@@ -58,7 +57,7 @@ class _WaitingStream:
         if self._is_half_closed and not self._is_lost:
             self._receiver.half_closed()
 
-    def received(self, message: Any) -> None:
+    def received(self, message: Message) -> None:
         if self._receiver is not None:
             self._receiver.received(message)
             return

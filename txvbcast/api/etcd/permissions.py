@@ -2,34 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Final, assert_never
 
 import attrs
 
 from txvbcast.api.etcd.backend import Backend
-from txvbcast.api.etcd.convert import end_of
-from txvbcast.api.etcd.proto.enums import AlarmAction
-from txvbcast.api.etcd.validation import check_delete, check_put, check_range, check_txn
-from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamHandler, StreamReceiver, invalid
+from txvbcast.api.etcd.convert import KeyRangeMessage, end_of
+from txvbcast.api.etcd.method import EtcdMethod, Request, Response, UnaryMethod
+from txvbcast.api.etcd.proto.messages import (
+    AlarmRequest,
+    AuthRoleGetRequest,
+    AuthUserGetRequest,
+    CampaignRequest,
+    DeleteRangeRequest,
+    LeaderKey,
+    LeaderRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    LockRequest,
+    ProclaimRequest,
+    PutRequest,
+    ResignRequest,
+    TxnRequest,
+    UnlockRequest,
+)
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamReceiver, invalid
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import OPEN, Action, AuthContext
-from txvbcast.security.requirements import NOTHING, READ_KEYS, Requirement, check_lease
+from txvbcast.security.requirements import NOTHING, check_lease
 from txvbcast.wire.key_range import KeyRange
 
 DENIED: Final = CallError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 NO_USER_NAME: Final = invalid("user name is empty")
-
-
-#: Request validators. etcd reports an invalid request before it checks permissions.
-_VALIDATORS: Final[Mapping[str, Callable[[Any], None]]] = {
-    "/etcdserverpb.KV/Range": check_range,
-    "/etcdserverpb.KV/Put": check_put,
-    "/etcdserverpb.KV/DeleteRange": check_delete,
-    "/etcdserverpb.KV/Txn": check_txn,
-}
 
 
 def denial(auth: AuthContext, path: str = "") -> CallError:
@@ -53,52 +59,42 @@ class PermissionGuard:
     def __init__(self, node: Backend) -> None:
         self._node = node
 
-    def guard(self, method: Method) -> Method:
+    def guard(self, method: EtcdMethod) -> Method:
         """Return ``method`` wrapped with its permission check."""
         if method.requirement is NOTHING:
             return method
-        if method.call is not None:
+        if isinstance(method, UnaryMethod):
             return attrs.evolve(method, call=partial(self._call, method))
-        assert method.open is not None
-        return attrs.evolve(method, open=partial(self._open, method.requirement, method.open))
+        return method if method.is_checked_by_service else attrs.evolve(method, open=partial(self._open, method))
 
-    def _call(self, method: Method, request: Any, caller: CallInfo) -> Any:
+    def _call(self, method: UnaryMethod[Request, Response], request: Request, caller: CallInfo) -> object:
         assert method.call is not None
         auth = caller.auth
         if auth is not OPEN and not auth.has_all_permissions:
-            if method.path in _VALIDATORS:
-                _VALIDATORS[method.path](request)
+            if method.validate is not None:
+                method.validate(request)
             try:
                 method.requirement.check(self._node.access, auth)
-                _CHECKS.get(method.path, _no_check)(self._node, auth, request)
+                if method.check is not None:
+                    method.check(self._node, auth, request)
             except Forbidden as error:
                 raise denial(auth, method.path) from error
         return method.call(request, caller)
 
-    def _open(self, requirement: Requirement, open: StreamHandler, stream: CallStream) -> StreamReceiver:
-        """Open a stream if the caller has the required permission.
-
-        Watch and Observe streams are always opened. They check each request's key range themselves, so that one denied
-        watch does not end the other watches on the stream.
-        """
+    def _open(self, method: Method, stream: CallStream) -> StreamReceiver:
+        assert method.open is not None
         auth = stream.caller.auth
-        if requirement is READ_KEYS:
-            return open(stream)
         try:
-            requirement.check(self._node.access, auth)
+            method.requirement.check(self._node.access, auth)
         except Forbidden as error:
             raise denial(auth) from error
-        return open(stream)
+        return method.open(stream)
 
 
-# --- per-request checks ---------------------------------------------------------------------------
+# --- per-request checks, which raise Forbidden ----------------------------------------------------
 
 
-def _no_check(node: Backend, auth: AuthContext, request: Any) -> None:
-    pass
-
-
-def _key_range(request: Any) -> KeyRange:
+def _key_range(request: KeyRangeMessage) -> KeyRange:
     return KeyRange(request.key, end_of(request))
 
 
@@ -107,11 +103,13 @@ def queue_range(name: bytes) -> KeyRange:
     return KeyRange(name + b"/", name + b"0")
 
 
-def _read(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_read(node: Backend, auth: AuthContext, request: KeyRangeMessage) -> None:
+    """Require permission to read the key range."""
     node.access.check(auth, Action.READ, _key_range(request))
 
 
-def _put(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_put(node: Backend, auth: AuthContext, request: PutRequest) -> None:
+    """Require permission to write the key and the other keys of its lease, and to read a previous value."""
     key_range = KeyRange(request.key, request.key + b"\0")
     node.access.check(auth, Action.WRITE, key_range)
     check_lease(node.access, auth, node.kv.lease_keys(request.lease))
@@ -119,86 +117,78 @@ def _put(node: Backend, auth: AuthContext, request: Any) -> None:
         node.access.check(auth, Action.READ, key_range)
 
 
-def _delete(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_delete(node: Backend, auth: AuthContext, request: DeleteRangeRequest) -> None:
+    """Require permission to write the key range, and to read its previous values."""
     node.access.check(auth, Action.WRITE, _key_range(request))
     if request.prev_kv:
-        _read(node, auth, request)
+        may_read(node, auth, request)
 
 
-def _transact(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_transact(node: Backend, auth: AuthContext, request: TxnRequest) -> None:
+    """Require the permissions for all comparisons, and for the operations of both branches."""
     for compare in request.compare:
-        _read(node, auth, compare)
+        may_read(node, auth, compare)
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
-        if kind is not None:
-            _OPERATIONS[kind](node, auth, getattr(operation, kind))
+        if kind == "request_range":
+            may_read(node, auth, operation.request_range)
+        elif kind == "request_put":
+            may_put(node, auth, operation.request_put)
+        elif kind == "request_delete_range":
+            may_delete(node, auth, operation.request_delete_range)
+        elif kind == "request_txn":
+            may_transact(node, auth, operation.request_txn)
+        elif kind is not None:
+            assert_never(kind)
 
 
-_OPERATIONS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = {
-    "request_range": _read,
-    "request_put": _put,
-    "request_delete_range": _delete,
-    "request_txn": _transact,
-}
-
-
-def _revoke(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_revoke(node: Backend, auth: AuthContext, request: LeaseRevokeRequest) -> None:
+    """Require permission to write the lease's keys."""
     check_lease(node.access, auth, node.kv.lease_keys(request.ID))
 
 
-def _look_up(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_look_up_lease(node: Backend, auth: AuthContext, request: LeaseTimeToLiveRequest) -> None:
+    """Require permission to read the lease's keys, if the request asks for them."""
     if request.keys:
         check_lease(node.access, auth, node.kv.lease_keys(request.ID), Action.READ)
 
 
-def _enter(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_queue(node: Backend, auth: AuthContext, request: LockRequest | CampaignRequest) -> None:
+    """Require permission to write the queue of a lock or election, and the keys of the lease."""
     node.access.check(auth, Action.WRITE, queue_range(request.name))
     check_lease(node.access, auth, node.kv.lease_keys(request.lease))
 
 
-def _unlock(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_unlock(node: Backend, auth: AuthContext, request: UnlockRequest | LeaderKey) -> None:
+    """Require permission to write the key that holds a lock or a leadership."""
     node.access.check(auth, Action.WRITE, KeyRange(request.key, request.key + b"\0"))
 
 
-def _lead(node: Backend, auth: AuthContext, request: Any) -> None:
-    _unlock(node, auth, request.leader)
+def may_lead(node: Backend, auth: AuthContext, request: ProclaimRequest | ResignRequest) -> None:
+    """Require permission to write the leader's key, and the keys of its lease."""
+    may_unlock(node, auth, request.leader)
     check_lease(node.access, auth, node.kv.lease_keys(request.leader.lease))
 
 
-def _leader(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_see_leader(node: Backend, auth: AuthContext, request: LeaderRequest) -> None:
+    """Require permission to read the queue of an election."""
     node.access.check(auth, Action.READ, queue_range(request.name))
 
 
-def _user(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_see_user(node: Backend, auth: AuthContext, request: AuthUserGetRequest) -> None:
+    """Require an administrator, unless the caller asks about its own user."""
     if request.name != auth.user:
         node.access.check(auth, Action.ADMIN)
 
 
-def _role(node: Backend, auth: AuthContext, request: Any) -> None:
+def may_see_role(node: Backend, auth: AuthContext, request: AuthRoleGetRequest) -> None:
+    """Require an administrator, unless the caller has the role."""
     user = None if node.users is None else node.users.users.users.get(auth.user)
     if user is None or request.role not in user.roles:
         node.access.check(auth, Action.ADMIN)
 
 
-def _alarm(node: Backend, auth: AuthContext, request: Any) -> None:
-    if request.action != AlarmAction.GET:
+def may_change_alarm(node: Backend, auth: AuthContext, request: AlarmRequest) -> None:
+    """Require an operator, unless the request only lists the alarms."""
+    if request.action != AlarmRequest.GET:
         node.access.check(auth, Action.OPERATE)
-
-
-_CHECKS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = {
-    "/etcdserverpb.KV/Range": _read,
-    "/etcdserverpb.KV/Put": _put,
-    "/etcdserverpb.KV/DeleteRange": _delete,
-    "/etcdserverpb.KV/Txn": _transact,
-    "/etcdserverpb.Lease/LeaseRevoke": _revoke,
-    "/etcdserverpb.Lease/LeaseTimeToLive": _look_up,
-    "/etcdserverpb.Maintenance/Alarm": _alarm,
-    "/etcdserverpb.Auth/UserGet": _user,
-    "/etcdserverpb.Auth/RoleGet": _role,
-    "/v3lockpb.Lock/Lock": _enter,
-    "/v3lockpb.Lock/Unlock": _unlock,
-    "/v3electionpb.Election/Campaign": _enter,
-    "/v3electionpb.Election/Proclaim": _lead,
-    "/v3electionpb.Election/Resign": _lead,
-    "/v3electionpb.Election/Leader": _leader,
-}

@@ -9,8 +9,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from txvbcast.api.etcd.convert import key_value
-from txvbcast.api.etcd.proto.enums import SortOrder, SortTarget
-from txvbcast.api.etcd.proto.messages import RangeResponse
+from txvbcast.api.etcd.proto.messages import KeyValue, RangeRequest, RangeResponse, ResponseHeader
 from txvbcast.kv.reader import Row
 from txvbcast.wire.key_names import key_of
 
@@ -19,27 +18,32 @@ ROWS_AT_ONCE: Final = 1000
 CHUNK_KEYS: Final = 200
 CHUNK_BYTES: Final = 1 << 18
 
-_FIELD_GETTERS: Final[Mapping[SortTarget, Callable[[Row], Any]]] = {
-    SortTarget.KEY: lambda row: key_of(row[0]),
-    SortTarget.VERSION: lambda row: row[1].count,
-    SortTarget.CREATE: lambda row: row[1].created or row[1].version,
-    SortTarget.MOD: lambda row: row[1].modified or row[1].version,
-    SortTarget.VALUE: lambda row: row[1].value,
+_FIELD_GETTERS: Final[Mapping[int, Callable[[Row], Any]]] = {
+    RangeRequest.KEY: lambda row: key_of(row[0]),
+    RangeRequest.VERSION: lambda row: row[1].count,
+    RangeRequest.CREATE: lambda row: row[1].created or row[1].version,
+    RangeRequest.MOD: lambda row: row[1].modified or row[1].version,
+    RangeRequest.VALUE: lambda row: row[1].value,
 }
-_BOUNDS: Final = (
-    ("min_mod_revision", SortTarget.MOD, 1),
-    ("max_mod_revision", SortTarget.MOD, -1),
-    ("min_create_revision", SortTarget.CREATE, 1),
-    ("max_create_revision", SortTarget.CREATE, -1),
-)
 
 
-def range_chunks(request: Any, found: Iterator[Row], header: Any) -> Iterator[Any]:
+def _bounds(request: RangeRequest) -> list[tuple[Callable[[Row], Any], int, int]]:
+    """Return ``(field, sign, bound)`` for each revision filter. A key passes if ``sign * field(row) >= bound``."""
+    bounds = (
+        (RangeRequest.MOD, 1, request.min_mod_revision),
+        (RangeRequest.MOD, -1, request.max_mod_revision),
+        (RangeRequest.CREATE, 1, request.min_create_revision),
+        (RangeRequest.CREATE, -1, request.max_create_revision),
+    )
+    return [(_FIELD_GETTERS[target], sign, sign * revision) for target, sign, revision in bounds if revision]
+
+
+def range_chunks(request: RangeRequest, found: Iterator[Row], header: ResponseHeader) -> Iterator[RangeResponse]:
     """Yield the response to a Range request in chunks, given the keys found in its range.
 
     Merging the chunks gives the whole response; see :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
     """
-    if not request.range_end and not any(getattr(request, name) for name, _, _ in _BOUNDS):
+    if not request.range_end and not _bounds(request):
         rows = list(found)  # the common case: a single key needs no sorting and no limit
         kvs = [] if request.count_only else _key_values(request, rows)
         yield RangeResponse(header=header, kvs=kvs, count=len(rows))
@@ -64,7 +68,7 @@ def range_chunks(request: Any, found: Iterator[Row], header: Any) -> Iterator[An
     yield rest
 
 
-def _key_values(request: Any, rows: list[Row]) -> list[Any]:
+def _key_values(request: RangeRequest, rows: list[Row]) -> list[KeyValue]:
     found = [key_value(name, value) for name, value in rows]
     if request.keys_only:
         for each in found:
@@ -92,15 +96,13 @@ class _Selection:
     :ivar count: the number of keys in the range, before filtering and limiting.
     """
 
-    def __init__(self, request: Any) -> None:
-        target = SortTarget(request.sort_target)
-        order = SortOrder(request.sort_order)
+    def __init__(self, request: RangeRequest) -> None:
+        target, order = request.sort_target, request.sort_order
         self.count = 0
         self._limit = request.limit if request.limit > 0 else None
-        self._bounds = [(_FIELD_GETTERS[field], sign, sign * getattr(request, name)) for name, field, sign in _BOUNDS]
-        self._bounds = [bound for bound in self._bounds if bound[2]]
-        self._is_sorted = bool(order) or target is not SortTarget.KEY
-        self._sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order is SortOrder.DESCEND}
+        self._bounds = _bounds(request)
+        self._is_sorted = bool(order) or target != RangeRequest.KEY
+        self._sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order == RangeRequest.DESCEND}
         # As in etcd, a request with a sort target but no sort order sorts only the first ``limit + 1`` keys.
         needs_all = order or self._bounds or self._limit is None
         self._candidates_max = 0 if request.count_only else sys.maxsize if needs_all else request.limit + 1

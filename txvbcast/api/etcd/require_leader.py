@@ -6,9 +6,10 @@ etcd's own clients set this option on their streams, and switch to another node 
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import attrs
+from google.protobuf.message import Message
 
 from txvbcast.api.etcd.backend import NO_LEADER, Backend
 from txvbcast.api.grpc.calls import CallStream, Method, StreamHandler, StreamReceiver, UnaryHandler
@@ -34,7 +35,7 @@ class _Guarded:
     receiver: StreamReceiver
     registry: dict[_Guarded, None]
 
-    def received(self, message: Any) -> None:
+    def received(self, message: Message) -> None:
         self.receiver.received(message)
 
     def half_closed(self) -> None:
@@ -69,7 +70,7 @@ class LeaderGuard:
         assert method.open is not None
         return attrs.evolve(method, open=partial(self._open, method.open))
 
-    def _call(self, call: UnaryHandler, request: Any, caller: CallInfo) -> Any:
+    def _call(self, call: UnaryHandler, request: Message, caller: CallInfo) -> object:
         if _requires_leader(caller):
             self._check()
         return call(request, caller)

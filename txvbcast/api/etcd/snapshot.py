@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import TOO_MANY, Backend
 from txvbcast.api.etcd.dbfile.accounts import role_records, user_records
 from txvbcast.api.etcd.dbfile.writer import Contents, encode
-from txvbcast.api.etcd.proto.messages import SnapshotResponse
-from txvbcast.api.etcd.proto.services import streaming
-from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.etcd.method import EtcdMethod
+from txvbcast.api.etcd.proto.messages import ResponseHeader, SnapshotRequest, SnapshotResponse
+from txvbcast.api.grpc.calls import CallError, CallStream, Code
 from txvbcast.errors import SubmissionError
 from txvbcast.security.access import Action
 
@@ -44,9 +45,9 @@ class SnapshotService:
         self.clock = clock
         self.transfers: set[Snapshot] = set()
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's only gRPC method."""
-        return (streaming("/etcdserverpb.Maintenance/Snapshot", lambda stream: Snapshot(self, stream)),)
+        return (rpcs.SNAPSHOT.bind(lambda stream: Snapshot(self, stream)),)
 
 
 class Snapshot:
@@ -56,10 +57,10 @@ class Snapshot:
         self._service = service
         self._stream = stream
         self._chunks: Iterator[tuple[bytes, int] | None] | None = None
-        self._header: Any = None
+        self._header: ResponseHeader | None = None
         self._timer: IDelayedCall | None = None
 
-    def received(self, message: Any) -> None:
+    def received(self, message: SnapshotRequest) -> None:
         """Start the transfer when the client's request arrives.
 
         :raises CallError: if too many transfers are in progress.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
 
 from txvbcast.api.etcd.convert import end_of
-from txvbcast.api.etcd.proto.enums import CompareResult, CompareTarget, SortOrder, SortTarget
+from txvbcast.api.etcd.proto.messages import Compare as CompareMessage
+from txvbcast.api.etcd.proto.messages import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from txvbcast.api.grpc.calls import ITEMS_MAX, TOO_MANY_OPERATIONS, invalid
 from txvbcast.wire.kv_operations import (
     OPERATIONS_MAX,
@@ -30,24 +31,24 @@ BAD_COMPARE: Final = invalid("invalid target or result of a compare")
 BAD_ORDER: Final = invalid("invalid sort option")
 DUPLICATE_KEY: Final = invalid("duplicate key given in txn request")
 
-_ORDERS: Final = frozenset(map(int, SortOrder))
-_SORT_TARGETS: Final = frozenset(map(int, SortTarget))
-_TARGETS: Final[Mapping[int, tuple[Target, str]]] = {
-    CompareTarget.VERSION: (Target.VERSION, "version"),
-    CompareTarget.CREATE: (Target.CREATED, "create_revision"),
-    CompareTarget.MOD: (Target.MODIFIED, "mod_revision"),
-    CompareTarget.VALUE: (Target.VALUE, "value"),
-    CompareTarget.LEASE: (Target.LEASE, "lease"),
+_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
+_SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
+_TARGETS: Final[Mapping[int, tuple[Target, Callable[[CompareMessage], int | bytes]]]] = {
+    CompareMessage.VERSION: (Target.VERSION, lambda compare: compare.version),
+    CompareMessage.CREATE: (Target.CREATED, lambda compare: compare.create_revision),
+    CompareMessage.MOD: (Target.MODIFIED, lambda compare: compare.mod_revision),
+    CompareMessage.VALUE: (Target.VALUE, lambda compare: compare.value),
+    CompareMessage.LEASE: (Target.LEASE, lambda compare: compare.lease),
 }
 _RELATIONS: Final[Mapping[int, Relation]] = {
-    CompareResult.EQUAL: Relation.EQUAL,
-    CompareResult.NOT_EQUAL: Relation.NOT_EQUAL,
-    CompareResult.LESS: Relation.LESS,
-    CompareResult.GREATER: Relation.GREATER,
+    CompareMessage.EQUAL: Relation.EQUAL,
+    CompareMessage.NOT_EQUAL: Relation.NOT_EQUAL,
+    CompareMessage.LESS: Relation.LESS,
+    CompareMessage.GREATER: Relation.GREATER,
 }
 
 
-def check_range(request: Any) -> None:
+def check_range(request: RangeRequest) -> None:
     """Validate a Range request.
 
     :raises CallError: if the key is missing or a sort option is invalid.
@@ -58,7 +59,7 @@ def check_range(request: Any) -> None:
         raise BAD_ORDER
 
 
-def check_put(request: Any) -> None:
+def check_put(request: PutRequest) -> None:
     """Validate a Put request.
 
     :raises CallError: if the key is missing, or a value or lease is given together with its ``ignore_*`` flag.
@@ -71,7 +72,7 @@ def check_put(request: Any) -> None:
         raise LEASE_GIVEN
 
 
-def check_delete(request: Any) -> None:
+def check_delete(request: DeleteRangeRequest) -> None:
     """Validate a DeleteRange request.
 
     :raises CallError: if the key is missing.
@@ -80,7 +81,7 @@ def check_delete(request: Any) -> None:
         raise NO_KEY
 
 
-def check_txn(request: Any) -> None:
+def check_txn(request: TxnRequest) -> None:
     """Validate a Txn request.
 
     :raises CallError: if it has too many operations, an invalid operation, or conflicting writes.
@@ -90,10 +91,7 @@ def check_txn(request: Any) -> None:
         _writes(operations)
 
 
-_CHECKS: Final = {"request_range": check_range, "request_put": check_put, "request_delete_range": check_delete}
-
-
-def _check_operations(request: Any, allowed: int, items_left: int) -> int:
+def _check_operations(request: TxnRequest, allowed: int, items_left: int) -> int:
     """Validate a Txn whose lists may have ``allowed`` items each. Return ``items_left`` less all of its items."""
     lengths = len(request.compare), len(request.success), len(request.failure)
     count, items_left = max(lengths), items_left - sum(lengths)
@@ -109,12 +107,16 @@ def _check_operations(request: Any, allowed: int, items_left: int) -> int:
             raise NO_SUCH_KEY
         if kind == "request_txn":
             items_left = _check_operations(operation.request_txn, allowed - count, items_left)
+        elif kind == "request_put":
+            check_put(operation.request_put)
+        elif kind == "request_delete_range":
+            check_delete(operation.request_delete_range)
         else:
-            _CHECKS[kind](getattr(operation, kind))
+            check_range(operation.request_range)
     return items_left
 
 
-def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
+def _writes(operations: Sequence[RequestOp]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
     """Return the keys that the operations put, and the key ranges that they delete.
 
     :raises CallError: if a key would be put twice, or both put and deleted.
@@ -140,7 +142,7 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, by
     return written | keys, deleted
 
 
-def _key_range(request: Any) -> tuple[bytes, bytes]:
+def _key_range(request: DeleteRangeRequest) -> tuple[bytes, bytes]:
     return request.key, request.range_end or request.key + b"\0"
 
 
@@ -153,18 +155,18 @@ def _check_new(keys: set[bytes], written: set[bytes], deleted: Sequence[tuple[by
 # --- commands -----------------------------------------------------------------------------------
 
 
-def put_command(request: Any) -> PutOp:
+def put_command(request: PutRequest) -> PutOp:
     """Convert a Put request to a store command."""
     value = None if request.ignore_value else request.value
     return PutOp(request.key, value, None if request.ignore_lease else request.lease)
 
 
-def txn_command(request: Any) -> TxnCommand:
+def txn_command(request: TxnRequest) -> TxnCommand:
     """Convert a Txn request to a store command."""
     return TxnCommand(tuple(_txn_steps(request)))
 
 
-def _txn_steps(request: Any) -> Iterator[Step]:
+def _txn_steps(request: TxnRequest) -> Iterator[Step]:
     branches = [
         [step for operation in each for step in _steps(operation)] for each in (request.success, request.failure)
     ]
@@ -173,20 +175,20 @@ def _txn_steps(request: Any) -> Iterator[Step]:
         yield from branch
 
 
-def _steps(operation: Any) -> Iterator[Step]:
+def _steps(operation: RequestOp) -> Iterator[Step]:
     kind = operation.WhichOneof("request")
-    request = getattr(operation, kind)
     if kind == "request_txn":
-        yield from _txn_steps(request)
+        yield from _txn_steps(operation.request_txn)
     elif kind == "request_put":
-        yield put_command(request)
+        yield put_command(operation.request_put)
     elif kind == "request_delete_range":
-        yield DeleteRangeOp(request.key, end_of(request))
+        yield DeleteRangeOp(operation.request_delete_range.key, end_of(operation.request_delete_range))
     else:
+        request = operation.request_range
         yield RangeOp(request.key, end_of(request), request.revision)
 
 
-def _compare(compare: Any) -> Compare:
+def _compare(compare: CompareMessage) -> Compare:
     target, field = _TARGETS[compare.target]
     relation = _RELATIONS[compare.result]
-    return Compare(compare.key, end_of(compare), target, relation, getattr(compare, field))
+    return Compare(compare.key, end_of(compare), target, relation, field(compare))

@@ -5,19 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import repeat
-from typing import Any, Final
+from typing import Final
 
 import attrs
 import msgspec
 from twisted.internet.interfaces import IReactorTime
 
+from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import end_of, key_value
+from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.permissions import cancel_reason
-from txvbcast.api.etcd.proto.enums import EventType, FilterType
-from txvbcast.api.etcd.proto.messages import Event, KeyValue, WatchResponse
-from txvbcast.api.etcd.proto.services import streaming
-from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.etcd.proto.messages import (
+    Event,
+    KeyValue,
+    ResponseHeader,
+    WatchCreateRequest,
+    WatchRequest,
+    WatchResponse,
+)
+from txvbcast.api.grpc.calls import CallError, CallStream, Code
 from txvbcast.api.grpc.dispatch import STOPPED
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.api.listeners.watch_memory import MemoryGate
@@ -37,9 +44,9 @@ FRAGMENT_BYTES: Final = 1 << 20
 #: The maximum number of watches on one stream, including ended ones that the client has not cancelled.
 WATCHES_MAX: Final = 100_000
 
-_FILTERS: Final[Mapping[int, EventType]] = {
-    FilterType.NOPUT: EventType.PUT,
-    FilterType.NODELETE: EventType.DELETE,
+_FILTERS: Final[Mapping[int, int]] = {
+    WatchCreateRequest.NOPUT: Event.PUT,
+    WatchCreateRequest.NODELETE: Event.DELETE,
 }
 
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
@@ -99,13 +106,13 @@ class _Responses:
                 self._size_bytes = event.ByteSize()
             self._responses[-1].events.append(event)
 
-    def spill(self, encode: Callable[[Any], bytes]) -> None:
+    def spill(self, encode: Callable[[WatchResponse], bytes]) -> None:
         """Move the events of an unfragmented response to :attr:`chunks`, so that no step has to serialize them all."""
         if not self._options.is_fragmented and self._responses[0].events:
             self.chunks.append(encode(self._responses[0]))
             self._responses = [WatchResponse()]
 
-    def finish(self, header: Any) -> Sequence[Any]:
+    def finish(self, header: ResponseHeader) -> Sequence[WatchResponse]:
         """Return the messages, without a watch ID. There are none if there were no events."""
         for response in self._responses:
             response.header.CopyFrom(header)
@@ -119,16 +126,16 @@ class _Responses:
         return None if change.after.count == 1 else first.before
 
 
-def _type_of(change: KeyEvent) -> EventType:
-    return EventType.PUT if change.after.count else EventType.DELETE
+def _type_of(change: KeyEvent) -> int:
+    return Event.PUT if change.after.count else Event.DELETE
 
 
-def _event(change: KeyEvent, value_before: StoredValue | None) -> Any:
+def _event(change: KeyEvent, value_before: StoredValue | None) -> Event:
     before = None if value_before is None else key_value(change.name, value_before)
     if change.after.count:
         return Event(kv=key_value(change.name, change.after), prev_kv=before)
     deleted = KeyValue(key=key_of(change.name), mod_revision=change.after.modified)
-    return Event(type=EventType.DELETE, kv=deleted, prev_kv=before)
+    return Event(type=Event.DELETE, kv=deleted, prev_kv=before)
 
 
 class WatchService:
@@ -145,9 +152,9 @@ class WatchService:
         stream.charge_to(self._budget)
         return self._new_stream(stream)
 
-    def methods(self) -> Sequence[Method]:
+    def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's only gRPC method."""
-        return (streaming("/etcdserverpb.Watch/Watch", self._open),)
+        return (rpcs.WATCH.bind(self._open),)
 
 
 @attrs.define(eq=False)
@@ -233,7 +240,7 @@ class WatchStream:
         """Whether the stream's send buffer is full."""
         return self._stream.is_full
 
-    def received(self, message: Any) -> None:
+    def received(self, message: WatchRequest) -> None:
         """Handle a create, cancel or progress request."""
         kind = message.WhichOneof("request_union")
         if kind == "create_request":
@@ -243,17 +250,17 @@ class WatchStream:
             self._taken.remove(watch_id)
             if watch_id in self._watches:
                 self._remove(self._watches[watch_id])
-            self._send(watch_id, canceled=True)
+            self._send(WatchResponse(watch_id=watch_id, canceled=True))
             self._send_progress()
         elif kind == "progress_request":
             self._progress_requested = True
             self._send_progress()
 
-    def _create(self, request: Any) -> None:
+    def _create(self, request: WatchCreateRequest) -> None:
         request.key = request.key or b"\0"
         key_range = KeyRange(request.key, end_of(request))
         if reason := self._rejection(request, key_range):
-            self._send(-1, created=True, canceled=True, cancel_reason=reason)
+            self._send(WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=reason))
             return
         watch_id = request.watch_id or self._free_id()
         if len(self._taken) >= WATCHES_MAX:
@@ -263,7 +270,11 @@ class WatchStream:
                 self._stream.caller.auth, Action.READ, key_range, lambda error: self._deny(watch_id)
             )
         except Forbidden:
-            self._send(-1, created=True, canceled=True, cancel_reason=cancel_reason(self._stream.caller.auth))
+            self._send(
+                WatchResponse(
+                    watch_id=-1, created=True, canceled=True, cancel_reason=cancel_reason(self._stream.caller.auth)
+                )
+            )
             return
         self._taken.add(watch_id)
         start, oldest = request.start_revision, self._engine.oldest(REVISION)
@@ -273,7 +284,7 @@ class WatchStream:
             is_fragmented=request.fragment,
             filtered=frozenset(_FILTERS[each] for each in request.filters if each in _FILTERS),
         )
-        self._send(watch_id, created=True)
+        self._send(WatchResponse(watch_id=watch_id, created=True))
         if start and start < oldest:
             response = WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             response.header.CopyFrom(self.node.header())
@@ -288,7 +299,7 @@ class WatchStream:
         self._watches[watch_id] = watch
         self._engine.start(watch.source)
 
-    def _rejection(self, request: Any, key_range: KeyRange) -> str:
+    def _rejection(self, request: WatchCreateRequest, key_range: KeyRange) -> str:
         """Return why a create request is invalid, or an empty string."""
         if request.start_revision < 0:
             return NEGATIVE_START
@@ -300,10 +311,14 @@ class WatchStream:
         """Cancel a watch whose client has lost the permission to read its keys."""
         self.cancel(self._watches[watch_id], cancel_reason=cancel_reason(self._stream.caller.auth))
 
-    def cancel(self, watch: EtcdWatch, **reason: Any) -> None:
-        """End a watch, and tell the client the reason, which is given as fields of the response."""
+    def cancel(self, watch: EtcdWatch, *, cancel_reason: str = "", compact_revision: int = 0) -> None:
+        """End a watch, and tell the client the reason."""
         self._remove(watch)
-        self._send(watch.id, canceled=True, **reason)
+        self._send(
+            WatchResponse(
+                watch_id=watch.id, canceled=True, cancel_reason=cancel_reason, compact_revision=compact_revision
+            )
+        )
         self._send_progress()
 
     def _send_progress(self) -> None:
@@ -319,7 +334,7 @@ class WatchStream:
             return
         self._progress_requested = False
         if all(map(self._has_started, self._watches.values())):
-            self._send(-1)
+            self._send(WatchResponse(watch_id=-1))
 
     def _has_started(self, watch: EtcdWatch) -> bool:
         """Return whether the store has reached the watch's start revision.
@@ -338,7 +353,7 @@ class WatchStream:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def send_events(self, watch: EtcdWatch, responses: Sequence[Any], chunks: Sequence[bytes]) -> None:
+    def send_events(self, watch: EtcdWatch, responses: Sequence[WatchResponse], chunks: Sequence[bytes]) -> None:
         """Send event responses to a watch, after setting their watch ID."""
         for response in responses:
             watch.last_sent_s = self._clock.seconds()
@@ -356,7 +371,7 @@ class WatchStream:
             is_due = watch.wants_progress and now_s - watch.last_sent_s >= self._progress_s
             if is_due and not watch.source.is_behind and self._engine.is_current and self._has_started(watch):
                 watch.last_sent_s = now_s
-                self._send(watch.id)
+                self._send(WatchResponse(watch_id=watch.id))
 
     def _drain(self) -> None:
         """End the stream, so that the client resumes its watches on another node.
@@ -371,11 +386,12 @@ class WatchStream:
         for watch in self._watches.values():
             is_due = watch.wants_progress or watch.source.cursor.next <= oldest
             if is_due and not watch.source.is_behind and self._has_started(watch):
-                self._send(watch.id)
+                self._send(WatchResponse(watch_id=watch.id))
         self._stream.end(STOPPED)
 
-    def _send(self, watch_id: int, **fields: Any) -> None:
-        self._stream.send(WatchResponse(header=self.node.header(), watch_id=watch_id, **fields))
+    def _send(self, response: WatchResponse) -> None:
+        response.header.CopyFrom(self.node.header())
+        self._stream.send(response)
 
     def _remove(self, watch: EtcdWatch) -> None:
         del self._watches[watch.id]

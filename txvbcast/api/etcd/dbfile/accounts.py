@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.proto import messages
-from txvbcast.api.etcd.proto.enums import PermissionType
 from txvbcast.security.access import Action
 from txvbcast.security.permissions import ADMIN, ROOT
 from txvbcast.security.users import User
 from txvbcast.wire.users import Allowed, Permission
 
-_TYPES: Final[Mapping[Allowed, int]] = {
-    Allowed.READ: PermissionType.READ,
-    Allowed.WRITE_ONLY: PermissionType.WRITE,
-    Allowed.WRITE: PermissionType.READWRITE,
+_TYPES: Final[Mapping[Allowed, messages.Permission.Type.ValueType]] = {
+    Allowed.READ: messages.Permission.READ,
+    Allowed.WRITE_ONLY: messages.Permission.WRITE,
+    Allowed.WRITE: messages.Permission.READWRITE,
 }
 _ALLOWED: Final = {number: allowed for allowed, number in _TYPES.items()}
 
@@ -28,14 +27,15 @@ BUILT_IN_ROLES: Final[Mapping[str, tuple[Permission, ...]]] = {
 }
 
 
-def user_records(users: Mapping[str, User]) -> Iterator[Any]:
+def user_records(users: Mapping[str, User]) -> Iterator[messages.User]:
     """Yield a ``User`` message for each user. Passwords, tokens and the role ``operate`` have no equivalent in etcd."""
     for name, user in users.items():
         roles = sorted(ROOT if role == ADMIN else role for role in user.roles if role != Action.OPERATE.value)
-        yield messages.User(name=name.encode(), roles=roles, options={})  # no_password would forbid setting one
+        options = messages.UserAddOptions()  # no_password would forbid setting one
+        yield messages.User(name=name.encode(), roles=roles, options=options)
 
 
-def role_records(roles: Mapping[str, Iterable[Permission]]) -> Iterator[Any]:
+def role_records(roles: Mapping[str, Iterable[Permission]]) -> Iterator[messages.Role]:
     """Yield a ``Role`` message for each of these roles and for the built-in ones."""
     for name, permissions in {**BUILT_IN_ROLES, **roles}.items():
         ranges = (each for each in permissions if each.end != b"\0")  # such a range is empty, but unbounded in etcd
@@ -43,13 +43,13 @@ def role_records(roles: Mapping[str, Iterable[Permission]]) -> Iterator[Any]:
         yield messages.Role(name=name.encode(), keyPermission=records)
 
 
-def _permission_record(permission: Permission) -> Any:
+def _permission_record(permission: Permission) -> messages.Permission:
     key, end = permission.key, permission.end
     range_end = b"\0" if end is None else b"" if end == key + b"\0" else end
     return messages.Permission(permType=_TYPES[permission.allowed], key=key or b"\0", range_end=range_end)
 
 
-def permissions_of(role: Any) -> tuple[Permission, ...]:
+def permissions_of(role: messages.Role) -> tuple[Permission, ...]:
     """Return the permissions in a ``Role`` message. As in etcd, one of an unknown type grants nothing."""
     known = (each for each in role.keyPermission if each.permType in _ALLOWED)
     return tuple(Permission(_ALLOWED[each.permType], each.key, end_of(each)) for each in known)

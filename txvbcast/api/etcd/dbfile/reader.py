@@ -10,7 +10,7 @@ import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import IO, Any, Final
+from typing import IO, Final, TypeVar
 
 import apsw
 from google.protobuf.message import DecodeError
@@ -32,6 +32,8 @@ _SCHEMA: Final = """
     CREATE TABLE keys (key BLOB PRIMARY KEY, offset INTEGER, size INTEGER, lease INTEGER) WITHOUT ROWID;
     CREATE TABLE leases (id INTEGER PRIMARY KEY, ttl_s INTEGER);
 """
+
+_Record = TypeVar("_Record", KeyValue, Lease, Role, User)
 
 
 def is_snapshot(head: bytes) -> bool:
@@ -87,7 +89,7 @@ class EtcdSnapshot:
             self._index_database(self._database)
         index.execute("COMMIT")
 
-    def keys(self) -> Iterator[Any]:
+    def keys(self) -> Iterator[KeyValue]:
         """Yield a ``KeyValue`` message for each key that exists at :attr:`revision`, in key order."""
         for offset, size in self._index.execute("SELECT offset, size FROM keys ORDER BY key"):
             yield self._message(KeyValue, Extent(offset, size))
@@ -104,19 +106,19 @@ class EtcdSnapshot:
         """Yield the IDs of the leases that keys refer to."""
         return (lease for (lease,) in self._index.execute("SELECT DISTINCT lease FROM keys WHERE lease != 0"))
 
-    def users(self) -> Iterator[Any]:
+    def users(self) -> Iterator[User]:
         """Yield a ``User`` message for each user."""
         return self._messages(buckets.USERS, User)
 
-    def roles(self) -> Iterator[Any]:
+    def roles(self) -> Iterator[Role]:
         """Yield a ``Role`` message for each role."""
         return self._messages(buckets.ROLES, Role)
 
-    def _messages(self, bucket: bytes, kind: Any) -> Iterator[Any]:
+    def _messages(self, bucket: bytes, kind: type[_Record]) -> Iterator[_Record]:
         for _, extent in self._database.items(bucket) if self._database else ():
             yield self._message(kind, extent)
 
-    def _message(self, kind: Any, extent: Extent) -> Any:
+    def _message(self, kind: type[_Record], extent: Extent) -> _Record:
         try:
             return kind.FromString(read_extent(self._file, extent))
         except DecodeError as error:
@@ -175,7 +177,7 @@ class EtcdSnapshot:
             raise corrupt(extent.offset, "invalid revision")
         self.revision = max(self.revision, revision)
 
-    def _index_key(self, record: Any, extent: Extent) -> None:
+    def _index_key(self, record: KeyValue, extent: Extent) -> None:
         has_revisions = 0 < record.create_revision <= record.mod_revision <= NUMBER_MAX
         if not record.key or not has_revisions or not 0 < record.version <= NUMBER_MAX:
             raise corrupt(extent.offset, "a record has no key, or an invalid revision or version")

@@ -13,7 +13,7 @@ import attrs
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.api.etcd.dbfile.bolt_writer import BoltWriter, Items
-from txvbcast.api.etcd.proto.messages import Lease
+from txvbcast.api.etcd.proto.messages import Lease, Role, User
 from txvbcast.kv.reader import Row
 from txvbcast.runtime.steps import Steps
 
@@ -38,8 +38,8 @@ class Contents:
     revision: int
     rows: Iterable[Row]
     leases: Iterable[tuple[int, int]] = ()
-    users: Iterable[Any] = ()
-    roles: Iterable[Any] = ()
+    users: Iterable[User] = ()
+    roles: Iterable[Role] = ()
 
 
 class _SortedPairs(Generic[A, B]):

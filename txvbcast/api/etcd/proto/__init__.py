@@ -1,1 +1,1 @@
-"""The protobuf messages, enums and service definitions of etcd's API."""
+"""The protobuf messages of etcd's API. docs/contributing/testing.md says how to regenerate their compiled forms."""

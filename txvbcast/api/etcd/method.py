@@ -1,0 +1,90 @@
+"""Typed definitions of etcd's gRPC methods. A definition must state how the caller's permissions are checked."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, Protocol, Self, TypeVar
+
+import attrs
+from google.protobuf.message import Message
+
+from txvbcast.api.etcd.backend import Backend
+from txvbcast.api.grpc.calls import CallStream, ChunkedResponse, Method, StreamReceiver
+from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.security.access import AuthContext
+from txvbcast.security.requirements import Requirement
+
+Request = TypeVar("Request", bound=Message)
+Response = TypeVar("Response", bound=Message)
+Received = TypeVar("Received", bound=Message, contravariant=True)
+
+#: A check of the keys, leases or accounts that a request names. It raises :class:`~txvbcast.errors.Forbidden`.
+RequestCheck = Callable[[Backend, AuthContext, Request], None]
+
+
+class Receiver(StreamReceiver, Protocol[Received]):
+    """A stream receiver for one type of request."""
+
+    def received(self, message: Received, /) -> None:
+        """Handle a request from the client."""
+
+
+@attrs.frozen(kw_only=True)
+class UnaryMethod(Method, Generic[Request, Response]):
+    """A unary method of etcd's API.
+
+    :ivar check: the check of each request, or None if :attr:`requirement` alone decides.
+    :ivar validate: rejects an invalid request, which etcd does before it checks permissions.
+    """
+
+    check: RequestCheck[Request] | None
+    validate: Callable[[Request], None] | None
+
+    def bind(self, call: Callable[[Request, CallInfo], Response | Awaitable[Response | ChunkedResponse]]) -> Self:
+        """Return this method with ``call`` as its handler."""
+        return attrs.evolve(self, call=call)
+
+
+@attrs.frozen(kw_only=True)
+class StreamingMethod(Method, Generic[Request]):
+    """A streaming method of etcd's API.
+
+    :ivar is_checked_by_service: whether any caller may open the stream, because the service checks each request's key
+        range. One denied watch then does not end the other watches on its stream.
+    """
+
+    is_checked_by_service: bool
+
+    def bind(self, open: Callable[[CallStream], Receiver[Request]]) -> Self:
+        """Return this method with ``open`` as its handler."""
+        return attrs.evolve(self, open=open)
+
+
+EtcdMethod = UnaryMethod[Any, Any] | StreamingMethod[Any]
+
+
+def unary(
+    path: str,
+    request: type[Request],
+    response: type[Response],
+    json_path: str,
+    requirement: Requirement,
+    *,
+    check: RequestCheck[Request] | None,
+    validate: Callable[[Request], None] | None = None,
+) -> UnaryMethod[Request, Response]:
+    """Define a unary method, and take the types of its handler from the message classes."""
+    return UnaryMethod(path, request, response, json_path, requirement, check=check, validate=validate)
+
+
+def streaming(
+    path: str,
+    request: type[Request],
+    response: type[Message],
+    json_path: str,
+    requirement: Requirement,
+    *,
+    is_checked_by_service: bool,
+) -> StreamingMethod[Request]:
+    """Define a streaming method, and take the type of its receiver from the request class."""
+    return StreamingMethod(path, request, response, json_path, requirement, is_checked_by_service=is_checked_by_service)
