@@ -8,6 +8,7 @@ from typing import Any
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
+from tests.kv.contents import lease_times
 from txvbcast.config import CHANGE_KINDS, ProtocolConfig
 from txvbcast.core.absence_stats import predictions
 from txvbcast.core.inputs import PastAbsence
@@ -144,7 +145,7 @@ class FakeLeases:
         return self.look_up(lease)
 
     def look_up(self, lease: int) -> Deferred[LeaseTime]:
-        full_s = self.kv.lease_times().get(lease, 0)
+        full_s = lease_times(self.kv).get(lease, 0)
         return Deferred() if self.holding else succeed(LeaseTime(full_s, full_s * 1000))
 
 

@@ -13,6 +13,7 @@ from twisted.internet import reactor
 from tests import ROOT
 from tests.api.fake_node import Revisions
 from tests.cli.test_commands import Child, CliCase, until
+from tests.kv.contents import lease_times
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch
 from txvbcast.errors import OutcomeUnknown
@@ -243,7 +244,7 @@ class LockTests(KeyCase):
         self.assertEqual((await child.done, child.err), (7, b""))
         key, token = child.out.split()
         self.assertEqual((key[:7], token), (b"backup/", b"2"))
-        self.assertEqual((self.keys(), self.node.kv.lease_times()), ([], {}))
+        self.assertEqual((self.keys(), lease_times(self.node.kv)), ([], {}))
 
     async def test_background_process_outlives_the_lock_only_on_request(self) -> None:
         script = "(while kill -0 $PPID; do sleep 0.05; done 2>/dev/null; echo alive) &"
@@ -314,7 +315,7 @@ class LockTests(KeyCase):
 
     async def test_lost_lease_terminates_the_command(self) -> None:
         child = await self.hold("--ttl", "1s")
-        (lease,) = self.node.kv.lease_times()
+        (lease,) = lease_times(self.node.kv)
         self.node.submit("kv", encode_command(RevokeLease(lease)))
         self.assertEqual(await child.done, 5)
         self.assertRegex(child.err, rb"the lock backup was lost while the command ran: lease \d+ not found")
@@ -330,7 +331,7 @@ class LockTests(KeyCase):
         holder = await self.hold()
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "true")
         await until(lambda: len(self.keys()) == 2)
-        self.node.submit("kv", encode_command(RevokeLease(list(self.node.kv.lease_times())[-1])))
+        self.node.submit("kv", encode_command(RevokeLease(list(lease_times(self.node.kv))[-1])))
         self.assertEqual(await child.done, 1)
         self.assertRegex(child.err, rb"cannot acquire lock 'backup': lease \d+ not found")
         await self.end(holder)

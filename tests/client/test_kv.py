@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -12,6 +13,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
+from tests.kv.contents import lease_times
 from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, blocking_kv, recipes, steps
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
@@ -139,7 +141,7 @@ class LeaseAndLockTests(ClientCase):
             return keep(lessor, lease)
 
         self.patch(Lessor, "keep", recording)
-        held = self.services[0]._components.kv_managers[0].lease_times
+        held = partial(lease_times, self.services[0]._components.kv_managers[0])
         client, blocking_client = await self.client(1), await self.blocking_client(2)
         async with await client.lease(3) as lease:
             await self.until(lambda: self.outlived(lease.id))

@@ -13,6 +13,7 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.utils import getProcessValue
 
 from tests.cluster.embedded import EmbeddedClusterCase, EmbeddedNode, settle, stop, until
+from tests.kv.contents import lease_times
 from tests.tiers import extended
 from txvbcast.errors import SubmissionError
 from txvbcast.wire import kv, users
@@ -149,7 +150,7 @@ class RoundTripCase(EmbeddedClusterCase):
         results = {name: node.service.driver.outcome(name) for name in self.workload.request_ids}
         return {
             "keys": dict(store.values),
-            "leases": dict(node.kv.lease_times()),
+            "leases": dict(lease_times(node.kv)),
             "leased keys": {lease: set(names) for lease, names in store.held.items() if names},
             "users": dict(accounts.users),
             "passwords": [user.password for _, user in sorted(accounts.users.items()) if user.password],

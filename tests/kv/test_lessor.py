@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from twisted.trial import unittest
 
+from tests.kv.contents import lease_times
 from tests.kv.lease_cluster import STEP_S, LeaseCluster, no_quorum
 from txvbcast.config.settings import LimitsConfig
 from txvbcast.errors import OutcomeUnknown
@@ -211,7 +212,7 @@ class HandoverTests(LeaseCase):
         self.cluster.hand_over(2)
         self.cluster.do(RevokeLease(7), GrantLease(8, TTL_S))
         self.cluster.run(3)
-        self.assertEqual(self.cluster.kv.lease_times(), {8: TTL_S})
+        self.assertEqual(lease_times(self.cluster.kv), {8: TTL_S})
 
     def test_late_deadlines_do_not_undo_a_renewal(self) -> None:
         (message,) = self.delay_deadlines()

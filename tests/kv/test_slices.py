@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from twisted.trial import unittest
 
+from tests.kv.contents import evaluated
 from tests.tiers import exclusive, extended
 from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, past, sorted_keys
@@ -177,13 +178,13 @@ class SliceTests(unittest.SynchronousTestCase):
 
     def test_read_only_transaction_ignores_writes_between_its_slices(self) -> None:
         node = self.filled()
-        expected, keys = node.kv.evaluate(compare_all(2)), node.visible()[0]
+        expected, keys = evaluated(node.kv, compare_all(2)), node.visible()[0]
         steps = node.kv.evaluate_in_slices(compare_all(2))
         next(steps)
         finish(node.apply([put_payload("k39", b"again"), delete_payload("k38")]))
         result, store = finish(steps)
         self.assertEqual((result, list(store.between(b"", None))), (expected, keys))
-        self.assertNotEqual(node.kv.evaluate(compare_all(2)).done.steps[0].succeeded, result.done.steps[0].succeeded)
+        self.assertNotEqual(evaluated(node.kv, compare_all(2)).done.steps[0].succeeded, result.done.steps[0].succeeded)
 
     def test_listing_before_a_large_delete_is_opened_in_steps(self) -> None:
         node = self.filled()

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.kv.contents import lease_times
 from tests.properties import given
 from txvbcast.interfaces import Run
 from txvbcast.kv import history
@@ -326,7 +327,7 @@ class LeaseTests(StoreCase):
             self.do(PutOp(key, b"", 7))
         self.apply(put_payload("stays", "1"))
         self.kv = self.restarted()
-        self.assertEqual(self.kv.lease_times(), {7: 20})
+        self.assertEqual(lease_times(self.kv), {7: 20})
         revision = self.do(RevokeLease(7)).revision
         ended = [(change.name, change.after.modified) for change in self.kv.store.history.since(4)]
         self.assertEqual((ended, sorted(self.contents())), ([("a", revision), ("b", revision)], [b"stays"]))
@@ -337,7 +338,7 @@ class LeaseTests(StoreCase):
             self.do(command)
         self.kv = self.restarted()
         self.do(UpdateLeases(EPOCH, 0, 2, expired=(7, 8), checkpoints=((7, LeaseCheckpoint(5, 0)),)))
-        self.assertEqual((self.kv.lease_times(), self.kv.store.checkpoints.now), ({7: 60}, {}))
+        self.assertEqual((lease_times(self.kv), self.kv.store.checkpoints.now), ({7: 60}, {}))
 
     def test_delayed_duplicate_does_not_restore_a_cleared_checkpoint(self) -> None:
         checkpoint = UpdateLeases(EPOCH, 0, 1, checkpoints=((7, LeaseCheckpoint(5, 1)),))
@@ -353,21 +354,21 @@ class LeaseTests(StoreCase):
         self.do(GrantLease(7, 20))
         self.do(UpdateLeases(EPOCH, 0, 1, checkpoints=((7, LeaseCheckpoint(5, 1)),)))
         self.kv.jump_revision(0, self.seq + 1)
-        self.assertEqual((self.kv.lease_times(), self.kv.store.checkpoints.now), ({7: 20}, {}))
+        self.assertEqual((lease_times(self.kv), self.kv.store.checkpoints.now), ({7: 20}, {}))
 
     def test_update_is_malformed_and_grants_are_not_recorded_below_its_feature_level(self) -> None:
         self.kv = KeyValueManager()
         self.kv.on_level(KV_LIMITS_LEVEL - 1, 1)
         self.do(GrantLease(7, 20))
         update, unknown = self.apply(encode_command(UpdateLeases(EPOCH, 0, 1, expired=(7,))), b"unknown")
-        self.assertEqual((update, self.kv.lease_times(), self.kv.tables["lease_grants"].now), (unknown, {7: 20}, {}))
+        self.assertEqual((update, lease_times(self.kv), self.kv.tables["lease_grants"].now), (unknown, {7: 20}, {}))
 
     def test_expiry_from_another_epoch_is_ignored(self) -> None:
         """The new master may have renewed the lease."""
         self.do(GrantLease(7, 20))
         self.do(ExpireLeases(EPOCH, (7,)), epoch=EPOCH + 1)
-        self.assertEqual(self.kv.lease_times(), {7: 20})
+        self.assertEqual(lease_times(self.kv), {7: 20})
         self.do(UpdateLeases(EPOCH, 0, 1, expired=(7,)), epoch=EPOCH + 1)
-        self.assertEqual(self.kv.lease_times(), {7: 20})
+        self.assertEqual(lease_times(self.kv), {7: 20})
         self.do(ExpireLeases(EPOCH, (5, 7)))
-        self.assertEqual(self.kv.lease_times(), {})
+        self.assertEqual(lease_times(self.kv), {})

@@ -7,6 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kv.contents import evaluated
 from tests.kv.test_store import EPOCH, StoreCase
 from txvbcast.errors import Aborted, Committed
 from txvbcast.interfaces import Run
@@ -163,7 +164,7 @@ class ApplyTests(StoreCase):
             ([(key, key + b"z") for key in keys] + [(b"000", b"000\0")] * 500, ""),
         ):
             self.assertEqual(self.do(comparing(ranges)).failure, failure)
-            self.assertEqual(self.kv.evaluate(comparing(ranges)).failure, failure)
+            self.assertEqual(evaluated(self.kv, comparing(ranges)).failure, failure)
 
     def test_repeated_deletes_do_not_rescan_the_deleted_keys(self) -> None:
         self.failures(*[PutOp(b"%d" % number, b"") for number in range(executor.STEP_KEYS)])

@@ -116,10 +116,6 @@ class KeyValueManager:
         """Return an iterator that sorts the keys in small steps, so that :meth:`items` does not block later."""
         return self.store.order.sort_keys()
 
-    def evaluate(self, transaction: TxnCommand) -> CommandResult:
-        """Evaluate a read-only transaction against the current data, without pausing."""
-        return finish(self.evaluate_in_slices(transaction))[0]
-
     def evaluate_in_slices(self, transaction: TxnCommand) -> Steps[tuple[CommandResult, KvStore]]:
         """Evaluate a read-only transaction against the data as of the first step. Writes may continue meanwhile.
 
@@ -131,10 +127,6 @@ class KeyValueManager:
             store = yield from view_at(store, store.history.end)
             result = execute(store, transaction, 0, 0, Budget())
         return result if isinstance(result, CommandResult) else (yield from result), store
-
-    def lease_times(self) -> Mapping[int, int]:
-        """Return the TTL of each lease in seconds, by lease ID."""
-        return {int(lease): full_s for lease, full_s in self.store.leases.now.items()}
 
     def lease_count(self) -> int:
         """Return the number of leases."""

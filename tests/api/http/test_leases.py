@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.api.http.test_app import HttpCase
 from tests.api.http.test_kv_txn import KeyCase
+from tests.kv.contents import lease_times
 from txvbcast.kv import service
 from txvbcast.wire.kv_operations import RevokeLease, encode_command
 
@@ -35,7 +36,7 @@ class LeaseTests(KeyCase):
         for ttl_s, status in ((20, 200), (30, 409)):
             code, document, _ = await self.ask("POST", "/v1/leases", {"ttl_s": ttl_s, "lease": 7})
             self.assertEqual(code, status, document)
-        self.assertEqual(self.node.kv.lease_times(), {7: 20})
+        self.assertEqual(lease_times(self.node.kv), {7: 20})
 
     async def test_revoked_lease_is_not_found_on_every_route(self) -> None:
         lease = await self.grant()

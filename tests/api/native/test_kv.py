@@ -7,6 +7,7 @@ from twisted.internet.task import Clock
 
 from tests.api.fake_node import FakeNode
 from tests.api.native.test_protocol import HELLO, Client, ClientCase
+from tests.kv.contents import evaluated
 from tests.kv.snapshots import install_snapshot
 from txvbcast.api.native import kv
 from txvbcast.client import HistoryCompacted
@@ -227,7 +228,7 @@ class RangeAndLeaseTests(KeyCase):
         client = await self.welcomed()
         evaluate = TxnCommand((Txn((), 1), RangeOp(b"a", b"b")))
         answer = await self.ask(client, m.ReadSpans(1, "kv", (), 500, encode_command(evaluate)))
-        self.assertEqual((answer.applied, decode_outcome(answer.result)), (2, self.node.kv.evaluate(evaluate)))
+        self.assertEqual((answer.applied, decode_outcome(answer.result)), (2, evaluated(self.node.kv, evaluate)))
         put = TxnCommand((PutOp(b"a", b""),))
         for query, wrong in enumerate((encode_command(put), put_payload("a", b""), b"?"), start=2):
             answer = await self.ask(client, m.ReadSpans(query, "kv", (), 500, wrong))
