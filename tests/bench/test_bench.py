@@ -883,6 +883,16 @@ class LocalNodesTests(unittest.TestCase):
         self.assertTrue((directory / "node2.yaml").exists())
 
 
+def etcd_revision(address: str) -> int:
+    """Return etcd's revision, which is the number of writes plus one."""
+    return int(baselines._etcd_call(address, "status", {}, None)["header"]["revision"])
+
+
+def nats_messages(address: str) -> int:
+    """Return the number of messages in the benchmark's stream."""
+    return int(baselines._nats_request(address, f"$JS.API.STREAM.INFO.{baselines.STREAM}", {})["state"]["messages"])
+
+
 @exclusive
 @extended
 class BaselineTests(unittest.TestCase):
@@ -917,10 +927,10 @@ class BaselineTests(unittest.TestCase):
         self.assertEqual(len({*leaders, *others}), 2)
 
     async def test_etcd_commits_match_its_revision(self) -> None:
-        await self.counted("etcd", lambda baseline: baselines.etcd_revision(baseline.addresses[0]))
+        await self.counted("etcd", lambda baseline: etcd_revision(baseline.addresses[0]))
 
     async def test_nats_commits_match_its_message_count(self) -> None:
-        await self.counted("nats", lambda baseline: baselines.nats_messages(baseline.addresses[0]))
+        await self.counted("nats", lambda baseline: nats_messages(baseline.addresses[0]))
 
     async def test_failed_start_names_an_exited_server_and_shows_its_output(self) -> None:
         program = Path(self.mktemp()).absolute()

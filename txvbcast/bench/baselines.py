@@ -170,11 +170,6 @@ def _etcd_leader(addresses: Sequence[str], tls: ssl.SSLContext | None) -> str | 
     return by_member.get(leaders.pop()) if len(leaders) == 1 else None
 
 
-def etcd_revision(address: str) -> int:
-    """Return etcd's revision, which is the number of writes plus one."""
-    return int(_etcd_call(address, "status", {}, None)["header"]["revision"])
-
-
 def move_etcd_leader(cluster: BaselineCluster) -> None:
     """Transfer etcd's leadership to another member, as ``etcdctl move-leader`` does.
 
@@ -247,11 +242,6 @@ def _nats_leader(addresses: Sequence[str]) -> str | None:
     leader = cluster.get("leader", "")
     ready = leader and all(replica.get("current") for replica in cluster.get("replicas", ()))
     return addresses[int(leader.removeprefix("n"))] if ready else None
-
-
-def nats_messages(address: str) -> int:
-    """Return the number of messages in the benchmark's stream."""
-    return int(_nats_request(address, f"$JS.API.STREAM.INFO.{STREAM}", {})["state"]["messages"])
 
 
 def _nats_request(address: str, subject: str, document: Mapping[str, object]) -> dict[str, Any]:
