@@ -201,8 +201,8 @@ class InProcessTests(unittest.TestCase):
         self.assertFalse(serves(directory / "node1.yaml"))
 
     def test_node_that_does_not_start_is_reported_with_its_log(self) -> None:
-        def misconfigured(directory: Path, nodes: int, closed: bool) -> LocalCluster:
-            cluster = LocalCluster(directory, nodes, closed=closed)
+        def misconfigured(directory: Path, nodes: int, tls: bool) -> LocalCluster:
+            cluster = LocalCluster(directory, nodes, tls=tls)
             cluster[2].config.write_text("nonsense")
             return cluster
 

@@ -196,7 +196,7 @@ class ClusterCase(unittest.TestCase):
         :param program: the directory of another version of the package.
         """
         directory = Path(self.mktemp()).absolute() / folder
-        self.cluster = LocalCluster(directory, nodes, host=host, program=program, closed=self.closed)
+        self.cluster = LocalCluster(directory, nodes, host=host, program=program, tls=self.closed)
         if self.tolerates_stalls:
             tolerate_stalls(self.cluster)
         self.addCleanup(self.cluster.stop)

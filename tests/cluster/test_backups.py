@@ -43,7 +43,7 @@ class BackupsCase(unittest.TestCase):
 
     def cluster(self, nodes: int, state_bytes: int = STATE_BYTES) -> LocalCluster:
         """Configure a cluster without starting it. The cluster is stopped when the test ends."""
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         for k, node in cluster.nodes.items():

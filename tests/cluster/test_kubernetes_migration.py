@@ -71,7 +71,7 @@ def all_objects(kube: KubeConnection) -> dict[str, Any]:
 class KubernetesMigrationTests(MigrationCase):
     def setUp(self) -> None:
         super().setUp()
-        self.cluster = LocalCluster(self.folder / "txvbcast", 1, closed=True)
+        self.cluster = LocalCluster(self.folder / "txvbcast", 1, tls=True)
         self.addCleanup(self.cluster.stop)
         self.certs = CertDirectory(self.cluster.admin.parent)
 

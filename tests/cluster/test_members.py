@@ -39,7 +39,7 @@ class MembersCase(unittest.TestCase):
 
     def start(self, nodes: int = 3) -> LocalCluster:
         """Start a cluster, and wait until its lowest node is master. The cluster is stopped when the test ends."""
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster.start()
@@ -214,7 +214,7 @@ class TlsOnlyJoinTests(MembersCase):
 
     @extended
     def test_join_waits_for_the_first_master(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 2, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), 2, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster[1].start()
@@ -238,7 +238,7 @@ class WitnessTests(MembersCase):
             cluster.nodes[k] = ProgramNode(**facts, words=words)
 
     def test_master_and_witness_commit_when_the_other_member_is_dead(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(cluster.stop)
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
@@ -252,7 +252,7 @@ class WitnessTests(MembersCase):
 
     @extended
     def test_witness_compacts_its_log_and_restores_all_data_as_the_only_survivor(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(cluster.stop)
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))

@@ -52,9 +52,9 @@ class MigrationCase(SynchronousTestCase):
         return self.folder / name
 
     @contextlib.contextmanager
-    def txvbcast_from(self, snapshot: Path, nodes: int = 1, closed: bool = False) -> Iterator[LocalCluster]:
+    def txvbcast_from(self, snapshot: Path, nodes: int = 1, tls: bool = False) -> Iterator[LocalCluster]:
         """Run a new cluster that is restored from ``snapshot``."""
-        cluster = LocalCluster(snapshot.with_suffix(".txvbcast"), nodes, closed=closed)
+        cluster = LocalCluster(snapshot.with_suffix(".txvbcast"), nodes, tls=tls)
         try:
             vbcast("restore", snapshot, cluster.directory)
             tolerate_stalls(cluster)
@@ -121,7 +121,7 @@ class MigrationTests(MigrationCase):
             server.call("auth/enable")
             there = self.save(server, "there.db", f"--user=root:{PASSWORD}")
         self.assertEqual(json.loads(vbcast("verify", there, "--json"))["warnings"], [])
-        with self.txvbcast_from(there, nodes=3, closed=True) as cluster:
+        with self.txvbcast_from(there, nodes=3, tls=True) as cluster:
             for node in cluster.nodes.values():
                 server, ca = Server(etcd_address(node)), f"--cacert={cluster.admin.with_name('ca.pem')}"
                 self.assertIn("99,", server.etcdctl(ca, f"--user=app:{PASSWORD}", "get", "many/00099"))

@@ -22,7 +22,7 @@ class MixedChecksumTests(unittest.TestCase):
         """Start three nodes. Node 3 passes the arguments ``third`` to the script, and the others ``usual``."""
         code = Path(self.mktemp()).absolute()
         unpack_earlier(code, VERSION_0_2)
-        self.cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, program=code, closed=False)
+        self.cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, program=code, tls=False)
         self.addCleanup(self.cluster.stop)
         for k, node in self.cluster.nodes.items():
             facts = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}

@@ -53,7 +53,7 @@ class RepairCase(unittest.TestCase):
     timeout = 240
 
     def start(self, nodes: int = 3, settings: str = "") -> LocalCluster:
-        cluster = self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
+        cluster = self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
         self.addCleanup(cluster.stop)
         for node in cluster.nodes.values():
             node.config.write_text(f"{node.config.read_text()}\n{settings}\n")

@@ -42,7 +42,7 @@ class SupportTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.enterContext(mock.patch.dict(os.environ))  # vbcast stores --cert in the environment
-        self.cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
+        self.cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(self.cluster.stop)
         for node in self.cluster.nodes.values():
             with node.config.open("a") as file:

@@ -51,7 +51,7 @@ class OpeningExampleTests(unittest.TestCase):
 
     def start(self) -> LocalCluster:
         """Start a three-node TLS cluster like the README's."""
-        cluster = LocalCluster(Path(self.mktemp()).absolute() / "cluster", 3, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute() / "cluster", 3, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster.start()

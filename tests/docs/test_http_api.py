@@ -77,7 +77,7 @@ class HttpTests(unittest.SynchronousTestCase):
         self.assertEqual(sorted(kind for row in kinds for kind in row), sorted(EVENT_KINDS))
 
     def test_real_cluster_returns_the_documented_responses(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster.start()

@@ -272,7 +272,7 @@ def local_nodes(
         with contextlib.ExitStack() as undo:
             directory = Path(tempfile.mkdtemp(prefix="vbcast-bench-"))
             undo.callback(shutil.rmtree, directory)
-            cluster = LocalCluster(directory, count, name="bench", program=program, closed=tls)
+            cluster = LocalCluster(directory, count, name="bench", program=program, tls=tls)
             for node in cluster.nodes.values():
                 text = node.config.read_text("utf-8")
                 text = text.replace(f"quota: {format_size(QUOTA_BYTES)}", f"quota: {format_size(quota_bytes)}")

@@ -212,7 +212,8 @@ class LocalCluster:
     :param base_port: the base port, or None to find free ports.
     :param host: the loopback address or host name that the nodes use.
     :param program: the directory of another txvbcast version for the nodes to run, or None for this one.
-    :param closed: make the cluster TLS-only, for both peers and clients.
+    :param tls: make the cluster TLS-only, for both peers and clients.
+    :param closed: the former name of ``tls``.
     :ivar credentials: the administrator's credentials, or None if the cluster is insecure.
     :ivar admin: the path of the administrator's certificate, which exists only in a TLS-only cluster.
     """
@@ -225,8 +226,11 @@ class LocalCluster:
         name: str = "demo",
         host: str = DEFAULT_HOST,
         program: Path | None = None,
+        tls: bool = False,
+        *,
         closed: bool = False,
     ) -> None:
+        tls = tls or closed
         self.directory = directory
         self._claim: socket.socket | None = None
         if base_port is None:
@@ -234,13 +238,13 @@ class LocalCluster:
         else:
             base = base_port
         if program is None:
-            paths = write_cluster(directory, nodes, [host], base, name, insecure=not closed)
-        elif closed:
+            paths = write_cluster(directory, nodes, [host], base, name, insecure=not tls)
+        elif tls:
             raise ValueError("cannot run a TLS-only cluster with another version, which may not support certificates")
         else:
             paths = _write_by(program, directory, nodes, host, base, name)
         self.admin = CertDirectory(directory / CERTS).files(ADMIN).certificate
-        self.credentials = ClientCredentials(cert=self.admin) if closed else None
+        self.credentials = ClientCredentials(cert=self.admin) if tls else None
         self.nodes = {
             k: LocalNode(
                 k,

@@ -19,7 +19,7 @@ class KubeadmTests(unittest.SynchronousTestCase):
     def test_external_etcd_version_check_passes(self) -> None:
         """kubeadm runs all checks and reports every failure, so it does not matter that this machine fails others."""
         kubeadm, directory = tool("kubeadm"), Path(self.mktemp()).absolute()
-        cluster = LocalCluster(directory, nodes=1, closed=True)
+        cluster = LocalCluster(directory, nodes=1, tls=True)
         self.addCleanup(cluster.stop)
         cluster.start()
         files = {"caFile": "ca.pem", "certFile": "admin.pem", "keyFile": "admin-key.pem"}

@@ -121,7 +121,7 @@ def _run(run: DemoContext) -> dict[str, Any]:
 
 def _cluster(directory: Path, nodes: int) -> LocalCluster:
     try:
-        cluster = LocalCluster(directory, nodes, closed=True)
+        cluster = LocalCluster(directory, nodes, tls=True)
     except ConfigError as error:
         raise click.UsageError(f"--directory: {error}") from error
     for node in cluster.nodes.values():
