@@ -95,5 +95,5 @@ class DirtyKeysTests(unittest.TestCase):
             reader = kv.changed_rows()
             kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.2", seq, range(len(written)), written, (), 1))
             given = list(reader)
-            self.assertEqual([row.version for _, row in filter(None, given)], [seq - 1] * 9001)
+            self.assertEqual([row.seq for _, row in filter(None, given)], [seq - 1] * 9001)
             self.assertEqual(given.count(None), pauses)

@@ -103,7 +103,7 @@ class UndoneFixTests(ModelCase):
 
         def omit_compacted_deletions(watch: EtcdWatch, batch: Batch) -> None:
             compacted_at = watch.stream.node.kv.compacted_at
-            events = [event for event in batch.events if event.after.count or event.after.modified >= compacted_at]
+            events = [event for event in batch.events if event.after.writes or event.after.modified >= compacted_at]
             on_batch(watch, attrs.evolve(batch, events=events))
 
         self.patch(Watches, "_catch_up", ignore_compaction)

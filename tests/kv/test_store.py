@@ -120,11 +120,11 @@ class HistoryTests(StoreCase):
         first, second = self.apply(put_payload("k", "1"), put_payload("k", "2"))
         self.assertEqual(decode_result(second), KvResult(True, 2, 2))
         value = self.kv.store.values["k"]
-        self.assertEqual((value.version, value.created, value.modified, value.count), (2, 2, 3, 2))
+        self.assertEqual((value.seq, value.created, value.modified, value.writes), (2, 2, 3, 2))
         self.do(PutOp(b"k", b"3"))
         self.assertEqual(self.kv.get("k"), (b"3", 3))
         self.assertEqual(decode_result(self.apply(delete_payload("k", 3))[0]), KvResult(True, 0, 3))
-        self.assertEqual([change.after.count for change in self.kv.store.history.since(0)], [1, 2, 3, 0])
+        self.assertEqual([change.after.writes for change in self.kv.store.history.since(0)], [1, 2, 3, 0])
 
     def test_range_after_a_put_in_the_same_entry_sees_every_key(self) -> None:
         """Whether a node has listed its keys before must not matter, and no key may drop out of later listings."""
@@ -148,7 +148,7 @@ class HistoryTests(StoreCase):
         self.assertEqual(self.contents(), {b"\0old": b"1", b"old": b"2"})
         self.assertEqual(self.do(PutOp(b"old", b"3")).revision, 10)
         value = self.restarted().store.values["old"]
-        self.assertEqual((value.created, value.modified, value.count), (2, 10, 2))
+        self.assertEqual((value.created, value.modified, value.writes), (2, 10, 2))
         self.assertEqual((self.kv.store.compacted, self.kv.store.watched_from), (9, 10))
         self.assertEqual(self.kv.store.watched_after, 9)
 

@@ -37,7 +37,7 @@ class DirtyPeriod:
     def among(self, rows: _Rows) -> _Rows:
         """Return the subset of ``rows`` that was written after log entry ``since``."""
         since, hidden = self.since, self.hidden
-        return {name: row for name, row in rows.items() if row is not None and row.version > since or name in hidden}
+        return {name: row for name, row in rows.items() if row is not None and row.seq > since or name in hidden}
 
 
 class _PeriodReader:

@@ -59,10 +59,10 @@ _RELATIONS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
     Relation.GREATER: gt,
 }
 _COMPARED_FIELDS: Final[Mapping[Target, Callable[[StoredValue], Any]]] = {
-    Target.SEQ: lambda value: value.version,
-    Target.VERSION: lambda value: value.count,
-    Target.CREATED: lambda value: value.created or value.version,
-    Target.MODIFIED: lambda value: value.modified or value.version,
+    Target.SEQ: lambda value: value.seq,
+    Target.VERSION: lambda value: value.writes,
+    Target.CREATED: lambda value: value.create_revision,
+    Target.MODIFIED: lambda value: value.mod_revision,
     Target.LEASE: lambda value: value.lease,
     Target.VALUE: lambda value: value.value,
 }
@@ -144,7 +144,7 @@ def copied_bytes(store: KvStore, steps: Iterable[Step], seq: int | None) -> int:
             total += written[step.key]
         elif (row := store.values.get(name_of(step.key))) is not None:
             written[step.key] = len(row.value)
-            total += len(row.value) if row.version == seq else 0
+            total += len(row.value) if row.seq == seq else 0
     return total
 
 

@@ -132,13 +132,13 @@ def _snapshot_rows(
         if part is None or not is_brief:
             yield name, part
         else:
-            deleted = [None if value.count else value for value in part.after]
+            deleted = [None if value.writes else value for value in part.after]
             yield name, _OnDisk(part.first, part.names, deleted, part.before, part.size_bytes)
 
 
 _decode = msgspec.msgpack.Decoder(_OnDisk).decode
 _modified = attrgetter("modified")
-_version = attrgetter("version")
+_seq = attrgetter("seq")
 _first = attrgetter("first")
 
 
@@ -210,7 +210,7 @@ class KeyHistory:
             if size_bytes <= bytes_max and self.end - following.first < changes:
                 break
             size_bytes -= part.size_bytes
-            if following.after[0].version != part.after[-1].version:
+            if following.after[0].seq != part.after[-1].seq:
                 gone, self._size_bytes = position, size_bytes
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
         self._garbage += self.parts[:gone]
@@ -277,17 +277,17 @@ class KeyHistory:
 
     def position_after_entry(self, seq: int) -> int:
         """Return the history position after the events of log entry ``seq``."""
-        return self._position_after(seq, _version)
+        return self._position_after(seq, _seq)
 
     @property
     def last_seq(self) -> int:
         """The seq of the log entry with the latest event, or 0 if there is none."""
-        return next((part.after[-1].version for part in reversed(self.parts) if part.after), 0)
+        return next((part.after[-1].seq for part in reversed(self.parts) if part.after), 0)
 
     def entries(self, seq: int) -> Iterator[tuple[int, list[KeyEvent]]]:
         """Yield the seq and the retained events of each log entry after ``seq``."""
         changes = self.since(self.position_after_entry(seq))
-        for found, group in groupby(changes, key=lambda change: change.after.version):
+        for found, group in groupby(changes, key=lambda change: change.after.seq):
             yield found, list(group)
 
     def _position_after(self, number: int, number_of: Callable[[StoredValue], int]) -> int:

@@ -97,7 +97,7 @@ class KeyValueManager:
     def get(self, key: str) -> tuple[bytes, int] | None:
         """Return the value and version of ``key``, or None if it does not exist."""
         found = self.store.values.get(self.store.name(key))
-        return None if found is None else (found.value, found.version)
+        return None if found is None else (found.value, found.seq)
 
     def items(
         self, prefix: str = "", after: str = "", count_max: int | None = None
@@ -110,7 +110,7 @@ class KeyValueManager:
         :param count_max: the maximum number of keys to return, or None for all.
         """
         found = self.store.texts(prefix, after)
-        return islice(((text, value.value, value.version) for text, value in found), count_max)
+        return islice(((text, value.value, value.seq) for text, value in found), count_max)
 
     def sort_keys(self) -> Iterator[None]:
         """Return an iterator that sorts the keys in small steps, so that :meth:`items` does not block later."""
@@ -276,7 +276,7 @@ class KeyValueManager:
             if name < FIRST_TEXT:
                 name = store.name(name)
             row = values.get(name)
-            found = 0 if row is None else row.version
+            found = 0 if row is None else row.seq
             if operation.if_version is not None and (reason := mismatch(operation.key, operation.if_version, found)):
                 results.append(encode_result(False, found, found, reason))
                 continue
@@ -300,7 +300,7 @@ class KeyValueManager:
                 value = StoredValue(content, seq, revision, revision)
             else:
                 revision += 1
-                value = StoredValue(content, seq, row.created or row.version, revision, row.count + 1)
+                value = StoredValue(content, seq, row.created or row.seq, revision, row.writes + 1)
                 replaced_bytes += len(row.value)
                 if row.lease:
                     store.detach_lease(name, row)

@@ -64,7 +64,7 @@ def view_at(store: KvStore, position: int) -> Steps[KvStore]:
         view.revision = part.after[0].modified - 1
         count, view.size_bytes = count - _added(part), view.size_bytes - _growth(part)
         listing.before.update(zip(reversed(part.names), reversed(part.before), strict=True))
-        view.order.include(name for name, after in zip(part.names, part.after, strict=True) if not after.count)
+        view.order.include(name for name, after in zip(part.names, part.after, strict=True) if not after.writes)
         undone += len(part.names)
         if undone >= STEP_EVENTS:
             undone = 0
@@ -91,7 +91,7 @@ def between(
 
 
 def _added(part: HistoryPart) -> int:
-    return sum([before is None for before in part.before]) - sum([not after.count for after in part.after])
+    return sum([before is None for before in part.before]) - sum([not after.writes for after in part.after])
 
 
 def _growth(part: HistoryPart) -> int:
@@ -100,7 +100,7 @@ def _growth(part: HistoryPart) -> int:
 
 
 def _size(name: str, value: StoredValue | None) -> int:
-    return len(key_of(name)) + len(value.value) if value is not None and value.count else 0
+    return len(key_of(name)) + len(value.value) if value is not None and value.writes else 0
 
 
 @attrs.frozen(eq=False)

@@ -283,7 +283,7 @@ class KvStore:
             self.size_bytes += self._key_bytes(name) + len(content)
         else:
             self.size_bytes += len(content) - len(row.value)
-            value = StoredValue(content, seq, row.created or row.version, revision, row.count + 1, lease)
+            value = StoredValue(content, seq, row.created or row.seq, revision, row.writes + 1, lease)
             self.detach_lease(name, row)
         if lease:
             self.held[lease].add(name)
@@ -306,7 +306,7 @@ class KvStore:
         for name, row in zip(names, rows, strict=True):
             if row.lease:
                 self.held[row.lease].discard(name)
-            if row.version <= since and name not in hidden:
+            if row.seq <= since and name not in hidden:
                 unchanged[name] = row
         self.changes.note(unchanged)
         hidden.update(names)
@@ -345,7 +345,7 @@ class KvStore:
 
     def _note_change(self, name: str, row: StoredValue | None) -> None:
         period = self.changes.period
-        if (row is None or row.version <= period.since) and name not in period.hidden:
+        if (row is None or row.seq <= period.since) and name not in period.hidden:
             self.changes.note({name: row})
 
     def _record_event(self, name: str, after: StoredValue, before: StoredValue | None) -> None:
@@ -410,7 +410,7 @@ class KvStore:
     def version(self, text: str) -> int:
         """Return the seq of the entry that last wrote the key ``text``, or 0 if the key does not exist."""
         found = self.values.get(self.name(text))
-        return 0 if found is None else found.version
+        return 0 if found is None else found.seq
 
     def texts(self, prefix: str, after: str) -> Iterator[tuple[str, StoredValue]]:
         """Return the UTF-8 keys that start with ``prefix`` and sort after ``after``, with their values."""
@@ -451,7 +451,7 @@ class KvStore:
         if position == history.origin:
             return self.jump_seq or self._counters.now.get("begun", 0)
         last = next(history.since(position - 1))  # or the oldest event, whose entry may be partly dropped
-        return last.after.version
+        return last.after.seq
 
     def between(self, key: bytes, end: bytes | None, position: int | None = None) -> Iterator[tuple[str, StoredValue]]:
         """Return the keys from ``key`` up to but excluding ``end``, with their values, in byte order.

@@ -44,7 +44,7 @@ REVISION: Final = Unit(
     position_after=lambda store, revision: store.history.position_after(revision),
 )
 ENTRY: Final = Unit(
-    number_of=attrgetter("after.version"),
+    number_of=attrgetter("after.seq"),
     oldest=lambda store: store.watched_after + 1,
     latest=lambda store: max(store.watched_after, store.history.last_seq),
     position_after=lambda store, seq: store.history.position_after_entry(seq),

@@ -27,9 +27,9 @@ def key_value(name: str, value: StoredValue) -> KeyValue:
     """Convert a stored key and value to etcd's ``KeyValue`` message."""
     return KeyValue(
         key=key_of(name),
-        create_revision=value.created or value.version,
-        mod_revision=value.modified or value.version,
-        version=value.count,
+        create_revision=value.create_revision,
+        mod_revision=value.mod_revision,
+        version=value.writes,
         value=value.value,
         lease=value.lease,
     )

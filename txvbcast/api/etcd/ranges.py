@@ -20,9 +20,9 @@ CHUNK_BYTES: Final = 1 << 18
 
 _FIELD_GETTERS: Final[Mapping[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: key_of(row[0]),
-    RangeRequest.VERSION: lambda row: row[1].count,
-    RangeRequest.CREATE: lambda row: row[1].created or row[1].version,
-    RangeRequest.MOD: lambda row: row[1].modified or row[1].version,
+    RangeRequest.VERSION: lambda row: row[1].writes,
+    RangeRequest.CREATE: lambda row: row[1].create_revision,
+    RangeRequest.MOD: lambda row: row[1].mod_revision,
     RangeRequest.VALUE: lambda row: row[1].value,
 }
 

@@ -123,16 +123,16 @@ class _Responses:
         first = self._firsts.get(change.name)
         if first is None or first.after.modified != change.after.modified:
             first = self._firsts[change.name] = change
-        return None if change.after.count == 1 else first.before
+        return None if change.after.writes == 1 else first.before
 
 
 def _type_of(change: KeyEvent) -> int:
-    return Event.PUT if change.after.count else Event.DELETE
+    return Event.PUT if change.after.writes else Event.DELETE
 
 
 def _event(change: KeyEvent, value_before: StoredValue | None) -> Event:
     before = None if value_before is None else key_value(change.name, value_before)
-    if change.after.count:
+    if change.after.writes:
         return Event(kv=key_value(change.name, change.after), prev_kv=before)
     deleted = KeyValue(key=key_of(change.name), mod_revision=change.after.modified)
     return Event(type=Event.DELETE, kv=deleted, prev_kv=before)

@@ -67,9 +67,9 @@ class KeyBrowser:
             "value": _text(row.value[:VALUE_BYTES_MAX]),
             "size_bytes": len(row.value),
             "is_cut_off": len(row.value) > VALUE_BYTES_MAX,
-            "version": row.version,
-            "revision": row.modified or row.version,
-            "writes": row.count,
+            "version": row.seq,
+            "revision": row.mod_revision,
+            "writes": row.writes,
             "lease": str(row.lease) if row.lease else None,  # JavaScript would round a large number
         }
         return respond(request, document)

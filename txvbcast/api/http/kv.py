@@ -249,7 +249,7 @@ class KeyRequests:
         assert result.done is not None
         (chosen,) = result.done.steps
         read, *_ = [each async for each in kv.results(command, result, parsing.timeout_s(query))]
-        found = None if read.keys is None else sum(value.version for _, value in read.keys)
+        found = None if read.keys is None else sum(value.seq for _, value in read.keys)
         if not chosen.succeeded:
             raise _aborted(key, mismatch(key, wanted, found or 0), found or 0, committed.seq)
         return self._written(request, key, committed.seq, found, committed, query)

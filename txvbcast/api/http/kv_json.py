@@ -26,17 +26,17 @@ def key_json(name: str, value: StoredValue) -> dict[str, Any]:
     document = {
         **bytes_field("key", key_of(name)),
         **bytes_field("value", value.value),
-        "version": value.version,
-        "revision": value.modified or value.version,
-        "create_revision": value.created or value.version,
-        "writes": value.count,
+        "version": value.seq,
+        "revision": value.mod_revision,
+        "create_revision": value.create_revision,
+        "writes": value.writes,
     }
     return {**document, "lease": value.lease} if value.lease else document
 
 
 def key_event_json(change: KeyEvent) -> dict[str, Any]:
     """Return a key's state after a key event as a JSON object.  Version 0 means that the key was deleted."""
-    if change.after.count:
+    if change.after.writes:
         return key_json(change.name, change.after)
     return {**bytes_field("key", key_of(change.name)), "version": 0, "revision": change.after.modified}
 

@@ -122,10 +122,10 @@ class KeyQueries:
 
 def state_of(name: str, value: StoredValue) -> m.KeyState:
     """Convert a stored key to its wire form."""
-    if not value.count:
+    if not value.writes:
         return m.KeyState(key_of(name), b"", 0, value.modified)
-    revision, created = value.modified or value.version, value.created or value.version
-    return m.KeyState(key_of(name), value.value, value.version, revision, created, value.count, value.lease)
+    revision, created = value.mod_revision, value.create_revision
+    return m.KeyState(key_of(name), value.value, value.seq, revision, created, value.writes, value.lease)
 
 
 def read_spans(reader: KvReader, query: m.ReadSpans, applied: int) -> Steps[ToClient]:

@@ -45,8 +45,12 @@ def drained(rows: dict[str, Row | None] | Iterator[Item]) -> Iterator[Item]:
 
 
 def row_fields(table: Any) -> str:
-    """Describe the row type of a table. Nodes compare only rows with the same description."""
-    return repr(getattr(table.row_type, "__struct_fields__", table.row_type))
+    """Describe the row type of a table. Nodes compare only rows with the same description.
+
+    A row type whose fields were renamed keeps the names that earlier versions use in ``__checksum_fields__``.
+    """
+    fields = getattr(table.row_type, "__struct_fields__", table.row_type)
+    return repr(getattr(table.row_type, "__checksum_fields__", fields))
 
 
 def _normalized(data: bytes, decode: Callable[[bytes], object]) -> bytes:

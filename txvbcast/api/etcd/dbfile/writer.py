@@ -69,7 +69,7 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None
 
     None is yielded after each step that has no chunk ready, to let the caller return control to the reactor.
     """
-    rows = _SortedPairs[str, Any](lambda row: row[1].modified or row[1].version)
+    rows = _SortedPairs[str, Any](lambda row: row[1].mod_revision)
     leases = _SortedPairs[bytes, int](lambda lease: lease[0])
     users, roles = (_SortedPairs[bytes, bytes](lambda record: record[0]) for _ in range(2))
     attached: set[int] = set()
