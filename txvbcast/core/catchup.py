@@ -4,6 +4,9 @@ Three kinds of node fetch entries: a candidate that copies the most up-to-date l
 adopts a new master's log as described by the START message, and a follower that has missed entries from its current
 master.
 
+A peer that asks for a stream is sent further windows before it has acknowledged the first; see
+:mod:`txvbcast.core.streams`. Other peers get one window per request.
+
 Each window is written as soon as it arrives. While a node adopts a new master's log, its own log stays labelled with
 the old epoch until the transfer is complete. Until then the node does not count towards the new epoch's quorums, and it
 still holds every committed entry that it had (see ``docs/design/replication.md``).
@@ -17,22 +20,35 @@ from __future__ import annotations
 import math
 
 import attrs
+from msgspec import UNSET, UnsetType
 
 from txvbcast.core.compacted_prefix import SnapshotInfo
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ReadLog, ReadSnapshot, ReceiveSnapshotChunk, Send
 from txvbcast.core.inputs import SnapshotChunkStored, SnapshotRead
-from txvbcast.core.journal import Journal
+from txvbcast.core.journal import Journal, payload_bytes
 from txvbcast.core.signals import Advanced
-from txvbcast.wire.messages import Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
+from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, Stream, Window, position
+from txvbcast.wire.messages import STREAMS_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
 
-#: Limits on the payload bytes and entries in one Entries message, and in one write of a lagging node. They are small
-#: because the serving node cannot respond to clients while it handles a window.
+#: Limits on the payload bytes and entries in one Entries message outside a stream, and in one write of buffered ORDERs.
+#: They are small because a node cannot respond to clients while it handles a window.
 WINDOW_BYTES = 1 << 17
 WINDOW_ENTRIES = 64
 #: A peer that has sent no fetch request for this many heartbeat timeouts is assumed to have stopped catching up.
 SERVED_TIMEOUTS = 20
+#: Responses in flight are sent again only after this many heartbeat timeouts. A link loses nothing, so until then a
+#: repeated request more likely means that the link is slow, and copies would congest it.
+RESEND_TIMEOUTS = 10
+#: The size that a stream counts for an entry, besides its payload.
+ENTRY_OVERHEAD_BYTES = 128
+
+
+def window_for(context: ReplicaContext, source: int) -> int | UnsetType:
+    """Return the ``window_bytes`` of a request to member ``source``: unset if its version cannot stream."""
+    identity = context.links.get(source)
+    return IN_FLIGHT_BYTES_MAX if identity is not None and identity.level >= STREAMS_LEVEL else UNSET
 
 
 @attrs.define(eq=False)
@@ -44,10 +60,11 @@ class Transfer:
     :ivar log_epoch: the epoch whose log is requested.
     :ivar match: the seq up to which this node's log equals the source's.
     :ivar adopting: the epoch to adopt on completion, or 0 if this node's log is already of that epoch.
-    :ivar asked_s: when the last window was requested.
+    :ivar asked_s: when the last window was requested; infinite while a snapshot chunk is being stored.
     :ivar received: entries after ``match`` that are not yet in the log.
     :ivar name: the snapshot that is being received instead of entries, or an empty string.
     :ivar offset: the number of bytes of that snapshot received so far.
+    :ivar size: the size of that snapshot in bytes.
     :ivar snapshot: a fully received snapshot that covers the log up to ``match`` and is not yet installed.
     """
 
@@ -61,6 +78,7 @@ class Transfer:
     received: list[Entry] = attrs.field(factory=list)
     name: str = ""
     offset: int = 0
+    size: int = 0
     snapshot: SnapshotInfo | None = None
 
     @property
@@ -73,12 +91,16 @@ class Transfer:
         """Whether all entries up to ``last`` have been received."""
         return self.next_seq > self.last
 
-    def fetch(self, now_s: float) -> Fetch | FetchSnapshot:
-        """Return the request for the next batch of entries or snapshot chunk, and record when it was made."""
-        self.asked_s = now_s
+    def fetch(self, context: ReplicaContext, queued_bytes: int = 0) -> Fetch | FetchSnapshot:
+        """Return the request for the next batch of entries or snapshot chunk, and record when it was made.
+
+        :param queued_bytes: the received bytes of the snapshot that are not stored yet, and so not acknowledged.
+        """
+        self.asked_s = math.inf if queued_bytes else context.now_s
+        window_bytes = window_for(context, self.source)
         if self.name:
-            return FetchSnapshot(self.epoch, self.log_epoch, self.name, self.offset)
-        return Fetch(self.epoch, self.log_epoch, self.next_seq, self.last)
+            return FetchSnapshot(self.epoch, self.log_epoch, self.name, self.offset - queued_bytes, window_bytes)
+        return Fetch(self.epoch, self.log_epoch, self.next_seq, self.last, window_bytes)
 
     def take(self, answer: Entries) -> bool:
         """Buffer the next entries from a response. Return False if the response contains none."""
@@ -106,15 +128,16 @@ class Transfer:
         return True
 
     def on_chunk_stored(self, context: ReplicaContext, event: SnapshotChunkStored) -> bool:
-        """Request the next snapshot chunk, now that the previous one is on disk.
+        """Request the next snapshot chunk, which acknowledges the one that was stored.
 
         :returns: True if the snapshot is complete. The caller must then call :meth:`advance`.
         """
         if event.snapshot is not None:
             self.accept_snapshot(event.snapshot)
             return True
-        self.offset = event.offset
-        context.send(self.source, self.fetch(context.now_s))
+        self.offset = event.offset + event.queued_bytes
+        if self.offset < self.size:
+            context.send(self.source, self.fetch(context, event.queued_bytes))
         return False
 
     def accept_chunk(self, chunk: SnapshotChunk) -> bool:
@@ -127,8 +150,8 @@ class Transfer:
         is_next = (chunk.name, chunk.offset) == (self.name, self.offset) and chunk.offset < chunk.size
         if not is_next and (chunk.offset or chunk.name == self.name):
             return False
-        self.name, self.offset = chunk.name, chunk.offset + len(chunk.data)
-        self.asked_s = math.inf if self.offset >= chunk.size else self.asked_s  # no chunk is left to request
+        self.name, self.offset, self.size = chunk.name, chunk.offset + len(chunk.data), chunk.size
+        self.asked_s = math.inf  # a slow disk is no reason to start over with another source
         return True
 
     def accept_snapshot(self, snapshot: SnapshotInfo) -> None:
@@ -159,8 +182,8 @@ class Transfer:
             self._write(journal)
         if journal.commit(min(committed, self.match)):
             context.signal(Advanced())
-        # Wait for the write: reading one window while writing the last would add to the load on the other members.
-        journal.when_durable((Send(self.source, self.fetch(context.now_s)),))
+        # The request acknowledges the entries, so waiting for the write limits what this node holds in memory.
+        journal.when_durable((Send(self.source, self.fetch(context)),))
         return False
 
     def _write(self, journal: Journal) -> None:
@@ -182,14 +205,18 @@ class Transfer:
 class FetchServer:
     """The server side of catch-up. It serves the latest request of each peer from the log or snapshot on disk.
 
-    :ivar window: the maximum number of entries per response; a low value splits even a small log into several
-        responses.
+    :ivar window: the maximum number of entries per response of up to ``WINDOW_BYTES``; a low value splits even a small
+        log into several responses.
+    :ivar may_stream: whether a request for a stream is honoured.
+    :ivar streams: the latest stream to each peer over its current link.
     :ivar sent: for each peer that was sent a snapshot, the last seq sent to it and the time of its last request.
     """
 
     context: ReplicaContext
     journal: Journal
     window: int = WINDOW_ENTRIES
+    may_stream: bool = True
+    streams: dict[int, Stream] = attrs.field(factory=dict)
     sent: dict[int, tuple[int, float]] = attrs.field(factory=dict)
     _reads: dict[int, tuple[int, Fetch | FetchSnapshot]] = attrs.field(factory=dict)
     _token: int = 0
@@ -206,18 +233,90 @@ class FetchServer:
         """
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
+        elif fetch.window_bytes and self.may_stream:
+            self._on_stream_request(peer, fetch)
+        else:
+            self.streams.pop(peer, None)
+            self._read(peer, fetch)
+
+    def end_stream(self, peer: int) -> None:
+        """End the stream to ``peer``, because its link has changed or a request is rejected."""
+        if self.streams.pop(peer, None) is not None:
+            self._cancel_read(peer)
+
+    def _on_stream_request(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
+        now_s, timeout_s = self.context.now_s, self.context.config.heartbeat.timeout_s
+        stream = self.streams.get(peer)
+        if stream is None:
+            self._begin_stream(peer, fetch, Window())
             return
-        self._token += 1
+        is_recent = now_s - stream.asked_s <= timeout_s
+        if stream.is_repeated_by(fetch) and now_s - stream.in_flight[0].sent_s < RESEND_TIMEOUTS * timeout_s:
+            self.context.reach(CoverageProbe.REPEATED_FETCH_IGNORED)
+        elif stream.acknowledge(fetch, now_s):
+            if not is_recent and not stream.in_flight:
+                stream.window = Window()  # the link may have become slower since
+            self._continue_stream(peer)
+        else:
+            if stream.in_flight:
+                self.context.reach(CoverageProbe.STREAM_ABANDONED)
+            self._begin_stream(peer, fetch, stream.window if is_recent else Window())
+
+    def _begin_stream(self, peer: int, fetch: Fetch | FetchSnapshot, window: Window) -> None:
+        self.streams[peer] = Stream(fetch, self.context.now_s, window, position(fetch))
+        self._read(peer, fetch)
+
+    def _continue_stream(self, peer: int) -> None:
+        """Read the next response for ``peer`` if its window has room. One read is in progress at a time."""
+        stream = self.streams[peer]
+        if not stream.has_room or any(reader == peer for reader, _ in self._reads.values()):
+            return
+        fetch = stream.next
+        if isinstance(fetch, FetchSnapshot):
+            has_more = fetch.offset < stream.snapshot_bytes
+        else:  # a snapshot follows only once the entries before it are acknowledged
+            has_more = self.journal.begin < fetch.first <= min(fetch.last, self.journal.tail)
+        if has_more and stream.in_flight:
+            self.context.reach(CoverageProbe.RESPONSES_STREAMED)
+        if has_more or not stream.in_flight:
+            self._read(peer, fetch)
+
+    def _cancel_read(self, peer: int) -> None:
         self._reads = {token: read for token, read in self._reads.items() if read[0] != peer}
+
+    def _read(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
+        stream = self.streams.get(peer)
+        stream_bytes = 0 if stream is None else stream.response_bytes
+        self._token += 1
+        self._cancel_read(peer)
         self._reads[self._token] = (peer, fetch)
         if isinstance(fetch, FetchSnapshot):
-            self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset))
+            self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset, stream_bytes))
         elif fetch.first <= self.journal.begin:
             self.context.reach(CoverageProbe.SNAPSHOT_SENT)
-            self.context.out.append(ReadSnapshot(self._token, "", 0))
+            self.context.out.append(ReadSnapshot(self._token, "", 0, stream_bytes))
         else:
-            last = min(fetch.last, self.journal.tail, fetch.first + self.window - 1)
-            self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES))
+            count = self.window * max(1, stream_bytes // WINDOW_BYTES)
+            last = min(fetch.last, self.journal.tail, fetch.first + count - 1)
+            self.context.out.append(ReadLog(self._token, fetch.first, last, stream_bytes or WINDOW_BYTES))
+
+    def _read_again(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
+        """Serve a request whose entries were compacted after it arrived."""
+        if peer in self.streams:
+            self._continue_stream(peer)
+        else:
+            self._read(peer, fetch)
+
+    def _send_entries(self, peer: int, fetch: Fetch | FetchSnapshot, entries: tuple[Entry, ...]) -> None:
+        self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
+        if peer in self.streams:
+            size_bytes = sum(map(payload_bytes, entries)) + ENTRY_OVERHEAD_BYTES * len(entries)
+            self.streams[peer].on_entries_sent(entries[-1].seq, size_bytes, self.context.now_s)
+            self._continue_stream(peer)
+
+    def _send_refusal(self, peer: int, refused: FetchRefused) -> None:
+        self.end_stream(peer)
+        self.context.send(peer, refused)
 
     def on_read(self, token: int, entries: tuple[Entry, ...]) -> None:
         """Send the entries that the store has read."""
@@ -228,9 +327,9 @@ class FetchServer:
         if entries:
             if peer in self.sent:
                 self.sent[peer] = entries[-1].seq, self.context.now_s
-            self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
+            self._send_entries(peer, fetch, entries)
         else:
-            self.on_fetch(peer, fetch)  # the entries were compacted after the request arrived
+            self._read_again(peer, fetch)
 
     def on_entries_unreadable(self, token: int) -> None:
         """Answer a fetch whose entries are corrupt on disk: from the snapshot, from memory, or else with a refusal."""
@@ -240,12 +339,12 @@ class FetchServer:
         peer, fetch = asked
         assert isinstance(fetch, Fetch)
         if fetch.first <= self.journal.begin:
-            self.on_fetch(peer, fetch)
+            self._read_again(peer, fetch)
         elif fetch.first > self.journal.applied:
-            self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, (self.journal.unapplied(fetch.first),)))
+            self._send_entries(peer, fetch, (self.journal.unapplied(fetch.first),))
         else:
             reason = f"the log of node {self.context.me} is corrupt"
-            self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
+            self._send_refusal(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
     def on_snapshot_read(self, event: SnapshotRead) -> None:
         """Send the snapshot chunk that was read from disk."""
@@ -255,6 +354,10 @@ class FetchServer:
             self.sent[peer] = event.seq, self.context.now_s
             header = (event.name, event.seq, event.epoch, event.size, event.offset)
             self.context.send(peer, SnapshotChunk(fetch.epoch, fetch.log_epoch, *header, event.data))
+            if peer in self.streams:
+                sent = (event.name, event.offset, len(event.data), event.size)
+                self.streams[peer].on_chunk_sent(*sent, self.context.now_s)
+                self._continue_stream(peer)
 
     def on_snapshot_unreadable(self, token: int) -> None:
         """Reject a fetch because this node's snapshot is corrupt, so that the peer asks another member."""
@@ -262,7 +365,7 @@ class FetchServer:
         if asked is not None:
             peer, fetch = asked
             reason = f"the snapshot of node {self.context.me} is corrupt"
-            self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
+            self._send_refusal(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
     def _take(self, token: int) -> tuple[int, Fetch | FetchSnapshot] | None:
         """Return the peer and the fetch request that a disk read belongs to, or None if the request is stale."""
@@ -274,12 +377,12 @@ class FetchServer:
 
     def _refuse(self, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
         journal = self.journal
-        is_there = journal.begin > 0 if isinstance(fetch, FetchSnapshot) else fetch.first <= journal.tail
+        is_there = fetch.first <= min(fetch.last, journal.tail) if isinstance(fetch, Fetch) else journal.begin > 0
         if fetch.log_epoch == journal.log_epoch and fetch.epoch == journal.promised and is_there:
             return False
         reason = (
             f"this node has promised epoch {journal.promised}, "
             f"and its log is of epoch {journal.log_epoch} and ends at seq {journal.tail}"
         )
-        self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason))
+        self._send_refusal(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason))
         return True

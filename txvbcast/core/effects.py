@@ -112,15 +112,17 @@ class ReadSnapshot(msgspec.Struct, frozen=True):
     """Read a snapshot chunk for a member that needs compacted entries. The driver responds with ``SnapshotRead``.
 
     :ivar name: the snapshot to read. The latest one is read if the name is empty or that snapshot is gone.
+    :ivar bytes_max: the size limit of the chunk, or 0 for the size of a chunk outside a stream.
     """
 
     token: int
     name: str
     offset: int
+    bytes_max: int = 0
 
 
 class ReceiveSnapshotChunk(msgspec.Struct, frozen=True):
-    """Store a received snapshot chunk. The driver responds with ``SnapshotChunkStored`` once it is on disk."""
+    """Store a received snapshot chunk. The driver responds with ``SnapshotChunkStored`` once it is written."""
 
     chunk: SnapshotChunk
 

@@ -55,6 +55,7 @@ class Follower:
     :ivar beat: the number of the master's last heartbeat.
     :ivar ahead: ORDERs that cannot be appended yet, by seq.
     :ivar founding: the bootstrap entry that ends the log being adopted, if any.
+    :ivar missed: the master's last seq when the latest fetch ended. Payloads up to it may have been dropped meanwhile.
     :ivar avoided: members that have rejected a request or sent a corrupt snapshot since the last complete transfer.
     """
 
@@ -73,6 +74,7 @@ class Follower:
     tail_at_tick: int = -1
     last_ack: tuple[int, int] = (0, 0)
     beat: int = 0
+    missed: int = 0
     avoided: set[int] = attrs.field(factory=set)
 
     @property
@@ -93,7 +95,7 @@ class Follower:
         if self.transfer is not None:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_NEW_MASTER)
         self.epoch, self.master = epoch, epochs.master_of(epoch)
-        self.ordered = self.committed = self.everywhere = self.beat = 0
+        self.ordered = self.committed = self.everywhere = self.beat = self.missed = 0
         self.risen = False
         self.ahead.clear()
         self.avoided.clear()
@@ -171,7 +173,7 @@ class Follower:
             self.transfer = None
         return self.transfer
 
-    def on_fetch_refused(self, refused: FetchRefused) -> None:
+    def on_fetch_refused(self, peer: int, refused: FetchRefused) -> None:
         """Handle a rejected request for log entries by asking the master instead.
 
         If the master itself rejected the request, its log has changed, so request a new description of it (START).
@@ -179,6 +181,8 @@ class Follower:
         transfer = self.transfer
         if transfer is None or (transfer.epoch, transfer.log_epoch) != (refused.epoch, refused.log_epoch):
             return
+        if peer != transfer.source:
+            return  # an earlier source rejects each request that was still on its way
         self._avoid(transfer.source)
         if transfer.source != self.master:
             self._ask_master(transfer)
@@ -208,7 +212,7 @@ class Follower:
         has_other = self._avoid(transfer.source)
         transfer.source, transfer.name, transfer.offset = self._source(0), "", 0
         if has_other:
-            self.context.send(transfer.source, transfer.fetch(self.context.now_s))
+            self.context.send(transfer.source, transfer.fetch(self.context))
         else:
             transfer.asked_s = self.context.now_s + RETRY_S  # on_tick asks again
 
@@ -217,7 +221,7 @@ class Follower:
         if transfer.source != self.master:
             self.context.reach(CoverageProbe.MASTER_ASKED_INSTEAD)
             transfer.source, transfer.name, transfer.offset = self.master, "", 0
-        self.context.send(self.master, transfer.fetch(self.context.now_s))
+        self.context.send(self.master, transfer.fetch(self.context))
 
     def want_start(self) -> None:
         """Ask the master to describe its log (START), unless this node already has that log or is fetching it."""
@@ -239,6 +243,7 @@ class Follower:
         else:
             self.journal.append(transfer.received)
         self._forget_appended()
+        self.missed = self.ordered
         self.drain()
         if transfer.adopting and self.ordered > self.journal.tail and self.transfer is None and not self.ahead:
             self._fetch_missing()
@@ -257,7 +262,7 @@ class Follower:
         """Repeat the current fetch, which may have been lost with the previous link to ``peer``."""
         if self.transfer is not None and self.transfer.source == peer and self.transfer.asked_s < math.inf:
             self.context.reach(CoverageProbe.FETCHED_AGAIN_OVER_NEW_LINK)
-            self.context.send(peer, self.transfer.fetch(self.context.now_s))
+            self.context.send(peer, self.transfer.fetch(self.context))
 
     # --- appending entries---------------------------------------------------------
 
@@ -304,6 +309,12 @@ class Follower:
             # never arrive, and a voter that waited for them would delay commits.
             self.context.reach(CoverageProbe.GAP_BEFORE_ORDERS)
             self._fetch_missing()
+        elif self.journal.tail < self.missed and self.transfer is None and self._lacks_next_payload():
+            self._fetch_missing()  # waiting for a tick would let a busy cluster get ahead again
+
+    def _lacks_next_payload(self) -> bool:
+        order = self.ahead.get(self.journal.tail + 1)
+        return order is not None and order.flight is not None and order.flight not in self.participant.held
 
     @property
     def has_new_commits(self) -> bool:
@@ -360,7 +371,9 @@ class Follower:
         """Fetch missing entries if the log has not grown since the last tick, and retry a fetch that timed out."""
         stuck, self.tail_at_tick = self.tail_at_tick == self.journal.tail, self.journal.tail
         if self.transfer is not None:
-            if self.context.now_s - self.transfer.asked_s > timeout_s:
+            if max(self.journal.stored, 0) < self.journal.tail:  # the next request is only sent after the write
+                self.transfer.asked_s = max(self.transfer.asked_s, self.context.now_s)
+            elif self.context.now_s - self.transfer.asked_s > timeout_s:
                 self.context.reach(CoverageProbe.FETCHED_AGAIN_AFTER_TIMEOUT)
                 self._ask_master(self.transfer)
             return

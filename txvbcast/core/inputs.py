@@ -157,16 +157,18 @@ class SnapshotRead(msgspec.Struct, frozen=True):
 
 
 class SnapshotChunkStored(msgspec.Struct, frozen=True):
-    """The response to a ``ReceiveSnapshotChunk`` effect: snapshot ``name`` is on disk up to ``offset``.
+    """The response to a ``ReceiveSnapshotChunk`` effect: snapshot ``name`` is written up to ``offset``.
 
-    :ivar snapshot: the snapshot, once it is complete and loaded.
+    :ivar snapshot: the snapshot, once it is complete, durable and loaded.
     :ivar is_corrupt: the snapshot failed its checks, and all of it was discarded.
+    :ivar queued_bytes: the size of the chunks after ``offset`` that are still being stored.
     """
 
     name: str
     offset: int
     snapshot: SnapshotInfo | None = None
     is_corrupt: bool = False
+    queued_bytes: int = 0
 
 
 class SnapshotCorrupt(msgspec.Struct, frozen=True):

@@ -432,6 +432,7 @@ class Replica:
         self.reads.on_link(event.peer)
         self.proxy.on_link(event.peer)
         self.follower.on_link(event.peer)
+        self.server.end_stream(event.peer)
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.asked_others:
             self.context.reach(CoverageProbe.CLAIM_OVER_NEW_LINK)
@@ -442,6 +443,7 @@ class Replica:
     def _on_peer_down(self, event: inputs.PeerDown) -> None:
         self.context.links.pop(event.peer, None)
         self.context.update_muted()
+        self.server.end_stream(event.peer)
         self.coordinator.on_link_lost(event.peer)
         self.election.blocked_reasons.pop(event.peer, None)
 
@@ -712,7 +714,7 @@ class Replica:
 
     def _on_fetch_refused(self, peer: int, message: messages.FetchRefused) -> None:
         self.election.on_fetch_refused(message)
-        self.follower.on_fetch_refused(message)
+        self.follower.on_fetch_refused(peer, message)
 
     def _on_snapshot_chunk(self, peer: int, message: messages.SnapshotChunk) -> None:
         candidacy = self.mastership.core.candidacy

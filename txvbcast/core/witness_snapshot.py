@@ -10,6 +10,7 @@ from math import inf
 
 import attrs
 
+from txvbcast.core.catchup import window_for
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ReceiveSnapshotChunk, RetainSnapshot
@@ -30,6 +31,7 @@ class WitnessSnapshots:
     :ivar source: the member that serves the snapshot.
     :ivar name: the snapshot's name.
     :ivar offset: the number of bytes received so far.
+    :ivar size: the snapshot's size in bytes.
     :ivar asked_s: when the last chunk was requested.
     """
 
@@ -40,6 +42,7 @@ class WitnessSnapshots:
     source: int = 0
     name: str = ""
     offset: int = 0
+    size: int = 0
     asked_s: float = -inf
 
     def want(self) -> None:
@@ -62,11 +65,11 @@ class WitnessSnapshots:
         """Whether this node is fetching the log, or has not adopted the current master's log."""
         return self.follower.transfer is not None or not self.follower.adopted
 
-    def _ask(self) -> None:
+    def _ask(self, stored_bytes: int = 0) -> None:
         self.asked_s = self.context.now_s
-        self.context.send(
-            self.source, FetchSnapshot(self.journal.promised, self.journal.log_epoch, self.name, self.offset)
-        )
+        journal, window_bytes = self.journal, window_for(self.context, self.source)
+        request = FetchSnapshot(journal.promised, journal.log_epoch, self.name, stored_bytes, window_bytes)
+        self.context.send(self.source, request)
 
     def on_chunk(self, peer: int, chunk: SnapshotChunk) -> bool:
         """Handle a snapshot chunk. Return False if it does not belong to this download."""
@@ -77,7 +80,7 @@ class WitnessSnapshots:
         is_next = (chunk.name, chunk.offset) == (self.name, self.offset)
         # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
         if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= chunk.seq <= self.journal.applied:
-            self.offset += len(chunk.data)
+            self.offset, self.size = self.offset + len(chunk.data), chunk.size
             self.context.out.append(ReceiveSnapshotChunk(chunk))
         return True
 
@@ -88,7 +91,9 @@ class WitnessSnapshots:
         if event.is_corrupt:
             self.name, self.offset = "", 0  # on_tick will try the next member, as it does after a timeout
         elif event.snapshot is None:
-            self._ask()
+            self.offset, self.asked_s = event.offset + event.queued_bytes, self.context.now_s
+            if self.offset < self.size:
+                self._ask(event.offset)
         else:
             self.context.reach(CoverageProbe.SNAPSHOT_COPIED)
             self.is_wanted, self.name, self.offset = False, "", 0

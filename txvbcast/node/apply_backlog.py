@@ -30,6 +30,8 @@ HELD_EFFECTS: Final = (
 #: The limit on the size of the waiting effects. Above half of it, the node rejects its clients' new transactions. Above
 #: all of it, the node applies entries without pausing.
 BACKLOG_BYTES_MAX: Final = 256 << 20
+#: Above this size, a node that is catching up asks for no more entries.
+FETCH_BYTES_MAX: Final = 32 << 20
 #: The size counted for each effect and each of its transactions, in addition to the payloads.
 EFFECT_BYTES: Final = 512
 TRANSACTION_BYTES: Final = 64

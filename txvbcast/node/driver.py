@@ -22,7 +22,7 @@ from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.admin import AbsenceHistory, Admin
-from txvbcast.node.apply_backlog import HELD_EFFECTS, ApplyBacklog
+from txvbcast.node.apply_backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.node.event_log import EventLog
@@ -42,6 +42,7 @@ from txvbcast.wire.messages import (
     Draining,
     DrainMessage,
     Entry,
+    Fetch,
     LeaseMessage,
     MemberLine,
     Message,
@@ -188,6 +189,8 @@ class Driver:
         self.backlog = ApplyBacklog(self._direct_effects)
         self.slice_pause_s = PAUSE_S
         self._backlog_effects = self._direct_effects | dict.fromkeys(HELD_EFFECTS, self._hold)
+        self._backlog_effects[effects.Send] = self._send_during_backlog
+        self._held_fetch: effects.Send | None = None
         self._delegate()
 
     def _delegate(self) -> None:
@@ -551,12 +554,23 @@ class Driver:
         else:  # the backlog was worked off ahead of its timer
             self._direct_effects[type(effect)](effect)
 
+    def _send_during_backlog(self, effect: effects.Send) -> None:
+        """Send a message, but hold back a follower's request for entries while the backlog is large."""
+        if isinstance(effect.message, Fetch):
+            self._held_fetch = None  # the latest request replaces earlier ones
+            if self.backlog.size_bytes > FETCH_BYTES_MAX and self.replica.follower.transfer is not None:
+                self._held_fetch = effect
+                return
+        self._network.send(effect.to, effect.message)
+
     def _schedule_slice(self) -> None:
         self._timers[_SLICE] = self._clock.callLater(self.slice_pause_s, self._work_off, self._run_slice)
 
     def _run_slice(self) -> None:
         self.backlog.run_slice()
         self._submissions.expire_overdue()
+        if self._held_fetch is not None and not self.halted:
+            self._send_during_backlog(self._held_fetch)
         if not self.backlog.is_active:
             self._effects = self._direct_effects
         elif not self.halted:

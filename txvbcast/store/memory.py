@@ -152,7 +152,13 @@ class MemoryFiles:
         self._timer: Timer | None = None
 
     def write(
-        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+        self,
+        name: str,
+        offset: int,
+        data: bytes | bytearray,
+        done: Callable[[], None],
+        ends: bool = True,
+        syncs: bool = True,
     ) -> None:
         """Write ``data`` at ``offset``, then call ``done``. A write at offset 0 replaces the file."""
 

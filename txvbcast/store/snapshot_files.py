@@ -66,13 +66,20 @@ class SnapshotFiles:
         start_thread(self._thread)
 
     def write(
-        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+        self,
+        name: str,
+        offset: int,
+        data: bytes | bytearray,
+        done: Callable[[], None],
+        ends: bool = True,
+        syncs: bool = True,
     ) -> None:
         """Write ``data`` at ``offset``, and call ``done`` once it is durable. A write at offset 0 starts a new file.
 
         :param ends: whether this is the file's last write. Until then, stale bytes may follow ``data``.
+        :param syncs: if False, the data is only durable after a later write to the file that syncs.
         """
-        self._requests.put(partial(self._write, name, offset, data, done, ends))
+        self._requests.put(partial(self._write, name, offset, data, done, ends, syncs))
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         """Read up to ``count`` bytes, and pass them to ``done``. A missing or unreadable file gives empty bytes."""
@@ -131,7 +138,9 @@ class SnapshotFiles:
             elif path != self._spare:
                 self._delete(path)
 
-    def _write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool) -> None:
+    def _write(
+        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool, syncs: bool
+    ) -> None:
         path = self._directory / name
         if not offset:
             self._unlisted.add(name)
@@ -142,10 +151,12 @@ class SnapshotFiles:
             self._growing.add(name)
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC | (0 if offset else os.O_CREAT), 0o600)
         try:
-            self._writer.write(descriptor, data, offset)
+            write = self._writer.write if syncs else _write_cached
+            write(descriptor, data, offset)
             if ends and os.fstat(descriptor).st_size > offset + len(data):
                 os.ftruncate(descriptor, offset + len(data))
-            os.fdatasync(descriptor)
+            if syncs:
+                os.fdatasync(descriptor)
         finally:
             os.close(descriptor)
         if not offset:
@@ -183,6 +194,14 @@ def delete_unlisted(data_dir: Path) -> None:
                 sync_file(path.with_name(f"{path.name}-wal"))  # after a crash, the list may not be durable yet
         for file in unlisted:
             file.unlink()
+
+
+def _write_cached(descriptor: int, data: bytes | bytearray, offset: int) -> None:
+    """Write to the page cache, without waiting for the disk."""
+    rest = memoryview(data)
+    while rest:
+        written = os.pwrite(descriptor, rest, offset)
+        rest, offset = rest[written:], offset + written
 
 
 def _read_part(path: Path, offset: int, count: int) -> bytes:

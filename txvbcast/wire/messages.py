@@ -44,6 +44,8 @@ OPERATIONS_LEVEL = 10
 #: From this feature level on, the cost of a log entry is limited, a key-value store can be added to a running cluster,
 #: and a recovery uses the small revision jump.
 SAFEGUARDS_LEVEL = 11
+#: From this feature level on, a node streams its log and its snapshots to a peer that asks for it.
+STREAMS_LEVEL = 11
 
 
 class Mode(enum.Enum):
@@ -839,12 +841,15 @@ class Fetch(msgspec.Struct, frozen=True):
     :ivar log_epoch: the epoch of the log to read from.
     :ivar first: the first seq to return.
     :ivar last: the last seq to return.
+    :ivar window_bytes: asks for a stream of responses, with at most this many bytes unacknowledged. The request also
+        acknowledges the responses before ``first``. Absent below feature level 11.
     """
 
     epoch: Positive
     log_epoch: Count
     first: Positive
     last: Positive
+    window_bytes: Positive | UnsetType = UNSET
 
 
 class Entries(msgspec.Struct, frozen=True):
@@ -882,12 +887,15 @@ class FetchSnapshot(msgspec.Struct, frozen=True):
     :ivar log_epoch: the ``log_epoch`` of that Fetch.
     :ivar name: the snapshot's name, from its first chunk.
     :ivar offset: the byte offset of the requested chunk.
+    :ivar window_bytes: asks for a stream of responses, with at most this many bytes unacknowledged. The request also
+        acknowledges the responses before ``offset``. Absent below feature level 11.
     """
 
     epoch: Positive
     log_epoch: Count
     name: str
     offset: Count
+    window_bytes: Positive | UnsetType = UNSET
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True):

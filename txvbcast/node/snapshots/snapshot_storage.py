@@ -40,11 +40,18 @@ class SnapshotFileStore(Protocol):
     """The store's snapshot files.  Operations are executed in order."""
 
     def write(
-        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+        self,
+        name: str,
+        offset: int,
+        data: bytes | bytearray,
+        done: Callable[[], None],
+        ends: bool = True,
+        syncs: bool = True,
     ) -> None:
         """Write at ``offset``, and call ``done`` once the data is durable.  Offset 0 starts the file afresh.
 
         :param ends: False if more data follows; until then, the file's content after ``data`` is undefined.
+        :param syncs: False if the data need not be durable until a later write to the file that syncs.
         """
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
@@ -235,11 +242,18 @@ class SnapshotStorage:
 
         :param ends: see :meth:`SnapshotFileStore.write`.
         """
+        await self._pacer.wait(self.start_append(name, size, data, ends, syncs=True))
+        return size + len(data)
+
+    def start_append(self, name: str, size: int, data: bytes | bytearray, ends: bool, syncs: bool) -> Deferred[None]:
+        """Queue an append to a file of ``size`` bytes, and return a Deferred that fires when it is complete.
+
+        See :meth:`SnapshotFileStore.write` for ``ends`` and ``syncs``.
+        """
         written: Deferred[None] = Deferred()
         self._checksums[name].add(data)
-        self.files.write(name, size, data, partial(written.callback, None), ends)
-        await self._pacer.wait(written)
-        return size + len(data)
+        self.files.write(name, size, data, partial(written.callback, None), ends, syncs)
+        return written
 
     # --- changing the latest snapshot ------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -31,8 +32,10 @@ from txvbcast.wire.messages import SnapshotChunk
 
 log = Logger("txvbcast.node.snapshot_transfer")
 
-#: Maximum size of one chunk of a transfer.
+#: Maximum size of one chunk outside a stream.
 CHUNK_BYTES: Final = 128 << 10
+#: A snapshot that is being received is synced after this many bytes, so that its last sync does not stall the disk.
+SYNC_BYTES: Final = 8 << 20
 #: A snapshot that is being sent is kept for this long after the last request for it.
 SERVED_S: Final = 60.0
 #: The delay before a request for a corrupt snapshot is rejected. Without it, a member that has no other source would
@@ -87,7 +90,8 @@ class SnapshotSender:
         snapshot, _ = self._served.get(name, (self._storage.latest, 0.0))
         self._served[name] = snapshot, self._clock.seconds()
         file, begin, left = snapshot.find(offset)
-        prefix, checksums, count = snapshot.prefix, snapshot.checksums[file], min(left, CHUNK_BYTES)
+        prefix, checksums = snapshot.prefix, snapshot.checksums[file]
+        count = min(left, effect.bytes_max or CHUNK_BYTES)
 
         def reject() -> None:
             self._rejections[effect.token] = self._clock.callLater(REJECT_DELAY_S, self._reject, effect.token)
@@ -119,9 +123,10 @@ class Incoming:
     :ivar file: the name of the local file.
     :ivar seq: the last log entry that it covers.
     :ivar read: the content decoded so far.
-    :ivar received: the number of bytes received.
+    :ivar received: the number of bytes that are written and decoded.
+    :ivar queued: the chunks after those, each with a Deferred that fires when it is written. The sender's window limits
+        their size.
     :ivar loaded: the same as ``read`` once the transfer is complete, and None until then.
-    :ivar is_busy: whether a chunk is being processed.
     """
 
     name: str
@@ -132,12 +137,17 @@ class Incoming:
     unpacker: Unpacker[Frame]
     received: int = 0
     loaded: Loaded | None = None
-    is_busy: bool = False
+    queued: deque[tuple[bytes, Deferred[None]]] = attrs.field(factory=deque)
+
+    @property
+    def queued_bytes(self) -> int:
+        """The size of the chunks that are being stored."""
+        return sum(len(data) for data, _ in self.queued)
 
     def progress(self) -> SnapshotChunkStored:
         """Return the input that reports the transfer's progress to the replica."""
         if self.loaded is None:
-            return SnapshotChunkStored(self.name, self.received)
+            return SnapshotChunkStored(self.name, self.received, queued_bytes=self.queued_bytes)
         return SnapshotChunkStored(self.name, self.received, SnapshotInfo(self.loaded.prefix, self.file))
 
 
@@ -171,7 +181,7 @@ class SnapshotReceiver:
         self._partial_file = ""  # of an incomplete transfer; the next transfer overwrites it
 
     def stop(self) -> None:
-        """Cancel the processing of the current chunk."""
+        """Cancel the processing of the queued chunks."""
         if self._loading is not None:
             self._loading.cancel()
         self._loading = None
@@ -183,7 +193,7 @@ class SnapshotReceiver:
     def discard_overtaken(self, applied: int) -> None:
         """Give up an interrupted transfer if this node has meanwhile applied all entries that it covers."""
         incoming = self.incoming
-        if incoming is not None and incoming.seq <= applied and incoming.loaded is None and not incoming.is_busy:
+        if incoming is not None and incoming.seq <= applied and incoming.loaded is None and not incoming.queued:
             self._discard(incoming)
 
     def _discard(self, incoming: Incoming) -> None:
@@ -195,13 +205,20 @@ class SnapshotReceiver:
         incoming = self.incoming
         if incoming is None or incoming.name != chunk.name:
             incoming = self._begin_transfer(chunk)
-        if incoming.is_busy:
-            return  # the chunk also arrived over an earlier link; its response is still to come
-        if chunk.offset == incoming.received < incoming.size:
-            incoming.is_busy = True
-            self._loading = self._pacer.start(self._store_chunk(incoming, chunk.data))
-        else:
+        if chunk.offset == incoming.received + incoming.queued_bytes < incoming.size:
+            self._queue(incoming, chunk)
+        elif not incoming.queued:  # otherwise the response to a queued chunk reports the position
             self._step(incoming.progress())
+
+    def _queue(self, incoming: Incoming, chunk: SnapshotChunk) -> None:
+        """Start writing a chunk while earlier ones are still being decoded."""
+        end = chunk.offset + len(chunk.data)
+        ends = end >= incoming.size
+        syncs = ends or end // SYNC_BYTES > chunk.offset // SYNC_BYTES
+        written = self._storage.start_append(incoming.file, chunk.offset, chunk.data, ends, syncs)
+        incoming.queued.append((chunk.data, written))
+        if len(incoming.queued) == 1:
+            self._loading = self._pacer.start(self._store_chunks(incoming))
 
     def _begin_transfer(self, chunk: SnapshotChunk) -> Incoming:
         if self._loading is not None:
@@ -211,29 +228,40 @@ class SnapshotReceiver:
         self.incoming = Incoming(chunk.name, file, chunk.seq, chunk.size, self._empty(), Unpacker(FRAMES))
         return self.incoming
 
-    async def _store_chunk(self, incoming: Incoming, data: bytes) -> None:
-        """Write and decode a snapshot chunk in short steps.
+    async def _store_chunks(self, incoming: Incoming) -> None:
+        """Decode the queued chunks in short steps.
 
-        The next chunk is requested only afterwards, which applies backpressure to the sender.
+        A chunk is acknowledged once it is written and decoded, which applies backpressure to the sender.
         """
-        await self._storage.append(incoming.file, incoming.received, data, ends=True)
-        try:
-            if not data:  # from an earlier version whose file is truncated
-                incoming.unpacker.refuse_end()
-            for frame in incoming.unpacker.feed(data):
-                incoming.read.add(frame, incoming.file, incoming.unpacker.position)
-                await self._pacer.pause(0.0)  # no delay: no client depends on a node that is catching up
-            if incoming.received + len(data) == incoming.size:
-                incoming.unpacker.finish()
-        except StoreError as error:
-            log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
-            self._discard(incoming)
-            self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
-            return
-        self._on_stored(incoming, len(data))
+        self._pacer.begin_step()
+        is_more = True
+        while is_more:
+            data, written = incoming.queued[0]
+            try:
+                await self._decode(incoming, data)
+            except StoreError as error:
+                reason = str(error)
+                log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=reason)
+                self._discard(incoming)
+                self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
+                return
+            await self._pacer.wait(written)
+            incoming.queued.popleft()
+            is_more = bool(incoming.queued)  # a chunk that arrives at an empty queue starts its own task
+            self._on_stored(incoming, len(data))
+
+    async def _decode(self, incoming: Incoming, data: bytes) -> None:
+        # An earlier version whose file is truncated sends an empty chunk.
+        if not data or incoming.received + len(data) > incoming.size:
+            incoming.unpacker.refuse_end()
+        for frame in incoming.unpacker.feed(data):
+            incoming.read.add(frame, incoming.file, incoming.unpacker.position)
+            await self._pacer.pause(0.0)  # no delay: no client depends on a node that is catching up
+        if incoming.received + len(data) == incoming.size:
+            incoming.unpacker.finish()
 
     def _on_stored(self, incoming: Incoming, count: int) -> None:
-        before, incoming.received, incoming.is_busy = incoming.received, incoming.received + count, False
+        before, incoming.received = incoming.received, incoming.received + count
         self._report_progress(before, incoming)
         if incoming.received == incoming.size:
             self._check(incoming.read)

@@ -164,9 +164,10 @@ class Scope:
         """Adjust the replica settings that the configuration does not cover.
 
         This stops an absent node from forwarding its clients' transactions to another node. Forwarding is done by the
-        production driver, which the model checker does not run.
+        production driver, which the model checker does not run. It also disables streams, whose timestamps would
+        multiply the states.
         """
-        replica.server.window = self.window
+        replica.server.window, replica.server.may_stream = self.window, False
         for node_id in self.node_ids:
             replica.peers.setdefault(node_id, Peer.make(replica.context, node_id))
         replica.coordinator.forwarding.refused_s = dict.fromkeys(self.node_ids, inf)

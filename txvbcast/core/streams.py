@@ -1,0 +1,148 @@
+"""Flow control for a node that streams its log or a snapshot to a peer.
+
+The sender keeps a window of bytes in flight, and each of the peer's requests acknowledges the responses before its
+position. As in delay-based TCP congestion control, the window shrinks when responses queue up on their way. A stream
+therefore fills a fast link, but builds no long queue in front of the heartbeats and commits on a slow one.
+
+Time only sets the pace. The receiver checks every response as it would without a stream.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+
+import attrs
+import msgspec
+
+from txvbcast.wire.messages import Fetch, FetchSnapshot
+
+#: The limits and the initial size of the window.
+IN_FLIGHT_BYTES_MIN = 8 << 10
+IN_FLIGHT_BYTES_MAX = 8 << 20
+IN_FLIGHT_BYTES_INITIAL = 32 << 10
+#: The maximum number of unacknowledged responses, each of which is a disk write on the receiver.
+IN_FLIGHT_RESPONSES_MAX = 64
+#: A response takes up this part of the window, so that reading, sending, writing and applying overlap.
+RESPONSES_PER_WINDOW = 4
+#: The maximum size of a response, unless a single entry is larger. Other messages on the link wait for it.
+RESPONSE_BYTES_MAX = 512 << 10
+#: The queueing delay that a stream may cause, or the shortest round trip if that is longer.
+QUEUE_DELAY_S = 0.025
+
+
+@attrs.define(eq=False)
+class Window:
+    """The number of bytes that may be in flight to one peer.
+
+    :ivar shortest_s: the shortest time from a response to its acknowledgement, which is the time without queueing.
+    """
+
+    size_bytes: int = IN_FLIGHT_BYTES_INITIAL
+    shortest_s: float = inf
+
+    def on_acknowledged(self, size_bytes: int, took_s: float) -> None:
+        """Adjust the window to an acknowledged response. In one round trip, it at most doubles or halves."""
+        # A delay that remains at the minimum window has another cause, and must not starve the stream.
+        self.shortest_s = took_s if self.size_bytes <= IN_FLIGHT_BYTES_MIN else min(self.shortest_s, took_s)
+        target_s = self.shortest_s + max(QUEUE_DELAY_S, self.shortest_s)
+        factor = 2.0 if 2 * took_s <= target_s else max(0.5, target_s / took_s)
+        wanted = self.size_bytes + round(min(size_bytes, self.size_bytes) * (factor - 1))
+        self.size_bytes = min(max(wanted, IN_FLIGHT_BYTES_MIN), IN_FLIGHT_BYTES_MAX)
+
+
+@attrs.frozen
+class InFlight:
+    """An unacknowledged response.
+
+    :ivar end: the position after it.
+    """
+
+    end: int
+    size_bytes: int
+    sent_s: float
+
+
+@attrs.define(eq=False)
+class Stream:
+    """The responses that one peer is being sent. A position is a seq, or a byte offset in a snapshot.
+
+    :ivar next: the request that the next response answers. The peer has not sent it yet if responses are in flight.
+    :ivar asked_s: when the peer's latest request arrived.
+    :ivar acknowledged: the position before the first response in flight.
+    :ivar snapshot_bytes: the size of the snapshot that is being sent, once it is known.
+    """
+
+    next: Fetch | FetchSnapshot
+    asked_s: float
+    window: Window
+    acknowledged: int
+    in_flight: deque[InFlight] = attrs.field(factory=deque)
+    snapshot_bytes: int = 0
+
+    @property
+    def _limit_bytes(self) -> int:
+        return min(self.window.size_bytes, self.next.window_bytes or 0)
+
+    @property
+    def response_bytes(self) -> int:
+        """The size limit of the next response."""
+        return max(1, min(self._limit_bytes // RESPONSES_PER_WINDOW, RESPONSE_BYTES_MAX))
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the window allows another response."""
+        in_flight_bytes = sum(response.size_bytes for response in self.in_flight)
+        return in_flight_bytes < self._limit_bytes and len(self.in_flight) < IN_FLIGHT_RESPONSES_MAX
+
+    def is_repeated_by(self, request: Fetch | FetchSnapshot) -> bool:
+        """Return whether ``request`` asks for responses that are in flight, and acknowledges none."""
+        return bool(self.in_flight) and _is_same_data(request, self.next) and position(request) <= self.acknowledged
+
+    def acknowledge(self, request: Fetch | FetchSnapshot, now_s: float) -> bool:
+        """Release the responses before the position of ``request``.
+
+        :returns: False if the request does not continue this stream, which must then start over from it.
+        """
+        reached, sent = position(request), position(self.next)
+        if not _is_same_data(request, self.next) or not self.acknowledged < reached <= sent:
+            return False
+        if isinstance(request, FetchSnapshot) and all(response.end != reached for response in self.in_flight):
+            return False  # the peer has chunks of an earlier stream, and accepts none that overlap them
+        while self.in_flight and self.in_flight[0].end <= reached:
+            response = self.in_flight.popleft()
+            self.window.on_acknowledged(response.size_bytes, now_s - response.sent_s)
+        self.next, self.acknowledged, self.asked_s = _at(request, sent), reached, now_s
+        return True
+
+    def on_entries_sent(self, last: int, size_bytes: int, now_s: float) -> None:
+        """Record a response with the entries up to seq ``last``."""
+        self.next = _at(self.next, last + 1)
+        self.in_flight.append(InFlight(last + 1, size_bytes, now_s))
+
+    def on_chunk_sent(self, name: str, offset: int, size_bytes: int, snapshot_bytes: int, now_s: float) -> None:
+        """Record a response with a snapshot chunk. The first chunk of a snapshot replaces what was being sent."""
+        if not offset:
+            self.in_flight.clear()
+            self.acknowledged = 0
+        end, request = offset + size_bytes, self.next
+        self.next = FetchSnapshot(request.epoch, request.log_epoch, name, end, request.window_bytes)
+        self.snapshot_bytes = snapshot_bytes
+        self.in_flight.append(InFlight(end, size_bytes, now_s))
+
+
+def position(request: Fetch | FetchSnapshot) -> int:
+    """Return the seq or the byte offset at which the response to ``request`` begins."""
+    return request.first if isinstance(request, Fetch) else request.offset
+
+
+def _at(request: Fetch | FetchSnapshot, at: int) -> Fetch | FetchSnapshot:
+    if isinstance(request, Fetch):
+        return msgspec.structs.replace(request, first=at)
+    return msgspec.structs.replace(request, offset=at)
+
+
+def _is_same_data(one: Fetch | FetchSnapshot, other: Fetch | FetchSnapshot) -> bool:
+    """Return whether two requests are for the same log, or for the same snapshot."""
+    names = [request.name if isinstance(request, FetchSnapshot) else None for request in (one, other)]
+    return (one.epoch, one.log_epoch, names[0]) == (other.epoch, other.log_epoch, names[1])
