@@ -283,7 +283,7 @@ class FakeNode:
     def forget(self, ticket: int) -> None:
         self.forgotten.append(ticket)
 
-    def behind(self, level: int) -> str:
+    def missing_level_reason(self, level: int) -> str:
         return self.older
 
     def outcome(self, request_id: str, user: str = "") -> Committed | None:

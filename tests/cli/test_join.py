@@ -242,7 +242,9 @@ class SignerTests(JoinCase):
 
     async def test_invitations_need_feature_level_10(self) -> None:
         self.patch(
-            self.signer.driver, "behind", lambda level: "node 2 runs an older version" * (level == OPERATIONS_LEVEL)
+            self.signer.driver,
+            "missing_level_reason",
+            lambda level: "node 2 runs an older version" * (level == OPERATIONS_LEVEL),
         )
         result = await self.vbcast("members", "invite", code=ExitCode.REFUSED)
         self.assertIn("node 2 runs an older version", str(result.exception))

@@ -289,7 +289,7 @@ class PeriodicTests(CheckCase):
         self.world.run(20)
         self.assertEqual((self.markers(), self.status(1)), (0, None))
         driver = self.world.nodes[1].driver
-        driver.use(attrs.evolve(driver.config, check_interval_s=10))
+        driver.reconfigure(attrs.evolve(driver.config, check_interval_s=10))
         self.world.run(1)
         self.assertEqual(self.status(2)["result"], "ok")
 

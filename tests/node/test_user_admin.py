@@ -18,7 +18,10 @@ class ForwardedChangeTests(SynchronousTestCase):
     def setUp(self) -> None:
         master, self.barrier = FakeNode(), Deferred()
         node = SimpleNamespace(
-            applied=0, submit=master.submit, behind=master.behind, read_barrier=lambda timeout_s: self.barrier
+            applied=0,
+            submit=master.submit,
+            missing_level_reason=master.missing_level_reason,
+            read_barrier=lambda timeout_s: self.barrier,
         )
         self.change = Deferred.fromCoroutine(UserAdmin(node, Users()).execute(AddUser("eve", b"", ())))
 

@@ -176,7 +176,11 @@ class VotingTests(ActionCase):
 
     def test_no_run_is_proposed_below_feature_level_10(self) -> None:
         self.start()
-        self.patch(self.world.nodes[1].driver, "behind", lambda level: "node 2 runs an older version" * (level == 10))
+        self.patch(
+            self.world.nodes[1].driver,
+            "missing_level_reason",
+            lambda level: "node 2 runs an older version" * (level == 10),
+        )
         self.failureResultOf(self.result(self.actions.propose(1, "all")[1]), Aborted)
         self.assertEqual([entry for entry in self.world.applied if entry.flight is not None], [])
 

@@ -126,7 +126,7 @@ class ActionService:
         return former_alarms(self._driver, self.state.alarms[action]) if action in self.state.alarms else []
 
     async def _submit(self, command: ActionCommand, timeout_s: float) -> None:
-        if behind := self._driver.behind(OPERATIONS_LEVEL):
+        if behind := self._driver.missing_level_reason(OPERATIONS_LEVEL):
             raise Aborted(f"actions cannot run yet: {behind}")
         committed = await self._driver.submit(ACTIONS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         if committed.result:

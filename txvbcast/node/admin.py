@@ -177,7 +177,7 @@ class Admin:
                 member["version"] = facts.get("version")
         return document
 
-    def behind(self, level: int) -> str:
+    def missing_level_reason(self, level: int) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
         if self._host.view.applied_table.level >= level:
             return ""

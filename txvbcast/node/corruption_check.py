@@ -46,7 +46,7 @@ class CheckHost(Protocol):
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
         """Wait until this node has applied everything that was committed at the time of the call."""
 
-    def behind(self, level: int, /) -> str:
+    def missing_level_reason(self, level: int, /) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
 
@@ -109,7 +109,7 @@ class CorruptionCheck:
     def _obstacle(self) -> str:
         if self._host.config.witness:
             return "this node is a witness and holds no data; use another node"
-        return self._host.behind(INTEGRITY_LEVEL)
+        return self._host.missing_level_reason(INTEGRITY_LEVEL)
 
     def _submit(self, timeout_s: float) -> Deferred[Committed]:
         return self._host.submit(CHECK_MARKER, b"", Mode.BROADCAST, timeout_s)

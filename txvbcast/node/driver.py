@@ -209,7 +209,7 @@ class Driver:
         self.replace_member = self._admin.replace_member
         self.change_member = self._admin.change_member
         self.status = self._admin.status
-        self.behind = self._admin.behind
+        self.behind = self.missing_level_reason = self._admin.missing_level_reason
         self.history = self._admin.history
         self.latest_absences = self._admin.latest_absences
         self.check_corruption = self._check.run
@@ -245,11 +245,14 @@ class Driver:
             **self._submissions.effect_handlers(),
         }
 
-    def use(self, config: ProtocolConfig) -> None:
+    def reconfigure(self, config: ProtocolConfig) -> None:
         """Switch to a reloaded configuration. Only settings that can change at run time may differ."""
         self.config = config
         self.replica.reconfigure(config)
         self._check.reschedule()
+
+    #: The former name of :meth:`reconfigure`.
+    use = reconfigure
 
     # --- lifecycle ------------------------------------------------------------------------
 

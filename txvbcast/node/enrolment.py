@@ -53,7 +53,7 @@ class EnrolmentHost(Protocol):
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
         """Wait until a read on this node is linearizable."""
 
-    def behind(self, level: int, /) -> str:
+    def missing_level_reason(self, level: int, /) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
     def change_member(self, change: ChangeMember, /) -> Deferred[None]:
@@ -176,7 +176,7 @@ class Enrolment:
         return "joining" if invitation.key else "open"
 
     async def _execute(self, command: InvitationCommand) -> None:
-        if behind := self._node.behind(OPERATIONS_LEVEL):
+        if behind := self._node.missing_level_reason(OPERATIONS_LEVEL):
             raise NotChanged(f"invitations are not available yet: {behind}")
         await self._admin.execute(command)
 

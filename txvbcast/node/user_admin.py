@@ -54,7 +54,7 @@ class UserAdminHost(Protocol):
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
         """Wait until this node has applied everything that was committed at the time of the call."""
 
-    def behind(self, level: int, /) -> str:
+    def missing_level_reason(self, level: int, /) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
 
@@ -78,15 +78,15 @@ class UserAdmin:
         """
         if self._is_witness:
             raise NotChanged("this node is a witness and cannot make changes; use another node")
-        if self._node.behind(USERS_LEVEL):  # a new node does not know the cluster's feature level yet
+        if self._node.missing_level_reason(USERS_LEVEL):  # a new node does not know the cluster's feature level yet
             await self._node.read_barrier(timeout_s)
-        behind = self._node.behind(USERS_LEVEL)
+        behind = self._node.missing_level_reason(USERS_LEVEL)
         if behind:
             raise NotChanged(f"users and roles cannot change yet: {behind}")
         has_bcrypt = isinstance(command, AddUser | ChangeUser) and is_bcrypt(command.password or b"")
-        if has_bcrypt and (behind := self._node.behind(OPERATIONS_LEVEL)):
+        if has_bcrypt and (behind := self._node.missing_level_reason(OPERATIONS_LEVEL)):
             raise NotChanged(f"bcrypt password hashes cannot be stored yet: {behind}")
-        if isinstance(command, ChangeRoleActions) and (behind := self._node.behind(OPERATIONS_LEVEL)):
+        if isinstance(command, ChangeRoleActions) and (behind := self._node.missing_level_reason(OPERATIONS_LEVEL)):
             raise NotChanged(f"roles cannot permit actions yet: {behind}")
         committed = await self._node.submit(USERS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         outcome: UserOutcome = decode_outcome(committed.result)

@@ -31,7 +31,7 @@ def reload_config(components: Components, started: Started | None) -> Reloaded:
     if credentials is not None:
         _use_credentials(components, started, credentials, config.insecure)
     if started is not None:
-        started.node.driver.use(protocol_config(config))
+        started.node.driver.reconfigure(protocol_config(config))
         trace_flights(started.node.driver, config)
         for publisher in started.node.limits_publishers if isinstance(started.node, RunningNode) else ():
             publisher.use(config.kv)

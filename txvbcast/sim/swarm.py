@@ -54,7 +54,7 @@ class _Windows(Watcher):
         self.world.config = attrs.evolve(self.world.config, queue=queue)
         for node in self.world.nodes.values():
             self.on_life(node)
-            node.driver.use(attrs.evolve(node.driver.config, queue=queue))
+            node.driver.reconfigure(attrs.evolve(node.driver.config, queue=queue))
 
 
 class Swarm:

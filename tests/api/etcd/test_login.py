@@ -54,7 +54,11 @@ class LoginTests(SynchronousTestCase):
         self.assertEqual(self.log_in("old"), "eve")
 
     def test_hash_is_rejected_until_every_node_can_verify_it(self) -> None:
-        self.patch(self.ours.driver, "behind", lambda level: "node 2 is older" if level >= OPERATIONS_LEVEL else "")
+        self.patch(
+            self.ours.driver,
+            "missing_level_reason",
+            lambda level: "node 2 is older" if level >= OPERATIONS_LEVEL else "",
+        )
         error = (9, "etcdserver: bcrypt password hashes cannot be stored yet: node 2 is older")
         self.assertEqual(self.change(hashedPassword=hashed("new")), error)
         self.assertEqual(self.log_in("old"), "eve")

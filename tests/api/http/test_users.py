@@ -307,7 +307,9 @@ class AdministrationTests(UsersCase):
 
     async def test_role_cannot_name_an_action_below_feature_level_10(self) -> None:
         await self.done("POST", "/v1/roles", {"name": "ci"})
-        self.patch(self.node, "behind", lambda level: "node 3 is older" if level >= OPERATIONS_LEVEL else "")
+        self.patch(
+            self.node, "missing_level_reason", lambda level: "node 3 is older" if level >= OPERATIONS_LEVEL else ""
+        )
         for field in ("allow_actions", "forbid_actions"):
             document = await self.refused(409, "aborted", "PUT", "/v1/roles/ci", {field: ["deploy"]})
             self.assertEqual(document["detail"], "roles cannot permit actions yet: node 3 is older")
