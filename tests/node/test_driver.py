@@ -74,7 +74,7 @@ class FakeEnvironment:
         self.at_once = False
         self.entries: dict[int, Entry] = {}
         self.remembered: list[inputs.PastAbsence] = []
-        self.states = MemoryFiles({}, clock, lambda: 0.0)
+        self.snapshots = MemoryFiles({}, clock, lambda: 0.0)
         self._clock = clock
 
     def persist(self, write: effects.Persist, done: Callable[[int], None]) -> None:

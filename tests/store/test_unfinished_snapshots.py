@@ -19,7 +19,7 @@ class UnfinishedSnapshotTests(SqliteCase):
         self.directory = self.data_dir / DIRECTORY_NAME
         store, _ = self.open()
         done: list[int] = []
-        store.states.write("listed", 0, b"all", lambda: store.persist(Persist(1, state="listed"), done.append))
+        store.snapshots.write("listed", 0, b"all", lambda: store.persist(Persist(1, state="listed"), done.append))
         await self.until(lambda: done)
         return store
 
@@ -27,7 +27,7 @@ class UnfinishedSnapshotTests(SqliteCase):
         store = await self.open_with_snapshot()
         (self.directory / "written").symlink_to("/dev/full")
         for name, ends in (("merged", False), ("received", True), ("written", False)):
-            store.states.write(name, 0, b"some", lambda: None, ends)
+            store.snapshots.write(name, 0, b"some", lambda: None, ends)
         await self.until(lambda: self.failures)
         await store.close()
         self.assertIsInstance(self.failures[0], DiskFull)
@@ -36,7 +36,7 @@ class UnfinishedSnapshotTests(SqliteCase):
     async def test_files_stay_if_a_failed_transaction_may_have_listed_them(self) -> None:
         store = await self.open_with_snapshot()
         self.execute("DROP TABLE meta")
-        store.states.write("next", 0, b"all", lambda: store.persist(Persist(2, state="next"), lambda token: None))
+        store.snapshots.write("next", 0, b"all", lambda: store.persist(Persist(2, state="next"), lambda token: None))
         await self.until(lambda: self.failures)
         await store.close()
         self.assertEqual(sorted(os.listdir(self.directory)), ["listed", "next"])
@@ -45,9 +45,9 @@ class UnfinishedSnapshotTests(SqliteCase):
         store = await self.open_with_snapshot()
         self.addCleanup(store.close)
         read: list[bytes] = []
-        store.states.write("failed", 0, b"some", lambda: None, ends=False)
-        store.states.discard("failed")
-        store.states.read("listed", 0, 3, read.append)
+        store.snapshots.write("failed", 0, b"some", lambda: None, ends=False)
+        store.snapshots.discard("failed")
+        store.snapshots.read("listed", 0, 3, read.append)
         await self.until(lambda: read)
         self.assertEqual(os.listdir(self.directory), ["listed"])
 

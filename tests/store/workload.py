@@ -85,7 +85,7 @@ async def reopen(data_dir: Path) -> Contents:
     try:
         unused: Any = None
         states = Snapshotter(
-            NODE, ResourceManagers([]), store.states, unused, unused, time.time, unused, unused, unused
+            NODE, ResourceManagers([]), store.snapshots, unused, unused, time.time, unused, unused, unused
         )
         try:
             snapshot_seq = states.load(store.state()).prefix.seq
@@ -179,7 +179,7 @@ class Workload:
             seq = seq or self._random.randint(self._snapshot_seq + 1, self.acknowledged.last_seq)
             names = [*(self.acknowledged.state.split() if since else ()), await self._write_snapshot(since, seq)]
             await self._write(Persist(0, state=" ".join(names)), state=" ".join(names))
-            self._store.states.keep(names)
+            self._store.snapshots.keep(names)
 
     async def compact(self) -> None:
         before, begin = self.acknowledged, self._snapshot_seq
@@ -191,7 +191,7 @@ class Workload:
         seq = self.acknowledged.last_seq + self._random.randint(1, 5)
         name = await self._write_snapshot(0, seq)
         await self._write(Persist(0, begin=seq, state=name), begin=seq, state=name, log=())
-        self._store.states.keep([name])
+        self._store.snapshots.keep([name])
 
     async def idle(self) -> None:
         """Do what the progress recorder's thread does after an idle period."""
@@ -229,7 +229,7 @@ class Workload:
         self._snapshot_seq = seq
         name = f"{since}-{seq}-{self._snapshots}"
         written: Deferred[None] = Deferred()
-        self._store.states.write(name, 0, packed([run(since, seq)]), lambda: written.callback(None))
+        self._store.snapshots.write(name, 0, packed([run(since, seq)]), lambda: written.callback(None))
         await written
         return name
 

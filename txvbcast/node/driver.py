@@ -63,7 +63,7 @@ class LogStore(Protocol):
     """Durable storage for the log and its snapshots."""
 
     @property
-    def states(self) -> SnapshotFileStore:
+    def snapshots(self) -> SnapshotFileStore:
         """The snapshot files."""
 
     def persist(self, write: effects.Persist, done: Callable[[int], None]) -> None:
@@ -167,7 +167,7 @@ class Driver:
         self.snapshotter = Snapshotter(
             config.node_id,
             resource_managers,
-            store.states,
+            store.snapshots,
             store.persist,
             clock,
             wall_s,

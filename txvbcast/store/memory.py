@@ -254,7 +254,7 @@ class MemoryStore(BaseStore):
         self._syncing: list[Operation] = []
         self._timer: Timer | None = None
         self._stopping = False
-        self.states = MemoryFiles(disk.files, clock, delay)
+        self.snapshots = MemoryFiles(disk.files, clock, delay)
 
     def state(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         """Yield the name and the chunks of each snapshot file."""
@@ -278,7 +278,7 @@ class MemoryStore(BaseStore):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.states.crash()
+        self.snapshots.crash()
         self._tear(keep)
         self._mark_failed()
         self._backlog.clear()

@@ -80,7 +80,7 @@ class _Connections:
 class SqliteStore(BaseStore):
     """The store of a real node. Create it with :meth:`open`.
 
-    :ivar states: reads and writes the snapshot files.
+    :ivar snapshots: reads and writes the snapshot files.
     """
 
     @classmethod
@@ -155,7 +155,7 @@ class SqliteStore(BaseStore):
             on_history_error=partial(self._call_from_thread, self._disable_absence_history),
             stopped=partial(self._callbacks.put, self._join),
         )
-        self.states = self._writer.states
+        self.snapshots = self._writer.snapshots
         self._snapshot_names = state.state.split()
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
         start_thread(self._thread)
@@ -252,7 +252,7 @@ class _Writer:
     :ivar batches: the queued operations, followed by None when the store closes. OPERATIONS_MAX limits their number.
     :ivar transactions: the number of committed transactions.
     :ivar work: the number of the transaction in progress, including any checkpoint after it; 0 when idle.
-    :ivar states: reads and writes the snapshot files.
+    :ivar snapshots: reads and writes the snapshot files.
     """
 
     def __init__(
@@ -274,7 +274,7 @@ class _Writer:
         self._writing = connections.writing
         self._reader = Reader(path, connections.reading, deliver, self._break)
         self._deleter = Deleter(self._break)
-        self.states = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, notify, self._break)
+        self.snapshots = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, notify, self._break)
         self.mutator = StoreMutator(connections.writing, path, self._deleter.delete, on_history_error)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._deliver = deliver
@@ -320,7 +320,7 @@ class _Writer:
                     self._commit(write_batch, callbacks)
                     write_batch, callbacks = WriteBatch(), []
                 if item.persist.state:
-                    self.states.mark_listed(item.persist.state.split())
+                    self.snapshots.mark_listed(item.persist.state.split())
                 self.mutator.add(write_batch, item.persist)
                 callbacks.append(partial(item.done, item.persist.token))
             elif isinstance(item, QueuedRead):
@@ -361,8 +361,8 @@ class _Writer:
     def _close(self) -> None:
         self.mutator.close()
         self._reader.stop()
-        self.states.discard_unlisted()
-        self.states.stop()
+        self.snapshots.discard_unlisted()
+        self.snapshots.stop()
         self._deleter.stop()
         self._checkpoints.stop()
         # The last connection to close checkpoints the write-ahead log, with an fsync. After a disk failure, a repeated

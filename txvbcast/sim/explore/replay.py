@@ -95,7 +95,7 @@ class HeldDisk:
 
     def __init__(self, durable: Durable, lazy: bool, clock: Clock) -> None:
         self.durable = durable
-        self.states = MemoryFiles({}, clock, lambda: 0.0)  # these logs are too short for a snapshot
+        self.snapshots = MemoryFiles({}, clock, lambda: 0.0)  # these logs are too short for a snapshot
         self.pending: list[tuple[Persist | ReadLog, Callable[[], None]]] = []
         self._lazy = lazy
 
