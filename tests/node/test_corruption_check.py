@@ -28,7 +28,7 @@ from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.labels import CHECK_MARKER
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, NODE_ID_MAX
 from txvbcast.wire.messages import (
-    U64_MAX,
+    INT64_MAX,
     ChangeMember,
     ChecksumGroup,
     Heartbeat,
@@ -198,7 +198,7 @@ class OnDemandTests(CheckCase):
         self.assertRaises(ValueError, check_manager, CHECK_MARKER)
 
     def test_largest_heartbeat_fits_in_a_datagram(self) -> None:
-        most = U64_MAX
+        most = INT64_MAX
         state_sum = SnapshotChecksum(most, most, most, most)
         groups = (ChecksumGroup(state_sum, (NODE_ID_MAX,) * 16),) * GROUPS_MAX
         beat = Heartbeat(
@@ -255,7 +255,7 @@ class UnenforcedTableTests(CheckCase):
         self.assertEqual(checks.report(5).differing, (3,))
 
     def test_heartbeat_with_both_checksums_fits_in_a_datagram(self) -> None:
-        most, crc = U64_MAX, 2**32 - 1
+        most, crc = INT64_MAX, 2**32 - 1
         state_sum = SnapshotChecksum(0, most, crc, most, (crc, most))
         groups = (ChecksumGroup(state_sum, (NODE_ID_MAX,) * 4),) * GROUPS_MAX
         fields = most, most, most, most, most, Standing.CATCHING_UP, most, most, "x" * 16, True

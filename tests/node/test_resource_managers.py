@@ -24,12 +24,12 @@ from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.managers.manager_votes import REASON_CHARS_MAX
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.wire.labels import Request, label_of_one
-from txvbcast.wire.messages import U64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
+from txvbcast.wire.messages import INT64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
 
 #: Two pairs of transactions with invalid request numbers, one valid transaction, and one without a label.
 MALFORMED = flight(
     items=(b"a", b"b", b"c", b"d", b"e", b"f"),
-    labels=(Label(2, "ledger", "s"), Label(2, "ledger", "s", first=U64_MAX), Label(1, "ledger", "s", first=3)),
+    labels=(Label(2, "ledger", "s"), Label(2, "ledger", "s", first=INT64_MAX), Label(1, "ledger", "s", first=3)),
     mode=Mode.TWO_PHASE,
 )
 

@@ -38,7 +38,7 @@ from txvbcast.store.base import BaseStore
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
 from txvbcast.wire.codec import encode_entry
-from txvbcast.wire.messages import NEW_DISK, U64_MAX, Entry, Standing, StandingEntry
+from txvbcast.wire.messages import INT64_MAX, NEW_DISK, Entry, Standing, StandingEntry
 
 reactor: Any = _reactor
 
@@ -1020,7 +1020,7 @@ class SqliteIdentityTests(SqliteCase):
         self.assertEqual(inspect(self.data_dir)["format"], 2)
         self.assertNotEqual(first.start, second.start)
         for state in (first, second):
-            self.assertIn(state.start, range(1, U64_MAX + 1))
+            self.assertIn(state.start, range(1, INT64_MAX + 1))
 
     async def test_copy_gets_new_disk_id_and_original_keeps_its_own(self) -> None:
         disk_id, original = await self.known(), self.data_dir

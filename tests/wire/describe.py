@@ -14,7 +14,7 @@ from typing import Annotated, Any, Union
 import msgspec
 
 from txvbcast.wire.client_messages import CLIENT_OPCODES
-from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, U64_MAX, Entry
+from txvbcast.wire.messages import DATAGRAM_TYPES, INT64_MAX, OPCODES, Entry
 
 _PLAIN = {bool: "bool", str: "str", bytes: "bin", int: "int"}
 #: The possible origins of the annotation ``X | Y``, which depend on X and Y.
@@ -96,7 +96,7 @@ def _shape(hint: Any) -> str:
         return f"array of {_shape(typing.get_args(hint)[0])}"
     if typing.get_origin(hint) is Annotated:
         _, limits = typing.get_args(hint)
-        return f"int {limits.ge} to {'2^63-1' if limits.le == U64_MAX else limits.le}"
+        return f"int {limits.ge} to {'2^63-1' if limits.le == INT64_MAX else limits.le}"
     if hint in _PLAIN:
         return _PLAIN[hint]
     if issubclass(hint, enum.Enum):

@@ -298,7 +298,7 @@ LEAST_TOGETHER: dict[tuple[type, str], object] = {(c.Submit, "first"): 1}
 
 _LEAST: dict[Any, object] = {bool: False, str: "", bytes: b"", int: 0}
 _GREATEST: dict[Any, object] = {
-    bool: True, str: "\0é\U0010ffff" * 12, bytes: bytes(range(256)), int: m.U64_MAX
+    bool: True, str: "\0é\U0010ffff" * 12, bytes: bytes(range(256)), int: m.INT64_MAX
 }  # fmt: skip
 
 

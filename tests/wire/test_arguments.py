@@ -10,7 +10,7 @@ from twisted.trial import unittest
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.wire import arguments
 from txvbcast.wire.kv import decode_operation, decode_result, decode_snapshot, delete_payload, put_payload
-from txvbcast.wire.messages import U64_MAX, Label, Mode
+from txvbcast.wire.messages import INT64_MAX, Label, Mode
 
 
 class Name(str):
@@ -116,7 +116,7 @@ class KeyValueTests(unittest.SynchronousTestCase):
                 put_payload(*arguments_)  # type: ignore[arg-type]
             self.assertTrue(str(caught.exception).startswith(f"{name} must be "), caught.exception)
         self.assertRaises(TypeError, delete_payload, 5)
-        self.assertRaises(ValueError, delete_payload, "k", U64_MAX + 1)
+        self.assertRaises(ValueError, delete_payload, "k", INT64_MAX + 1)
         self.assertIsNotNone(decode_operation(put_payload("k", b"v", True)))
 
     def test_foreign_result_raises_value_error(self) -> None:

@@ -429,7 +429,7 @@ def field_values(hint: Any) -> st.SearchStrategy[Any]:
 
 
 ANY_MESSAGE = st.sampled_from(list(m.OPCODES.values())).flatmap(values)
-COUNTS = st.integers(0, m.U64_MAX)
+COUNTS = st.integers(0, m.INT64_MAX)
 KEYS = st.text(max_size=4) | st.integers(0, 9)
 ANY_VALUE: st.SearchStrategy[Any] = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text() | st.binary(),

@@ -11,7 +11,7 @@ from tests.core.samples import examples, flight
 from tests.properties import given
 from txvbcast.core.master_term import accepted_part
 from txvbcast.wire.labels import NOBODY, Request, cut, label_of_one, labels_of, neighbours, requests
-from txvbcast.wire.messages import U64_MAX, Label
+from txvbcast.wire.messages import INT64_MAX, Label
 
 BATCH = Label(5, "kv", "a", first=7, done=3)
 SINGLE = Label(1, "counter", "order")
@@ -66,8 +66,8 @@ class LabelTests(unittest.SynchronousTestCase):
 
     @examples(200)
     @given(
-        st.lists(st.builds(Label, st.integers(1, U64_MAX), st.just("kv"), st.just("a"), st.integers(0, U64_MAX))),
-        st.lists(st.integers(0, U64_MAX), max_size=9) | st.integers(0, 9),
+        st.lists(st.builds(Label, st.integers(1, INT64_MAX), st.just("kv"), st.just("a"), st.integers(0, INT64_MAX))),
+        st.lists(st.integers(0, INT64_MAX), max_size=9) | st.integers(0, 9),
     )
     def test_any_labels_cover_every_item_with_valid_numbers(self, labels: list[Label], shape: list[int] | int) -> None:
         items = (b"",) * (shape if isinstance(shape, int) else len(shape))
@@ -76,10 +76,10 @@ class LabelTests(unittest.SynchronousTestCase):
         found = tuple(labels_of(some))
         self.assertEqual(sum(label.count for label in found), len(items))
         for request in requests(found):
-            self.assertTrue(request is None or request.number <= U64_MAX)
+            self.assertTrue(request is None or request.number <= INT64_MAX)
 
     def test_invalid_labels_get_placeholder_manager(self) -> None:
-        some = flight(items=(b"",) * 6, labels=(Label(2, "kv", "a"), Label(2, "kv", "a", first=U64_MAX), SINGLE))
+        some = flight(items=(b"",) * 6, labels=(Label(2, "kv", "a"), Label(2, "kv", "a", first=INT64_MAX), SINGLE))
         self.assertEqual(tuple(labels_of(some)), (Label(2, NOBODY), Label(2, NOBODY), SINGLE, Label(1, NOBODY)))
         self.assertEqual(tuple(labels_of(accepted_part(some, (1, 4)))), (Label(1, NOBODY), SINGLE))
         self.assertEqual(list(chain.from_iterable(cut((), (range(3),)))), [])

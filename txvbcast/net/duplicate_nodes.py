@@ -22,7 +22,7 @@ import attrs
 
 from txvbcast.core.inputs import Identity
 from txvbcast.net.link import Link, identity_of
-from txvbcast.wire.messages import U64_MAX, Hello, HelloRefused
+from txvbcast.wire.messages import INT64_MAX, Hello, HelloRefused
 
 #: How long a response to a liveness check stays valid; longer than any delay between connection attempts.
 RESPONSE_VALID_S: Final = 3.0
@@ -32,7 +32,7 @@ ADVICE: Final = "a copy of a node needs its own id, name and data_dir"
 
 #: A value for ``HelloRefused.rival_ms`` that is longer than any process has been running, so that the rejected process
 #: always stops.
-ALWAYS_MS: Final = U64_MAX
+ALWAYS_MS: Final = INT64_MAX
 
 
 @attrs.frozen

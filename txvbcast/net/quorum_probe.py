@@ -20,7 +20,7 @@ from txvbcast.core.inputs import Identity
 from txvbcast.errors import NodeFenced, NodeRemoved
 from txvbcast.net.network import Network
 from txvbcast.security.credentials import Credentials
-from txvbcast.wire.messages import NEW_DISK, U64_MAX, Message, Read, ReadAt
+from txvbcast.wire.messages import INT64_MAX, NEW_DISK, Message, Read, ReadAt
 
 #: How long the probe waits for a master.
 TIMEOUT_S: Final = 5.0
@@ -57,10 +57,10 @@ class QuorumProbe:
         self._identity = Identity(
             incarnation=1,
             disk_id=NEW_DISK + secrets.token_hex(16),
-            start=1 + secrets.randbelow(U64_MAX),
+            start=1 + secrets.randbelow(INT64_MAX),
             witness=config.protocol.witness,
         )
-        self._nonce = secrets.randbelow(U64_MAX)
+        self._nonce = secrets.randbelow(INT64_MAX)
         self._result: Deferred[int | None] = Deferred()
 
     async def find_master(self) -> int | None:

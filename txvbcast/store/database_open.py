@@ -18,7 +18,7 @@ from txvbcast.store.directory import REPAIR_HINT, file_fingerprint, sync_directo
 from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
 from txvbcast.store.space import Space
 from txvbcast.wire.messages import (
-    U64_MAX,
+    INT64_MAX,
 )
 
 #: With less free space than this, SQLite may be unable to create its shared-memory file.
@@ -80,7 +80,7 @@ def _begin_incarnation(
         committed=meta.committed,
         last_seq=database.last_seq(connection, meta),
         was=meta.was,
-        start=1 + secrets.randbelow(U64_MAX),
+        start=1 + secrets.randbelow(INT64_MAX),
         untrusted_reason=untrusted_reason,
         begin=meta.begin,
         state=meta.state,

@@ -15,7 +15,7 @@ from txvbcast.errors import CorruptStore
 from txvbcast.store import database, segments
 from txvbcast.store.directory import REPAIR_HINT
 from txvbcast.wire.codec import CorruptEntry, decode_entry
-from txvbcast.wire.messages import U64_MAX, Entry
+from txvbcast.wire.messages import INT64_MAX, Entry
 
 #: The seq, the epoch column (None for an entry in a segment), and the encoded entry.
 _RawEntry = tuple[int, int | None, bytes]
@@ -65,7 +65,7 @@ def read_log_in_chunks(
         first = max(after, database.read_meta(connection, path).begin) + 1
     while True:
         with database.store_errors(path):
-            chunk = read_log(connection, path, first, U64_MAX, bytes_max)
+            chunk = read_log(connection, path, first, INT64_MAX, bytes_max)
         if not chunk:
             return
         yield chunk

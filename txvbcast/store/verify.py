@@ -22,7 +22,7 @@ from txvbcast.store.entries import read_log
 from txvbcast.store.progress import FILE_NAME, Progress, read_progress
 from txvbcast.store.snapshot_files import DIRECTORY_NAME, read_all
 from txvbcast.store.wal_check import check_wal
-from txvbcast.wire.messages import U64_MAX
+from txvbcast.wire.messages import INT64_MAX
 
 #: Startup verifies at most this many of the latest entries and segments that the snapshot covers.
 COVERED_ENTRIES_MAX: Final = 100_000
@@ -231,7 +231,7 @@ def _check_log(connection: apsw.Connection, path: Path, begin: int) -> int:
     """Read every entry after seq ``begin``, and return the last seq. A running node may compact the log meanwhile."""
     seq = begin
     while True:
-        entries = read_log(connection, path, seq + 1, U64_MAX, _CHUNK_BYTES)
+        entries = read_log(connection, path, seq + 1, INT64_MAX, _CHUNK_BYTES)
         if entries:
             seq = entries[-1].seq
             continue

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from txvbcast.config.units import DURATION_S_MAX
-from txvbcast.wire.messages import U64_MAX, Label, Mode
+from txvbcast.wire.messages import INT64_MAX, Label, Mode
 
 #: The maximum length of a request ID from a client, in characters.
 REQUEST_ID_CHARS_MAX: Final = 128
@@ -139,14 +139,14 @@ def whole_number(name: str, given: object) -> int:
 
 
 def count(name: str, given: object) -> int:
-    """Return ``given`` as an int from 0 to U64_MAX.
+    """Return ``given`` as an int from 0 to INT64_MAX.
 
     :raises TypeError: the value is not an integer.
     :raises ValueError: the value is negative, or too large.
     """
     value = whole_number(name, given)
-    if not 0 <= value <= U64_MAX:
-        raise ValueError(f"{name} must be from 0 to {U64_MAX}, got {value}")
+    if not 0 <= value <= INT64_MAX:
+        raise ValueError(f"{name} must be from 0 to {INT64_MAX}, got {value}")
     return value
 
 

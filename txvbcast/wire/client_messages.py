@@ -15,7 +15,7 @@ from typing import Final, Union
 import msgspec
 
 from txvbcast.wire.external_messages import ExternalTx
-from txvbcast.wire.messages import U64_MAX, Count, Mode, NodeId, Positive, Signed
+from txvbcast.wire.messages import INT64_MAX, Count, Mode, NodeId, Positive, Signed
 
 
 class FailureKind(enum.Enum):
@@ -177,9 +177,9 @@ class Submit(msgspec.Struct, frozen=True):
                     "request_ids must have one ID per payload, "
                     f"got {len(self.request_ids)} IDs for {len(self.payloads)} payloads"
                 )
-        elif not self.done < self.first <= U64_MAX - len(self.payloads):
+        elif not self.done < self.first <= INT64_MAX - len(self.payloads):
             raise ValueError(
-                f"request number 'first' must be greater than 'done' and at most {U64_MAX - len(self.payloads)}, "
+                f"request number 'first' must be greater than 'done' and at most {INT64_MAX - len(self.payloads)}, "
                 f"got first={self.first}, done={self.done}"
             )
 

@@ -15,7 +15,7 @@ import msgspec
 
 from txvbcast.wire import arguments
 from txvbcast.wire.kv_operations import Command
-from txvbcast.wire.messages import U64_MAX
+from txvbcast.wire.messages import INT64_MAX
 
 #: The maximum length of a key, in characters. A key must not be empty.
 KEY_CHARS_MAX = 512
@@ -115,7 +115,7 @@ def checked_version(if_version: int | None) -> int | None:
     if if_version is None:
         return None
     version = arguments.whole_number("if_version", if_version)
-    if not 0 <= version <= U64_MAX:
+    if not 0 <= version <= INT64_MAX:
         raise ValueError(f"if_version must be a key version, or 0 if the key must not exist, got {version}")
     return version
 

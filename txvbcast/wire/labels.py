@@ -14,7 +14,7 @@ from itertools import accumulate
 
 import msgspec
 
-from txvbcast.wire.messages import U64_MAX, Flight, Label
+from txvbcast.wire.messages import INT64_MAX, Flight, Label
 
 #: The placeholder resource manager for transactions whose label is missing or invalid. No real manager has this name.
 NOBODY = ""
@@ -103,7 +103,7 @@ def _remaining_labels(flight: Flight) -> Iterator[Label]:
 def _is_valid(label: Label) -> bool:
     if label.session is None:
         return True
-    return label.first + label.count - 1 <= U64_MAX if label.first else label.count == 1
+    return label.first + label.count - 1 <= INT64_MAX if label.first else label.count == 1
 
 
 def neighbours(numbers: Iterable[int]) -> Iterator[range]:

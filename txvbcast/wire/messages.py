@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType
 
 from txvbcast.wire.limits import NODE_ID_MAX
 
-U64_MAX = 2**63 - 1
+INT64_MAX = 2**63 - 1
 #: The ``source`` of an absence that the member itself has announced.
 SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
@@ -114,9 +114,9 @@ class ForwardFailure(enum.Enum):
 
 
 NodeId = Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
-Count = Annotated[int, msgspec.Meta(ge=0, le=U64_MAX)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
 Signed = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
-Positive = Annotated[int, msgspec.Meta(ge=1, le=U64_MAX)]
+Positive = Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)]
 
 
 # --- parts -----------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from txvbcast.security.access import Access
 from txvbcast.security.requirements import ANY
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire.key_range import EVERYTHING
-from txvbcast.wire.messages import U64_MAX
+from txvbcast.wire.messages import INT64_MAX
 
 _log = Logger()
 
@@ -137,7 +137,7 @@ class EventRequests:
 
     def _last_id(self, request: Request, query: dict[str, str]) -> int:
         """Return the ID of the event after which the stream starts."""
-        first = parsing.number(query, "from", 0, U64_MAX)
+        first = parsing.number(query, "from", 0, INT64_MAX)
         if first == 0:
             return max(self._node.events.oldest_id - 1, 0)
         if first is not None:

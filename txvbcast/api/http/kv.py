@@ -40,7 +40,7 @@ from txvbcast.wire.kv_operations import (
     TxnCommand,
     encode_command,
 )
-from txvbcast.wire.messages import U64_MAX, Mode
+from txvbcast.wire.messages import INT64_MAX, Mode
 
 CONSISTENCIES: Final = ("linearizable", "local")
 #: The error message for requests to a witness.
@@ -125,7 +125,7 @@ class KeyRequests:
         query = read_query(request.uri, "watch", "prefix", "key", "from", "follow")
         key_range = _watched(query)
         follow = parsing.choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
-        first = parsing.number(query, "from", 0, U64_MAX)
+        first = parsing.number(query, "from", 0, INT64_MAX)
         if first is None:
             last = last_event_id(request)
             first = None if last is None else last + 1
@@ -308,7 +308,7 @@ def _watched(query: dict[str, str]) -> KeyRange:
 
 
 def _if_version(query: dict[str, str]) -> int | None:
-    return parsing.number(query, "if_version", 0, U64_MAX)
+    return parsing.number(query, "if_version", 0, INT64_MAX)
 
 
 def _aborted(key: str, reason: str, found_version: int, seq: int) -> Problem:

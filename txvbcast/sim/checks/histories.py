@@ -15,7 +15,7 @@ from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import U64_MAX, Entry, Flight
+from txvbcast.wire.messages import INT64_MAX, Entry, Flight
 
 #: Two nodes that can reach each other must detect that their logs have diverged within this many heartbeat timeouts.
 NOTICE_TIMEOUTS = 3
@@ -101,7 +101,7 @@ def _serves_clients(node: SimNode) -> bool:
     return node.able and replica.has_quorum and replica.own.is_normal
 
 
-def _differ(one: SimNode, other: SimNode, upto: int = U64_MAX) -> bool:
+def _differ(one: SimNode, other: SimNode, upto: int = INT64_MAX) -> bool:
     """Return whether two nodes have applied different transactions, up to the highest seq that both have applied."""
     seq = min(one.driver.applied, other.driver.applied, upto)
     first, second = ([each for each in node.recorder.applied if each[0] <= seq] for node in (one, other))
