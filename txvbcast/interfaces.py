@@ -496,6 +496,8 @@ class AdapterContext:
     :ivar node_name: this node's name, by which the platform may know it.
     :ivar members: the node IDs of the members, by name.
     :ivar data_dir: the directory in which the adapter may keep one file, named after its plugin.
+    :ivar timeouts: a reactor whose clock and timers stand still while this node is paused, for the timeouts of requests
+        to the platform.
     """
 
     reactor: Any
@@ -503,6 +505,7 @@ class AdapterContext:
     node_name: str
     members: Mapping[str, int]
     data_dir: Path
+    timeouts: Any = attrs.field(default=attrs.Factory(lambda self: self.reactor, takes_self=True))
 
 
 class IChangeAdapter(Interface):

@@ -1,4 +1,4 @@
-"""Run a Twisted reactor, or only a node's own timers, on the monotonic clock."""
+"""Run a Twisted reactor, or only a node's own timers, on the monotonic clock or on the node's running time."""
 
 from __future__ import annotations
 
@@ -17,6 +17,9 @@ from zope.interface import directlyProvides, providedBy
 POLL_INTERVAL_S: Final = 0.05
 #: The smallest backward step that is corrected.
 STEP_S: Final = 0.01
+#: The interval at which the running time is sampled, and the most that one gap between two samples adds to it.
+SAMPLE_INTERVAL_S: Final = 0.2
+GAP_S_MAX: Final = 0.25
 
 
 class _MonotonicSeconds:
@@ -63,49 +66,36 @@ def with_monotonic_timers(reactor: Any) -> Any:
     return MonotonicReactor(reactor) if uses_wall_clock else reactor
 
 
-class MonotonicReactor:
-    """A proxy for a reactor, whose timers are not affected by steps of the wall clock. The reactor is not modified.
+class _RetimedReactor:
+    """A proxy for a reactor, whose timers follow the clock ``seconds``. The reactor is not modified.
 
-    Each timer is backed by one of the reactor's. After a forward step, that fires early and is set again. After a
-    backward step, nothing would wake the reactor, so a thread detects the step and has all timers set again.
+    Each timer is backed by one of the reactor's, which is set again if it fires early.
     """
 
-    def __init__(self, reactor: Any) -> None:
-        self.seconds: Callable[[], float] = _MonotonicSeconds()
+    def __init__(self, reactor: Any, seconds: Callable[[], float]) -> None:
+        self.seconds = seconds
         self._reactor = reactor
         self._timers: dict[DelayedCall, DelayedCall] = {}  # each with the reactor's timer that backs it
-        self._lead_s = -math.inf  # the furthest that the reactor's clock was ahead when one of them was set
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="txvbcast-clock", daemon=True)
         directlyProvides(self, providedBy(reactor))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._reactor, name)
 
-    def start_watching(self) -> None:
-        """Start the thread that detects backward steps. A second call does nothing."""
-        if self._thread.ident is None:
-            self._thread.start()
-
-    def stop_watching(self) -> None:
-        """End that thread, if it is running."""
-        if self._thread.is_alive():
-            self._stopped.set()
-            self._thread.join()
-
     def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kwargs: object) -> DelayedCall:
-        """Call ``callable`` after ``delay`` seconds of monotonic time."""
+        """Call ``callable`` after ``delay`` seconds on this object's clock."""
         timer = DelayedCall(self.seconds() + delay, callable, args, kwargs, self._cancel, self._reset, self.seconds)
         self._set(timer, delay)
         return timer
 
     def connectTCP(self, *args: Any, **kwargs: Any) -> Any:
         """Connect as the reactor does, but measure the timeout with this object's timers."""
-        return type(self._reactor).connectTCP(self, *args, **kwargs)
+        reactor = self._reactor
+        while isinstance(reactor, _RetimedReactor):
+            reactor = reactor._reactor
+        return type(reactor).connectTCP(self, *args, **kwargs)
 
     def _set(self, timer: DelayedCall, delay_s: float) -> None:
-        backing = self._timers[timer] = self._reactor.callLater(delay_s, self._fire, timer)
-        self._lead_s = max(self._lead_s, backing.getTime() - delay_s - self.seconds())
+        self._timers[timer] = self._reactor.callLater(delay_s, self._fire, timer)
 
     def _cancel(self, timer: DelayedCall) -> None:
         self._timers.pop(timer).cancel()
@@ -123,6 +113,35 @@ class MonotonicReactor:
         timer.called = 1
         timer.func(*timer.args, **timer.kw)
 
+
+class MonotonicReactor(_RetimedReactor):
+    """A proxy for a reactor, whose timers are not affected by steps of the wall clock.
+
+    After a forward step, the reactor's timers fire early and are set again. After a backward step, nothing would wake
+    the reactor, so a thread detects the step and has all timers set again.
+    """
+
+    def __init__(self, reactor: Any) -> None:
+        super().__init__(reactor, _MonotonicSeconds())
+        self._lead_s = -math.inf  # the furthest that the reactor's clock was ahead when a timer was set
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="txvbcast-clock", daemon=True)
+
+    def start_watching(self) -> None:
+        """Start the thread that detects backward steps. A second call does nothing."""
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def stop_watching(self) -> None:
+        """End that thread, if it is running."""
+        if self._thread.is_alive():
+            self._stopped.set()
+            self._thread.join()
+
+    def _set(self, timer: DelayedCall, delay_s: float) -> None:
+        super()._set(timer, delay_s)
+        self._lead_s = max(self._lead_s, self._timers[timer].getTime() - delay_s - self.seconds())
+
     def _watch(self) -> None:
         while not self._stopped.wait(POLL_INTERVAL_S):
             if self.seconds() + self._lead_s - self._reactor.seconds() > STEP_S:
@@ -132,3 +151,49 @@ class MonotonicReactor:
     def _reset_all(self) -> None:
         for timer in sorted(self._timers, key=DelayedCall.getTime):
             self._reset(timer)
+
+
+class RunningTimeReactor(_RetimedReactor):
+    """A proxy for a reactor, whose clock and timers stand still while the event loop does not run.
+
+    Use it for every timeout that judges a peer, a client or a connection, since the node could not have received
+    anything during its own pause. A pause of any length counts as :data:`GAP_S_MAX` at most. Do not use it for the
+    deadlines of requests, locks, leases or credentials, which others measure too.
+
+    Outside :meth:`start_sampling` and :meth:`stop_sampling`, all time counts.
+    """
+
+    def __init__(self, reactor: Any) -> None:
+        super().__init__(reactor, self._running_s)
+        self._paused_s = 0.0
+        self._sampled_s = 0.0
+        self._next_sample: DelayedCall | None = None
+
+    def start_sampling(self) -> None:
+        """Start leaving out pauses. A second call does nothing."""
+        if self._next_sample is None:
+            self._sample()
+
+    def stop_sampling(self) -> None:
+        """Cancel the timer that samples the time."""
+        if self._next_sample is not None:
+            self._next_sample.cancel()
+            self._next_sample = None
+
+    def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kwargs: object) -> DelayedCall:
+        """Call ``callable`` after ``delay`` seconds of running time."""
+        if delay:
+            return super().callLater(delay, callable, *args, **kwargs)
+        timer: DelayedCall = self._reactor.callLater(0, callable, *args, **kwargs)
+        return timer
+
+    def _sample(self) -> None:
+        self._running_s()
+        self._next_sample = self._reactor.callLater(SAMPLE_INTERVAL_S, self._sample)
+
+    def _running_s(self) -> float:
+        now_s: float = self._reactor.seconds()
+        if self._next_sample is not None:
+            self._paused_s += max(0.0, now_s - self._sampled_s - GAP_S_MAX)
+        self._sampled_s = now_s
+        return now_s - self._paused_s

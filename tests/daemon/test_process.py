@@ -368,11 +368,17 @@ class ProcessTests(unittest.TestCase):
                 while "READY=1" not in received or received[-2:] != ["WATCHDOG=1"] * 2:
                     received.append(systemd.recv(100).decode())
                 wait("the node is normal", self.serves)
-                body = {"kind": "freeze", "expected_ms": 4000, "wait_ms": 1000}
-                self.api.send("POST", "/v1/inactive", body=body, wait_s=1.0)
-                while not received[-1].startswith("WATCHDOG_USEC="):
-                    received.append(systemd.recv(100).decode())
-                self.assertEqual(received.pop(), "WATCHDOG_USEC=6600000")  # 0.2 s + 4 s x 1.5 + 0.4 s
+                body = {"kind": "freeze", "expected_ms": 100_000, "wait_ms": 1000}
+
+                def next_limit() -> str:
+                    while not received[-1].startswith("WATCHDOG_USEC="):
+                        received.append(systemd.recv(100).decode())
+                    return received.pop()
+
+                begun = self.api.send("POST", "/v1/inactive", body=body, wait_s=1.0).to_json()
+                self.assertEqual(next_limit(), "WATCHDOG_USEC=150600000")  # 0.2 s + 100 s x 1.5 + 0.4 s
+                self.api.send("PATCH", f"/v1/inactive/{begun['change_id']}", body={"expected_ms": 300_000})
+                self.assertEqual(next_limit(), "WATCHDOG_USEC=450600000")
                 process.terminate()
                 while received[-1] != "STOPPING=1":
                     received.append(systemd.recv(100).decode())

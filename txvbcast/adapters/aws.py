@@ -170,8 +170,8 @@ class AwsAdapter:
 
     def __init__(self, settings: _Settings, context: AdapterContext) -> None:
         self._settings = settings
-        self._reactor = context.reactor
-        self._metadata = MetadataClient(context.reactor, settings.endpoint, settings.timeout_s, "Amazon EC2")
+        self._timeouts = context.timeouts
+        self._metadata = MetadataClient(context.timeouts, settings.endpoint, settings.timeout_s, "Amazon EC2")
         self._timers = NamedTimers(context.reactor)
         self._changes: dict[str, dict[str, _Change]] = {SPOT_PATH: {}, SCHEDULED_PATH: {}}
         self._handlers: dict[str, tuple[Any, Callable[[Any], None]]] = {
@@ -194,7 +194,7 @@ class AwsAdapter:
         self._sink = sink
         # Each request has its own timeout. This timeout covers a whole poll, including token requests.
         poll_s = 10 * self._settings.timeout_s
-        self._poller = Poller(self._reactor, self._poll, self._settings.interval_s, poll_s, sink.lost)
+        self._poller = Poller(self._timeouts, self._poll, self._settings.interval_s, poll_s, sink.lost)
         self._poller.start()
 
     def stop(self) -> None:

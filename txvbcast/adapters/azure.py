@@ -183,8 +183,9 @@ class AzureAdapter:
 
     def __init__(self, settings: _Settings, context: AdapterContext) -> None:
         self._settings = settings
-        self._metadata = MetadataClient(context.reactor, settings.endpoint, settings.timeout_s, "Azure")
+        self._metadata = MetadataClient(context.timeouts, settings.endpoint, settings.timeout_s, "Azure")
         self._reactor = context.reactor
+        self._timeouts = context.timeouts
         self._others = {
             name.casefold(): node_id for name, node_id in context.members.items() if node_id != context.node_id
         }
@@ -205,7 +206,7 @@ class AzureAdapter:
         settings = self._settings
         # Each request has its own timeout. This timeout covers all requests of a poll.
         poll_s = settings.first_timeout_s + 2 * settings.timeout_s + 1.0
-        self._poller = Poller(self._reactor, self._poll, settings.interval_s, poll_s, sink.lost)
+        self._poller = Poller(self._timeouts, self._poll, settings.interval_s, poll_s, sink.lost)
         self._poller.start()
 
     def stop(self) -> None:

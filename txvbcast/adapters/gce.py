@@ -188,7 +188,8 @@ class GceAdapter:
     def __init__(self, settings: _Settings, context: AdapterContext) -> None:
         self._settings = settings
         self._reactor = context.reactor
-        self._metadata = MetadataClient(context.reactor, settings.endpoint, settings.timeout_s, "Google Cloud")
+        self._timeouts = context.timeouts
+        self._metadata = MetadataClient(context.timeouts, settings.endpoint, settings.timeout_s, "Google Cloud")
         self._timers = NamedTimers(context.reactor)
         self._watches: list[_Watch] = []
         self._problems: dict[str, str] = {}
@@ -202,7 +203,7 @@ class GceAdapter:
         self._sink = sink
         for path, on_response in ((PATH, self._on_maintenance), (PREEMPTED_PATH, self._on_preempted)):
             watch = _Watch(
-                self._reactor, self._metadata, self._settings, path, on_response, self._announce, self._report_result
+                self._timeouts, self._metadata, self._settings, path, on_response, self._announce, self._report_result
             )
             self._watches.append(watch)
             watch.start()

@@ -100,7 +100,7 @@ class LogindAdapter:
             self._path = socket_path(bus)
         except ValueError as error:
             raise ValueError(f"bus: {error}") from error
-        self._reactor = context.reactor
+        self._reactor = context.timeouts
         self._why = f"node {context.node_name} announces its absence"
         self._timeout_s = timeout_s
         self._margin_s = margin_s

@@ -104,7 +104,7 @@ class VmwareAdapter:
     ) -> None:
         if not command or any("\0" in word for word in command):
             raise ValueError("command: expected a program and its arguments")
-        self._reactor = context.reactor
+        self._reactor = context.timeouts
         self._command = command
         self._app_name = app_name
         self._poll_s = poll_s

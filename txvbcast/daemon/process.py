@@ -219,6 +219,8 @@ class NodeProcess(service.MultiService):
         node = Service(self._config, on_halt=self._halted)
         node.listening.addCallback(self._on_listening)
         node.reloaded = self._reloaded
+        node.pause_expected = self._on_own_estimate
+        self._own_estimate_s: float | None = None
         node.recent_log = self._recent.text
         return node
 
@@ -265,14 +267,21 @@ class NodeProcess(service.MultiService):
         self._reactor.callWhenRunning(freeze_heap)
 
     def observe(self, event: Mapping[str, object]) -> None:
-        """Extend systemd's watchdog timeout during this node's announced absences."""
-        if event["node_id"] != self._config.node_id:
+        """Extend systemd's watchdog timeout during an absence that this node knows only from the cluster."""
+        if event["node_id"] != self._config.node_id or self._own_estimate_s is not None:
             return
         if event["kind"] == "node_inactive":
-            expected_s = cast(int, event["expected_ms"]) / 1000
-            self._supervisor.expect_pause(silence_timeout_s(self._config.protocol, expected_s))
+            self._expect_pause(cast(int, event["expected_ms"]) / 1000)
         elif event["kind"] == "node_normal":
-            self._supervisor.expect_pause(0.0)
+            self._expect_pause(None)
+
+    def _on_own_estimate(self, expected_s: float | None) -> None:
+        self._own_estimate_s = expected_s
+        self._expect_pause(expected_s)
+
+    def _expect_pause(self, expected_s: float | None) -> None:
+        pause_s = 0.0 if expected_s is None else silence_timeout_s(self._config.protocol, expected_s)
+        self._supervisor.expect_pause(pause_s)
 
     def stopService(self) -> Deferred[None]:
         """Stop the node."""

@@ -126,12 +126,14 @@ class LinkOwner(Protocol):
     """The manager of a link, which provides its settings and receives its lifecycle events.
 
     :ivar reactor: provides IReactorTime.
+    :ivar timeouts: provides IReactorTime, for the timeouts that judge the peer.
     :ivar turn: the reactor's end-of-turn queue.
     :ivar node_id: the ID of this node.
     :ivar encryption: the node's TLS state.
     """
 
     reactor: Any
+    timeouts: Any
     turn: EndOfTurnQueue
     node_id: int
     encryption: Encryption
@@ -246,7 +248,7 @@ class Link(Securable):
     def connectionMade(self) -> None:
         """Start the Hello timeout and, on an accepted connection, send the opening message."""
         prepare(self.transport)
-        self._deadline = self._owner.reactor.callLater(self._owner.hello_timeout_s, self._on_hello_timeout)
+        self._deadline = self._owner.timeouts.callLater(self._owner.hello_timeout_s, self._on_hello_timeout)
         if self.dialled is None:
             self.transport.write(encode_frame(self._encryption.opening(self._owner.hello())))
         self._owner.opened(self)
@@ -294,7 +296,7 @@ class Link(Securable):
         self.transport.write(b"".join((*self._frames, final_frame)))
         self._start_closing(reason)
         self.transport.loseWriteConnection()
-        self._deadline = self._owner.reactor.callLater(CLOSE_TIMEOUT_S, self.transport.abortConnection)
+        self._deadline = self._owner.timeouts.callLater(CLOSE_TIMEOUT_S, self.transport.abortConnection)
 
     def refuse(self, refusal: HelloRefused) -> None:
         """Send ``refusal`` to the peer, and close the connection."""
@@ -429,7 +431,7 @@ class Link(Securable):
         if self._deadline is not None and self._deadline.active():
             return
         self.answered_s = None
-        self._deadline = self._owner.reactor.callLater(ANSWER_TIMEOUT_S, self._on_liveness_timeout)
+        self._deadline = self._owner.timeouts.callLater(ANSWER_TIMEOUT_S, self._on_liveness_timeout)
         self._send_now(StillThere(answer=False))
 
     def _on_liveness_timeout(self) -> None:

@@ -16,7 +16,7 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.interfaces import IAddress, IDelayedCall, IListeningPort
 from twisted.internet.protocol import Factory
-from twisted.logger import Logger
+from twisted.logger import Logger, LogLevel
 
 from txvbcast.config import Address, Config
 from txvbcast.config.addresses import parse_address
@@ -98,6 +98,10 @@ def own_hello(config: Config, identity: Identity, members: tuple[MemberLine, ...
     )
 
 
+def _level(is_expected: bool) -> Any:
+    return LogLevel.info if is_expected else LogLevel.warn
+
+
 class _LinkFactory(Factory):
     """Creates the links to one dialled member or, if ``dialled`` is None, accepted links."""
 
@@ -121,6 +125,7 @@ class LinkManager:
     :ivar book: the addresses of the other members.
     :ivar settings: the cluster-wide settings of this node and of the linked members.
     :ivar on_peer_up: called when a link has come up, after the receiver was notified.
+    :ivar is_absent: returns whether a member, which may be this node, is in an announced absence.
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
     :param linked: called with a peer's ID and IP address when its link comes up, before the receiver is notified.
     :param link_bytes_max: see :data:`~txvbcast.net.link.LINK_BYTES_MAX`.
@@ -128,6 +133,7 @@ class LinkManager:
     :param chance: returns random numbers from 0 to 1, for the jitter of reconnection delays.
     :param turn: the reactor's end-of-turn queue, if it is shared with other components.
     :param encryption: the node's TLS state; None means plaintext.
+    :param timeouts: the reactor for timeouts that judge a peer; by default ``reactor``.
     """
 
     log = Logger()
@@ -143,8 +149,11 @@ class LinkManager:
         chance: Callable[[], float] = random.random,
         turn: EndOfTurnQueue | None = None,
         encryption: Encryption | None = None,
+        timeouts: Any = None,
     ) -> None:
         self.reactor = reactor
+        self.timeouts = timeouts or reactor
+        self.is_absent: Callable[[int], bool] = lambda node_id: False
         self.node_id = config.node_id
         self.link_bytes_max = link_bytes_max
         self.hello_timeout_s = hello_timeout_s
@@ -162,7 +171,7 @@ class LinkManager:
         self.settings = SettingsComparison()
         self._own_settings = PeerSettings(())
         self._diallers: dict[int, Dialler] = {}
-        self._prober = ConnectProber(reactor, self._on_connection_refused)
+        self._prober = ConnectProber(self.timeouts, self._on_connection_refused)
         self._duplicates = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
         self._rejections = PeerRejections(config.node_id, config.protocol.heartbeat, reactor)
         self._started_s = 0.0
@@ -174,7 +183,8 @@ class LinkManager:
         self._greeted: dict[int, Identity] = {}  # from each member's last Hello
         self._page_keys: dict[int, str] = {}
         self._stopped: set[int] = set()
-        self._problems: dict[tuple[str, str], None] = {}
+        self._problems: dict[tuple[str, str, bool], None] = {}
+        self._reset_in_absence: set[Link] = set()
         self._left_without_tls: dict[str, float] = {}  # by host: when it first did so since its last link
         self._refused: set[int] = set()  # peers whose link was rejected, until a later one has lasted
         self._settling: dict[int, IDelayedCall] = {}
@@ -225,10 +235,10 @@ class LinkManager:
             return
 
         def unreachable(reason: str) -> None:
-            self._log_problem(f"node {peer}", reason)
+            self._log_problem(f"node {peer}", reason, self._is_loss_expected(peer))
 
         factory = _LinkFactory(self, peer)
-        dialler = self._diallers[peer] = Dialler(self.reactor, addresses, factory, self._chance, unreachable)
+        dialler = self._diallers[peer] = Dialler(self.timeouts, addresses, factory, self._chance, unreachable)
         if self.is_running and not any(link.dialled == peer for link in self._open):
             dialler.start()
 
@@ -337,6 +347,8 @@ class LinkManager:
     def reset(self, reason: str) -> None:
         """Abort every link. The dialling sides then reconnect."""
         for link in list(self._up.values()):
+            if self.is_absent(self.node_id):  # the absence may have ended by the time that the link is gone
+                self._reset_in_absence.add(link)
             link.abort(reason)
 
     def _frame_of(self, message: Message) -> bytes:
@@ -576,10 +588,11 @@ class LinkManager:
         if link.left_without_tls:
             self._on_left_without_tls(link, reason)
         elif link.up_since_s is None and self.is_running and not self._was_contact(link, reason):
-            self._log_problem(link.peer_name, reason)
+            self._log_problem(link.peer_name, reason, self._is_loss_expected(link.dialled or link.claimed_id))
         try:
             self._down(link, reason)
         finally:  # the member is dialled again whatever the receiver raises
+            self._reset_in_absence.discard(link)
             self._reconnect(link)
 
     def _was_contact(self, link: Link, reason: str) -> bool:
@@ -629,14 +642,21 @@ class LinkManager:
         if link.peer in self._settling:
             self._settling.pop(link.peer).cancel()
         if link.peer not in self._refused:
-            self.log.warn("the link to node {peer} is down: {reason}", peer=link.peer, reason=reason)
+            is_expected = link in self._reset_in_absence or self._is_loss_expected(link.peer)
+            self.log.emit(
+                _level(is_expected), "the link to node {peer} is down: {reason}", peer=link.peer, reason=reason
+            )
         self.receiver.peer_down(link.peer, reason)
 
-    def _log_problem(self, peer_name: str, reason: str) -> None:
+    def _is_loss_expected(self, peer: int) -> bool:
+        """Return whether an announced absence, on either side, explains a lost connection with ``peer``."""
+        return self.is_absent(self.node_id) or self.is_absent(peer)
+
+    def _log_problem(self, peer_name: str, reason: str, is_expected: bool = False) -> None:
         """Log why there is no link with ``peer_name``, unless the same problem was already logged."""
-        if (peer_name, reason) in self._problems:
+        if (peer_name, reason, is_expected) in self._problems:
             return
         if len(self._problems) >= PROBLEMS_MAX:
             self._problems.clear()
-        self._problems[peer_name, reason] = None
-        self.log.warn("no link with {whom}: {reason}", whom=peer_name, reason=reason)
+        self._problems[peer_name, reason, is_expected] = None
+        self.log.emit(_level(is_expected), "no link with {whom}: {reason}", whom=peer_name, reason=reason)

@@ -40,6 +40,8 @@ class Network:
     :param turn: the reactor's end-of-turn queue, if it is shared with other components.
     :param credentials: this node's TLS credentials; None disables TLS.
     :param page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
+    :param timeouts: the reactor for timeouts that judge a peer; by default ``reactor``.
+    :param is_absent: returns whether a member, which may be this node, is in an announced absence.
     """
 
     def __init__(
@@ -53,6 +55,8 @@ class Network:
         credentials: Credentials | None = None,
         page_key: str = "",
         on_members_changed: Callable[[], None] = lambda: None,
+        timeouts: Any = None,
+        is_absent: Callable[[int], bool] = lambda node_id: False,
     ) -> None:
         self.receiver = receiver
         self._address = config.listen.peer
@@ -61,15 +65,23 @@ class Network:
         encryption = Encryption(config.node_id, credentials, has_plain=config.insecure)
         self._datagrams = Datagrams(config, reactor, encryption)
         self._links = LinkManager(
-            config, reactor, self._datagrams.linked, link_bytes_max, hello_timeout_s, turn=turn, encryption=encryption
+            config,
+            reactor,
+            self._datagrams.linked,
+            link_bytes_max,
+            hello_timeout_s,
+            turn=turn,
+            encryption=encryption,
+            timeouts=timeouts,
         )
         self._links.on_new_members = self.know
         self._links.on_peer_up = lambda: self.on_members_changed()
+        self._links.is_absent = is_absent
         self._links.page_key = page_key
         self.on_members_changed = on_members_changed
         self._configured = self.members = configured(config)
         self._may_bootstrap_alone = len(config.members) == 1 and config.bootstrap_permit is None
-        self._self_probe = SelfProbe(config, reactor, self._links)
+        self._self_probe = SelfProbe(config, self._links.timeouts, self._links)
 
     # --- lifecycle ---------------------------------------------------------------------
 

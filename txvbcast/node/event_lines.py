@@ -53,13 +53,16 @@ _STATED: Final = frozenset({"standing", "state", "role", "before", "master", "ep
 _WARNINGS: Final = frozenset({"action_failed", "action_dropped", "state_differs", "log_diverged"})
 
 
-def describe(event: Notify) -> tuple[str, str]:
-    """Return the summary that starts an event's log line, and the remaining details, which may be empty."""
+def describe(event: Notify, is_absent: bool = False) -> tuple[str, str]:
+    """Return the summary that starts an event's log line, and the remaining details, which may be empty.
+
+    :param is_absent: whether this node is in an announced absence.
+    """
     details = {key: value for key, value in event.facts.items() if key not in _STATED and value not in (None, "")}
-    return _summary(event), ", ".join(f"{key}={value}" for key, value in details.items())
+    return _summary(event, is_absent), ", ".join(f"{key}={value}" for key, value in details.items())
 
 
-def _summary(event: Notify) -> str:
+def _summary(event: Notify, is_absent: bool) -> str:
     facts = event.facts
     if event.kind == "mastership" and facts.get("role") in _ROLES:
         return _ROLES[facts["role"]]
@@ -67,6 +70,8 @@ def _summary(event: Notify) -> str:
         return f"node {event.node_id} is suspected of failure" if "suspect" in facts else "staying master"
     if event.kind == "own_standing" and "state" in facts:
         return f"this node is {str(facts['state']).replace('_', ' ')}"
+    if event.kind == "own_standing" and is_absent:
+        return "resumed after an announced pause"
     if event.kind == "master_changed" and facts.get("before"):
         return f"node {event.node_id} replaced node {facts['before']} as master"
     return SUMMARIES.get(event.kind, "event about node {node}").format(node=event.node_id)

@@ -59,6 +59,8 @@ class Service(service.Service):
     :param on_halt: called with the error if the node has to stop; by default the reactor is stopped.
     :ivar listening: a Deferred that fires when all ports are open.
     :ivar reloaded: called with the new configuration after each reload.
+    :ivar pause_expected: called with the remaining seconds of this node's absence whenever that estimate changes, and
+        with None when the absence ends.
     :ivar recent_log: returns the last lines of the log, if the process keeps them.
     :ivar corruption: the corruption that is being repaired, or that could not be repaired. To repair corruption that
         startup might not detect, set this before starting to the error that stopped an earlier service.
@@ -90,6 +92,7 @@ class Service(service.Service):
         self._running: Started | None = None
         self.corruption: errors.CorruptStore | None = None
         self.reloaded: Callable[[Config], None] = lambda config: None
+        self.pause_expected: Callable[[float | None], None] = lambda expected_s: None
         self.recent_log: Callable[[], str] = str
         self.listening: Deferred[None] = Deferred()
 
@@ -309,6 +312,7 @@ class Service(service.Service):
 
     def _mark_running(self) -> None:
         super().startService()  # type: ignore[no-untyped-call]
+        self._components.timeouts.start_sampling()
         if isinstance(self._components.reactor, MonotonicReactor):
             self._components.reactor.start_watching()
 
@@ -331,6 +335,7 @@ class Service(service.Service):
             self.corruption = None
 
     def _run(self, node: RunningNode, snapshot: Loaded | None, set_aside: corrupt_files.SetAside | None) -> None:
+        node.driver.absences.on_own_estimate = lambda expected_s: self.pause_expected(expected_s)
         node.start(snapshot)
         if set_aside is not None:
             report_repair(node.driver, set_aside)

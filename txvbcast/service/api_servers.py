@@ -75,7 +75,7 @@ class ApiContext:
         """Create the context for the ports of ``node``."""
         components, config = node.components, node.components.config
         listeners = ListenerSet(
-            components.reactor,
+            components.timeouts,
             components.credentials,
             is_open=config.insecure,
             http_host=config.listen.http.host,
@@ -94,7 +94,7 @@ class ApiContext:
             listeners=listeners,
             authenticator=Authenticator(components.users, components.clock),
             user_admin=UserAdmin(node.driver, components.users, config.protocol.witness),
-            responses=ResponseBudget(components.clock),
+            responses=ResponseBudget(components.timeouts),
             reload=reload,
             recent_log=recent_log,
         )
@@ -115,7 +115,7 @@ class ApiServers:
         shares = share(config.protocol.limits.clients, len(config.members), http_ports=http_ports)
         self.listeners = context.listeners
         self.connections = _native_connections(context, shares.clients)
-        self._scheduler = ClientScheduler(components.reactor)
+        self._scheduler = ClientScheduler(components.timeouts)
         self._native = ClientPort(
             self.connections,
             self._scheduler,
@@ -129,7 +129,7 @@ class ApiServers:
         self._etcd = _etcd_port(context, shares.requests, etcd_connections, lambda: self.connections.leaving)
         self._drain = _drain(context, etcd_connections)
         votes = [manager.votes for manager in components.external_managers]
-        self._grace = ReturnGrace(votes, components.events, components.clock, context.node.driver.view.state)
+        self._grace = ReturnGrace(votes, components.events, components.timeouts, context.node.driver.view.state)
         self._reactor = components.reactor
         self._addresses = config.listen
         self._ports: list[IListeningPort] = []
@@ -255,6 +255,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         by_authorization=context.authenticator.by_header,
         stalled=lambda: node.progress.problem,
         is_own_name=context.listeners.is_own_name,
+        timeouts=components.timeouts,
         responses=context.responses,
     )
 
@@ -290,7 +291,7 @@ def _etcd_port(
         stalled=lambda: node.progress.problem,
     )
     return EtcdPort(
-        etcd.methods(etcd_node, components.reactor, config.etcd, context.responses),
+        etcd.methods(etcd_node, components.reactor, config.etcd, context.responses, components.timeouts),
         etcd.documents(
             etcd_node,
             stopping,
@@ -301,6 +302,7 @@ def _etcd_port(
         components.reactor,
         limits=Limits(connections_max=connections_max),
         connections=connections,
+        timeouts=components.timeouts,
         turn=components.turn,
         by_token=context.authenticator.by_token,
     )

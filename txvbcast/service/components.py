@@ -17,7 +17,7 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import loader
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.monotonic import with_monotonic_timers
+from txvbcast.monotonic import RunningTimeReactor, with_monotonic_timers
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.managers.witness import Witness
@@ -51,6 +51,7 @@ class Components:
 
     :param managers: resource managers in addition to the configured ones.
     :ivar config: the configuration in effect; a reload replaces it.
+    :ivar timeouts: the reactor for timeouts that judge a peer or connection, which leaves out this node's pauses.
     :ivar credentials: the TLS credentials in effect, or None if TLS is not configured.
     :ivar expiry_monitor: monitors the expiry of ``credentials``, or None if TLS is not configured.
     :ivar memory_bytes: the memory that the process could use when the node was created.
@@ -61,6 +62,7 @@ class Components:
     def __init__(self, config: Config, managers: Iterable[ResourceManager], reactor: Any) -> None:
         self.config = config
         self.reactor = reactor = with_monotonic_timers(reactor)
+        self.timeouts: Any = RunningTimeReactor(reactor)
         self.clock = MonotonicClock(reactor)
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
@@ -83,7 +85,9 @@ class Components:
         self._loaded_names = [manager.name for manager in loaded]
 
         self.member_ids = {member.name: member.id for member in config.members}
-        context = AdapterContext(reactor, config.node_id, config.node_name, self.member_ids, config.data_dir)
+        context = AdapterContext(
+            reactor, config.node_id, config.node_name, self.member_ids, config.data_dir, self.timeouts
+        )
         self.adapters = AdapterSupervisor(config.adapters, context)
         self.hooks = Hooks(config, self.member_ids, reactor)
 

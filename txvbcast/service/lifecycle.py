@@ -61,6 +61,7 @@ async def shut_down(components: Components, started: Started | None) -> None:
         await node.network.stop()
         await node.store.close()
     await components.hooks.stop()
+    components.timeouts.stop_sampling()
     if isinstance(components.reactor, MonotonicReactor):
         components.reactor.stop_watching()
     log.info("node {node_id} has stopped", node_id=node_id)

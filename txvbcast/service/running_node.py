@@ -192,9 +192,11 @@ def make_driver(
         credentials=components.credentials,
         page_key=page_key,
         on_members_changed=callbacks.members_changed,
+        timeouts=components.timeouts,
+        is_absent=lambda node_id: driver.absences.is_announced(node_id),
     )
     network.share_settings(components.compared_settings())
-    driver = network.receiver = Driver(
+    driver: Driver = Driver(
         protocol_config(components.config),
         stored,
         store,
@@ -208,6 +210,7 @@ def make_driver(
         events=components.events,
         cpu_s=time.thread_time,
     )
+    network.receiver = driver
     return network, driver
 
 

@@ -35,7 +35,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
 
     :raises ValueError: an option is unknown or invalid.
     """
-    return LibvirtAdapter(read_settings(options, context), context.reactor)
+    return LibvirtAdapter(read_settings(options, context), context.timeouts)
 
 
 @implementer(IChangeAdapter)

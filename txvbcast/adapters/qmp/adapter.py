@@ -76,7 +76,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
     given.finish()
     settings = QmpSettings(
         socket=socket,
-        endpoint=_endpoint(socket, timeout_s, context.reactor),
+        endpoint=_endpoint(socket, timeout_s, context.timeouts),
         member=_member(member, context),
         poll_migrating_s=poll_migrating_s,
         poll_idle_s=poll_idle_s,
@@ -84,7 +84,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
         settle_s=settle_s,
         hotplug=hotplug,
     )
-    return QmpAdapter(settings, context.reactor)
+    return QmpAdapter(settings, context.timeouts)
 
 
 def _endpoint(socket: str, timeout_s: float, reactor: Any) -> IStreamClientEndpoint:

@@ -100,6 +100,7 @@ class EtcdPort(Factory):
     :param turn: the queue that delays responses to the end of the reactor turn, so that they are written together.
     :param by_token: authenticates a caller by token.
     :param connections: the registry through which the node drains the port's clients.
+    :param timeouts: the reactor for timeouts that judge a connection; by default ``reactor``.
     """
 
     noisy = False
@@ -113,21 +114,23 @@ class EtcdPort(Factory):
         turn: EndOfTurnQueue | None = None,
         by_token: ByToken = lambda token, address: OPEN,
         connections: Connections | None = None,
+        timeouts: Any = None,
     ) -> None:
+        timeouts = timeouts or reactor
         self.connections = connections or Connections()
         limits = limits or Limits()
-        self._reactor = reactor
+        self._reactor = timeouts
         self._limiter = ConnectionLimiter(limits.connections_max)
         self._body_bytes_max = limits.message_bytes_max * BODY_BYTES_PER_BYTE
         self._deadlines = Deadlines(reactor)
         self._grpc = GrpcServer(methods, limits.message_bytes_max, self._deadlines, by_token)
         self._gateway = Gateway(methods, documents, limits.message_bytes_max, self._deadlines, by_token)
-        budget = ReceiveBudget(reactor, small_bytes=CREDIT_BYTES)
+        budget = ReceiveBudget(timeouts, small_bytes=CREDIT_BYTES)
         self._site = JsonSite(
-            self._gateway, self._body_bytes_max, self._limiter, budget, reactor, lambda: self.connections.is_leaving
+            self._gateway, self._body_bytes_max, self._limiter, budget, timeouts, lambda: self.connections.is_leaving
         )
         self._http2_context = Http2Context(
-            reactor, turn or EndOfTurnQueue(reactor), self._limiter, budget, limits.streams_max, self._open_handler
+            timeouts, turn or EndOfTurnQueue(reactor), self._limiter, budget, limits.streams_max, self._open_handler
         )
         self._open: dict[EtcdConnection, None] = {}
         self._closed: Deferred[None] | None = None

@@ -29,7 +29,11 @@ from txvbcast.security.access import AuthContext, Unauthenticated
 
 
 def methods(
-    node: Backend, clock: IReactorTime, settings: EtcdConfig | None = None, responses: ResponseBudget | None = None
+    node: Backend,
+    clock: IReactorTime,
+    settings: EtcdConfig | None = None,
+    responses: ResponseBudget | None = None,
+    timeouts: IReactorTime | None = None,
 ) -> Sequence[Method]:
     """Return the methods of all services, wrapped with the "require leader" and permission checks."""
     responses = responses or ResponseBudget(clock)
@@ -40,7 +44,7 @@ def methods(
         leases,
         LockService(node, clock, leases.new_id),
         ClusterService(node, clock),
-        SnapshotService(node, clock),
+        SnapshotService(node, timeouts or clock),
         AuthService(node),
         HealthService(node, clock),
     )

@@ -95,11 +95,12 @@ class HttpApi:
         is_own_name: Callable[[str], bool] = lambda host: True,
         responses: ResponseBudget | None = None,
         stalled: Callable[[], str] = str,
+        timeouts: IReactorTime | None = None,
     ) -> None:
         self.access = access = access or Open()
         limits = limits or HttpLimits()
         submitter = Submitter(node, limits.payload_bytes_max, access)
-        self._backups = BackupRequests(node, backups, limits, clock)
+        self._backups = BackupRequests(node, backups, limits, timeouts or clock)
         self._dashboard = DashboardRequests(node, node_id, limits, clock, access, viewer_tokens or ViewerTokens())
         self._events = EventRequests(node, limits, clock, access)
         self._health = HealthRequests(node, Metrics(node, clock), access, stalled)
@@ -126,7 +127,7 @@ class HttpApi:
             self.app.resource(),
             limits.body_bytes_max,
             limits.requests_max,
-            clock,
+            timeouts or clock,
             by_authorization=by_authorization,
             is_own_name=is_own_name,
             responses=responses,

@@ -59,6 +59,8 @@ class Absences:
     :param remember: persists the record of a change that has begun or ended.
     :ivar held: the changes that are still waiting for permission to proceed.
     :ivar wait_for_drain: see :meth:`txvbcast.node.absence.drain.Drain.wait`.
+    :ivar on_own_estimate: called with the remaining seconds of this node's absence whenever that estimate changes, and
+        with None when the absence ends.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class Absences:
         self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
         self._halted = False
         self.wait_for_drain: Callable[[int, float], Deferred[None]] = lambda member, limit_s: succeed(None)
+        self.on_own_estimate: Callable[[float | None], None] = lambda expected_s: None
         self._deadlines_s: dict[int, float] = {}  # the caller's deadline for each change that awaits a response
 
     @property
@@ -268,6 +271,20 @@ class Absences:
         """Return the changes that have not ended, as JSON objects."""
         return [record.to_json(self.clock.seconds()) for record in self._records if record.outcome is None]
 
+    def is_announced(self, member: int) -> bool:
+        """Return whether ``member``, which may be this node, is in an announced absence."""
+        if member == self._view.node_id:
+            return bool(self._own_in_progress())
+        return self._view.standing_of(member) is Standing.INACTIVE
+
+    def _own_in_progress(self) -> list[ChangeRecord]:
+        return [record for record in self._records if record.member == self._view.node_id and record.outcome is None]
+
+    def _report_estimate(self, changed: ChangeRecord, now_s: float) -> None:
+        if changed.member == self._view.node_id:
+            left_s = [max(0.0, each.expected_s - (now_s - each.began_s)) for each in self._own_in_progress()]
+            self.on_own_estimate(max(left_s, default=None))
+
     # --- effects from the core --------------------------------------------------------------------
 
     def on_opened(self, effect: effects.ChangeOpened) -> None:
@@ -290,6 +307,7 @@ class Absences:
             name=self._view.absence_of(effect.member),
         )
         self._records.append(record)
+        self._report_estimate(record, record.began_s)
         if record.member == self._view.node_id:
             self._remember(msgspec.structs.replace(record.past(), outcome=BEGUN))
         if opening is not None:
@@ -302,8 +320,10 @@ class Absences:
         """Record a new estimate of a change's remaining time."""
         for record in self._records:
             if record.change_id == effect.change_id:
-                record.expected_s = self.clock.seconds() - record.began_s + effect.expected_s
+                now_s = self.clock.seconds()
+                record.expected_s = now_s - record.began_s + effect.expected_s
                 record.basis = effect.basis
+                self._report_estimate(record, now_s)
 
     def on_answered(self, effect: effects.ChangeAnswered) -> None:
         """Record the cluster's response to an announcement, and pass it to the caller.
@@ -332,6 +352,7 @@ class Absences:
             if record.change_id == effect.change_id:
                 record.outcome = effect.outcome
                 record.actual_s = self.clock.seconds() - record.began_s
+                self._report_estimate(record, self.clock.seconds())
                 self._log(record)
                 if record.member == self._view.node_id or record.confirmed:
                     # An unconfirmed proxy announcement is not an absence: the member has announced its own.
