@@ -647,7 +647,14 @@ class ValidateTests(unittest.TestCase):
         self.check("listen.http: expected a port from 1 to 65535, got 0", listen=listen)
 
     def test_infinite_duration_is_rejected(self) -> None:
-        self.check("queue.max_age: expected at least 1s, got infms", queue=QueueConfig(max_age_s=float("inf")))
+        self.check("queue.max_age: expected at most 8760h, got infms", queue=QueueConfig(max_age_s=float("inf")))
+
+    def test_duration_that_is_not_a_number_is_rejected(self) -> None:
+        self.check("queue.max_age: expected at least 1s, got nanms", queue=QueueConfig(max_age_s=float("nan")))
+
+    def test_log_settings_of_an_embedding_application_are_not_checked(self) -> None:
+        log = attrs.evolve(self.config.log, level="INFO", levels={"mine": "trace"})
+        self.assertEqual(validation.problems(attrs.evolve(self.config, log=log)), [])
 
     def test_estimate_for_an_unknown_kind_is_rejected(self) -> None:
         protocol = attrs.evolve(self.config.protocol, estimates_s={"nap": 1.0})

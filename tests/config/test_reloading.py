@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.config import (
-    Config,
-    EtcdConfig,
-    HookConfig,
-    KvConfig,
-    LimitsConfig,
-    LogConfig,
-    ProtocolConfig,
-    SecurityConfig,
-)
+from txvbcast.config import HookConfig, KvConfig, SecurityConfig
 from txvbcast.config.file import parse
 from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, with_reloadable
 
@@ -29,9 +21,18 @@ data_dir: node1
 insecure: true
 """
 
-#: The nested settings that are checked field by field, and the attributes that have no YAML key.
-WITHIN = {"protocol": ProtocolConfig, "protocol.limits": LimitsConfig, "log": LogConfig, "etcd": EtcdConfig}
+#: The attributes that have no YAML key.
 NOT_IN_THE_FILE = {"file", "protocol.queue", "protocol.advertised"}
+
+
+def attributes(settings: object, prefix: str = "") -> Iterator[str]:
+    """Yield the path of each attribute that a reload compares as a whole, or should."""
+    for field in attrs.fields(type(settings)):
+        path, value = prefix + field.name, getattr(settings, field.name)
+        if attrs.has(type(value)) and path not in {*RELOADABLE.values(), *RESTART_REQUIRED.values(), *NOT_IN_THE_FILE}:
+            yield from attributes(value, f"{path}.")
+        elif path not in NOT_IN_THE_FILE:
+            yield path
 
 
 class ReloadingTests(unittest.SynchronousTestCase):
@@ -39,12 +40,12 @@ class ReloadingTests(unittest.SynchronousTestCase):
         self.before = parse(LEAST, "node1.yaml")
 
     def test_every_setting_is_in_one_table(self) -> None:
-        paths = {field.name for field in attrs.fields(Config)}
-        for name, kind in WITHIN.items():
-            paths |= {f"{name}.{field.name}" for field in attrs.fields(kind)}
-        self.assertEqual(
-            sorted([*RELOADABLE.values(), *RESTART_REQUIRED.values()]), sorted(paths - NOT_IN_THE_FILE - WITHIN.keys())
-        )
+        self.assertCountEqual([*RELOADABLE.values(), *RESTART_REQUIRED.values()], attributes(self.before))
+
+    def test_section_is_reported_whole_unless_only_some_keys_are_reloadable(self) -> None:
+        text = "queue: {max_age: 1h}\nleases: {hold_max: 1s}\netcd: {drain: never, strict_health: false}\n"
+        changed = differences(self.before, parse(LEAST + text, "node1.yaml"))
+        self.assertEqual(changed, ("queue", "etcd.drain", "leases", "etcd.strict_health"))
 
     def test_only_reloadable_settings_are_applied(self) -> None:
         fresh = parse(f"{LEAST}estimates: {{freeze: 9s}}\nlimits: {{pending: 7, clients: 9}}\n", "node1.yaml")

@@ -1,14 +1,20 @@
-"""The configuration reference agrees with the loader."""
+"""The table of keys in the configuration reference is generated from the declarations, and agrees with the loader."""
 
 from __future__ import annotations
 
+import os
 import re
+from collections.abc import Iterator
+from typing import Any
 
+import yaml
 from twisted.trial import unittest
 
 from tests.docs.pages import DOCS, rows
-from txvbcast.config import Config
+from txvbcast.config.declaration import REQUIRED, Section, Setting, dotted
 from txvbcast.config.file import parse
+from txvbcast.config.settings import CONFIG
+from txvbcast.config.value_types import WHOLE, ListOf, MapOf, Scalar
 from txvbcast.errors import ConfigError
 
 LEAST = """\
@@ -20,8 +26,50 @@ data_dir: d
 insecure: true
 """
 
-#: The sections whose documented defaults cannot be appended to a file as they are.
-NOT_LITERAL = ("cluster", "node", "advertise", "insecure", "actions")
+PAGE = DOCS / "reference/configuration.md"
+HEADER = "| key | value | default | scope | description |\n| --- | --- | --- | --- | --- |\n"
+
+
+def table_rows(section: Section[Any], prefix: str = "", outer_scope: str = "") -> Iterator[str]:
+    """Yield a row for each key. The keys of a list's or mapping's items follow its own row."""
+    for entry in section.leaves():
+        key, each = dotted(prefix, entry.key), entry.setting
+        flags = (("reloadable", each.reloadable), ("cluster-wide", each.cluster_wide))
+        scope = outer_scope or ", ".join(word for word, is_set in flags if is_set)
+        doc = each.doc + "".join(f" The older name `{alias}` is also accepted." for alias in each.aliases)
+        has_keys = isinstance(each.type, ListOf | MapOf) and isinstance(each.type.item, Section)
+        is_list = isinstance(each.type, ListOf)
+        value = ("list" if is_list else "mapping") if has_keys else each.type.describe()
+        yield f"| {key} | {value}{_limits(each)} | {_default(each)} | {scope} | {doc} |\n".replace("|  |", "| |")
+        if has_keys:
+            yield from table_rows(each.type.item, f"{key}[]" if is_list else f"{key}.NAME", scope)
+
+
+def _limits(each: Setting) -> str:
+    scalar = each.type if isinstance(each.type, Scalar) else WHOLE
+    least, most = (None if limit is None else scalar.show(limit) for limit in (each.minimum, each.maximum))
+    unit = "" if scalar is each.type else " items"
+    if least and most:
+        return f", {least} to {most}{unit}"
+    return f", at least {least}{unit}" if least else f", at most {most}{unit}" if most else ""
+
+
+def _default(each: Setting) -> str:
+    if each.default is REQUIRED:
+        return ""
+    if each.default_doc or each.default is None:
+        return each.default_doc or "none"
+    plain = each.type.to_yaml(each.default)
+    return f"`{plain if isinstance(plain, str) else yaml.safe_dump([plain], default_flow_style=True).strip()[1:-1]}`"
+
+
+def with_current_table(page: str) -> str:
+    """Return the page with its table of keys replaced by a generated one."""
+    return re.sub(r"(?m)^\| key \|.*\n(\|.*\n)*", lambda _: HEADER + "".join(table_rows(CONFIG)), page, count=1)
+
+
+if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
+    PAGE.write_text(with_current_table(PAGE.read_text()))
 
 
 def known_keys() -> set[str]:
@@ -30,7 +78,7 @@ def known_keys() -> set[str]:
     for name in _listed_keys("[]", ""):
         listed = _listed_keys(f"{name}: null", name)
         items = "[]" if "each item" in _error(f"{name}: null", name) else ""
-        known |= {f"{name}{items}.{inner}" for inner in listed} or {name}
+        known |= {f"{name}{items}.{inner}" for inner in listed} | ({name} if items or not listed else set())
     return known
 
 
@@ -50,27 +98,24 @@ def _listed_keys(text: str, key: str) -> list[str]:
 
 class ConfigurationTests(unittest.TestCase):
     def setUp(self) -> None:
-        self.table = rows((DOCS / "reference/configuration.md").read_text(), "## Keys")
+        self.table = rows(PAGE.read_text(), "## Keys")
+
+    def test_reference_matches_the_declarations(self) -> None:
+        page = PAGE.read_text()
+        self.assertEqual(page, with_current_table(page), "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
 
     def test_reference_lists_exactly_the_known_keys(self) -> None:
-        listed = {row[0].replace(".NAME.", ".") for row in self.table}
         known = known_keys()
         self.assertIn("members[].peer", known)
-        self.assertEqual(listed - {"estimates.KIND"}, known - {"estimates"})
+        self.assertEqual({row[0].replace(".NAME.", ".") for row in self.table}, known | {"actions"})
 
     def test_writing_the_documented_defaults_changes_nothing(self) -> None:
-        sections: dict[str, list[str]] = {}
-        for key, _, default, _ in self.table:
-            name, _, inner = key.partition(".")
-            if default.startswith("`") and "[]" not in name and name not in NOT_LITERAL:
-                sections.setdefault(name, []).append(f"{inner}: {default.strip('`')}")
-        self.assertEqual(sum(map(len, sections.values())), 33)
-        top_level = ("snapshot_every", "corruption_check_interval")
-        text = LEAST + "".join(f"{key}{sections.pop(key)[0]}\n" for key in top_level)
-        text += "".join(f"{name}: {{{', '.join(pairs)}}}\n" for name, pairs in sections.items())
-        manager = [f"{row[0].partition('.')[2]}: {row[2].strip('`')}" for row in self.table if "resource" in row[0]][:2]
-        text += f"resource_managers: [{{{', '.join(manager)}}}]\n"
-        self.assertEqual(self.read(text), self.read(LEAST))
-
-    def read(self, text: str) -> Config:
-        return parse(text, "f")
+        written = yaml.safe_load(LEAST)
+        literal = [(key, default) for key, _, default, _, _ in self.table if re.fullmatch("`[^`]*`", default)]
+        self.assertGreater(len(literal), 40)
+        for key, default in literal:
+            name, _, inner = key.rpartition(".")
+            if "[]" not in key and not name.startswith(("advertise", "actions")):
+                section = written.setdefault(name, {}) if name else written
+                section.setdefault(inner, yaml.safe_load(default.strip("`")))
+        self.assertEqual(parse(yaml.safe_dump(written), "f"), parse(LEAST, "f"))

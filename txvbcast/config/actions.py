@@ -9,13 +9,20 @@ from typing import Final
 
 import attrs
 
+from txvbcast.config.declaration import REQUIRED, declared, setting
+from txvbcast.config.value_types import COMMAND, DURATION, PATTERN, SIZE, Choice, MapOf
+
 #: The form of an action's name and of a run's ID. Both are safe in file names and URLs.
 ACTION_NAME: Final = re.compile(r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
 ACTION_NAME_WANTED: Final = "1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
 #: The form of an argument's name, which becomes part of an environment variable's name.
 ARGUMENT_NAME: Final = re.compile(r"\A[A-Za-z][A-Za-z0-9_]{0,63}\Z")
+ARGUMENT_NAME_WANTED: Final = "up to 64 letters, digits or '_' that starts with a letter"
 #: The maximum length of an argument's value.
 ARGUMENT_CHARS_MAX: Final = 1024
+
+#: The shortest timeout of a hook or an action.
+HOOK_TIMEOUT_S_MIN: Final = 0.1
 
 #: The values of ``missed``, which chooses the runs that a host applies after an absence.
 MISSED_POLICIES: Final = ("all", "latest", "skip")
@@ -25,23 +32,33 @@ MISSED_POLICIES: Final = ("all", "latest", "skip")
 class ActionConfig:
     """The commands that this host runs for one action. Each is a program with its arguments.
 
-    :ivar apply: applies a committed run.
-    :ivar check: votes on a run; exit status 0 votes yes. If it is None, the host always votes yes.
-    :ivar abort: runs if ``check`` has passed but the run did not commit.
-    :ivar timeout_s: how long each command may run.
-    :ivar output_bytes: how much each command may print.
-    :ivar missed: one of :data:`MISSED_POLICIES`.
-    :ivar args: the regular expression that each argument must match in full, by the argument's name.
     :ivar folder: the working directory, against which a relative program path is also resolved.
     """
 
-    apply: tuple[str, ...]
-    check: tuple[str, ...] | None = None
-    abort: tuple[str, ...] | None = None
-    timeout_s: float = 30.0
-    output_bytes: int = 1 << 20
-    missed: str = "all"
-    args: Mapping[str, str] = attrs.field(factory=dict)
+    apply: tuple[str, ...] = attrs.field(
+        metadata=declared("apply", COMMAND, REQUIRED, "Command that applies a committed run.")
+    )
+    check: tuple[str, ...] | None = setting(
+        "check", COMMAND, None, "Command with which this host votes on a run.", default_doc="vote yes"
+    )
+    abort: tuple[str, ...] | None = setting(
+        "abort", COMMAND, None, "Command that runs if `check` has passed but the run did not commit."
+    )
+    timeout_s: float = setting(
+        "timeout", DURATION, 30.0, "Time after which each command is terminated.", minimum=HOOK_TIMEOUT_S_MIN
+    )
+    output_bytes: int = setting(
+        "output_limit", SIZE, 1 << 20, "Amount of output after which each command is terminated.", minimum=1
+    )
+    missed: str = setting(
+        "missed", Choice(MISSED_POLICIES), "all", "Which missed runs this host applies after an absence."
+    )
+    args: Mapping[str, str] = setting(
+        "args",
+        MapOf(PATTERN, "argument's name", form=(ARGUMENT_NAME, ARGUMENT_NAME_WANTED)),
+        {},
+        "The arguments of a run, each of which must match in full.",
+    )
     folder: Path = Path("/")
 
     @property

@@ -5,67 +5,36 @@ A setting is reloadable if the node reads it each time it is used.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from operator import attrgetter
 from typing import Any, Final
 
 import attrs
 
-from txvbcast.config import Config
+from txvbcast.config.declaration import Entry, Section
+from txvbcast.config.settings import CONFIG, Config
+
+
+def _units(section: Section[Any]) -> Iterator[tuple[Entry, bool]]:
+    """Yield each setting that a reload reports, and whether it is reloadable.
+
+    A section counts as one setting if its keys are all reloadable, or if none is.
+    """
+    for entry in section.entries():
+        inner = entry.setting.type
+        if not isinstance(inner, Section):
+            yield entry, entry.setting.reloadable
+        elif len(flags := {leaf.setting.reloadable for leaf in inner.leaves()}) == 1:
+            yield entry, flags.pop()
+        else:
+            yield from ((each.inside(entry), flag) for each, flag in _units(inner) if each.attribute)
+
 
 #: The reloadable settings. Maps each YAML key to its attribute path in :class:`Config`.
-RELOADABLE: Final[Mapping[str, str]] = {
-    "security": "security",
-    "insecure": "insecure",
-    "response_timeout": "protocol.response_timeout",
-    "inactivity": "protocol.inactivity",
-    "quorum": "protocol.quorum",
-    "master": "protocol.master",
-    "queue": "queue",
-    "kv": "kv",
-    "etcd.drain": "etcd.drain",
-    "etcd.drain_timeout": "etcd.drain_timeout_s",
-    "corruption_check_interval": "protocol.check_interval_s",
-    "hooks": "hooks",
-    "actions": "actions",
-    "estimates": "protocol.estimates_s",
-    "log.level": "log.level",
-    "log.levels": "log.levels",
-    "limits.pending": "protocol.limits.pending",
-    "limits.pending_bytes": "protocol.limits.pending_bytes",
-    "limits.flights": "protocol.limits.flights",
-}
+RELOADABLE: Final[Mapping[str, str]] = {entry.key: entry.attribute for entry, flag in _units(CONFIG) if flag}
 
 #: The settings that require a restart, in the same form.
-RESTART_REQUIRED: Final[Mapping[str, str]] = {
-    "cluster.name": "cluster_name",
-    "cluster.id": "cluster_id",
-    "cluster.generation": "generation",
-    "cluster.bootstrap_permit": "bootstrap_permit",
-    "node.id": "protocol.node_id",
-    "node.name": "node_name",
-    "node.vms": "vms",
-    "node.witness": "protocol.witness",
-    "listen": "listen",
-    "advertise": "advertise",
-    "members": "protocol.members",
-    "data_dir": "data_dir",
-    "heartbeat": "protocol.heartbeat",
-    "snapshot_every": "protocol.state_bytes",
-    "leases": "leases",
-    "etcd.progress_interval": "etcd.progress_interval_s",
-    "etcd.strict_health": "etcd.strict_health",
-    "resource_managers": "resource_managers",
-    "adapters": "adapters",
-    "log.format": "log.format",
-    "log.file": "log.file",
-    "log.to": "log.to",
-    "log.former_names": "log.former_names",
-    "limits.wait": "protocol.limits.wait_s",
-    "limits.payload": "protocol.limits.payload",
-    "limits.flight_bytes": "protocol.limits.flight_bytes",
-    "limits.clients": "protocol.limits.clients",
-}
+RESTART_REQUIRED: Final[Mapping[str, str]] = {entry.key: entry.attribute for entry, flag in _units(CONFIG) if not flag}
 
 
 @attrs.frozen

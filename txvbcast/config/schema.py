@@ -143,12 +143,10 @@ class Kind:
 class Key:
     """A key of a section.
 
-    :ivar name: the value's name in Python, if it differs from the key.
     :ivar aliases: older spellings of the key, which are accepted but never suggested.
     """
 
     kind: Kind
-    name: str = ""
     required: bool = False
     aliases: tuple[str, ...] = ()
 
@@ -442,8 +440,7 @@ def one_or_more(kind: Kind) -> Kind:
 def section(keys: Mapping[str, Key]) -> Kind:
     """Return the schema of a mapping with fixed keys.
 
-    The mapping is parsed into a dict, with each YAML key replaced by its Python name. Invalid values are reported and
-    omitted.
+    The mapping is parsed into a dict, with each alias replaced by its key. Invalid values are reported and omitted.
     """
     wanted = f"a mapping with the keys {', '.join(keys)}"
     canonical = {alias: name for name, key in keys.items() for alias in key.aliases}
@@ -466,7 +463,7 @@ def section(keys: Mapping[str, Key]) -> Kind:
                 inner.reject(f"unknown key{_move_hint(location.report.sections_with(name)) or _suggestion(name, keys)}")
                 continue
             for value in _read_or_report(key.kind, inner):
-                values[key.name or name] = value
+                values[name] = value
         for name, key in missing.items():
             if key.required:
                 location.reject(f"the key {name!r} is missing: expected {key.kind.wanted}")

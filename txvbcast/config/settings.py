@@ -1,4 +1,8 @@
-"""The immutable settings classes that make up a node's configuration, with their defaults and presets."""
+"""The immutable settings classes that make up a node's configuration, and the declaration of each setting.
+
+Parsing, range checks, reloading, the cluster-wide settings, the comments in generated files and the table in
+``docs/reference/configuration.md`` all follow from these declarations.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,37 @@ from typing import Final
 
 import attrs
 
-from txvbcast.config.actions import ActionConfig
+from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, HOOK_TIMEOUT_S_MIN, ActionConfig
+from txvbcast.config.declaration import REQUIRED, Section, Setting, declared, section, setting
+from txvbcast.config.value_types import (
+    ADDRESS,
+    BOOLEAN,
+    COMMAND,
+    DIRECTORY,
+    DURATION,
+    FILE,
+    INTERVAL,
+    MEMBER,
+    NAME,
+    NUMBER,
+    OPTIONS,
+    SIZE,
+    TEXT,
+    WHOLE,
+    Choice,
+    ListOf,
+    MapOf,
+    OneOrMore,
+)
 
-CHANGE_KINDS = (
-    "migrate_out", "migrate_in", "vcpu", "memory", "device", "network", "storage", "vswitch",
-    "freeze", "snapshot", "suspend", "reboot", "redeploy", "custom",
-)  # fmt: skip
+#: The default duration in seconds of each kind of VM change. The ``estimates`` setting overrides individual kinds.
+ESTIMATES_S: Final[Mapping[str, float]] = {
+    "migrate_out": 5.0, "migrate_in": 5.0, "vcpu": 2.0, "memory": 5.0, "device": 2.0, "network": 2.0, "storage": 5.0,
+    "vswitch": 2.0, "freeze": 10.0, "snapshot": 10.0, "suspend": 60.0, "reboot": 120.0, "redeploy": 300.0,
+    "custom": 10.0,
+}  # fmt: skip
+
+CHANGE_KINDS = tuple(ESTIMATES_S)
 
 #: The possible outcomes of a VM change.
 CHANGE_OUTCOMES = ("done", "cancelled", "failed")
@@ -33,6 +62,21 @@ ANY_EVENT: Final = "*"
 #: flights (transaction batches) from each other node.
 FLIGHTS_MAX = 256
 
+#: The maximum payload size of one flight: half the frame limit, to leave space for encoding overhead.
+FLIGHT_BYTES_MAX: Final = 16 << 20
+
+#: The maximum number of ``hooks``, which is also the number of hook commands that can run concurrently.
+HOOKS_MAX: Final = 16
+
+#: The maximum number of ``actions``.
+ACTIONS_MAX: Final = 64
+
+#: The largest ``cluster.generation``, which every JSON parser can represent exactly.
+GENERATION_MAX: Final = 2**53 - 1
+
+#: The largest ``inactivity.margin``.
+MARGIN_MAX: Final = 100
+
 
 @attrs.frozen
 class Address:
@@ -50,103 +94,211 @@ class Address:
 class MemberConfig:
     """An item of ``members``: a node's ID and name, and the address at which its peers reach it."""
 
-    id: int
-    name: str
-    peer: Address
+    id: int = attrs.field(
+        metadata=declared(
+            "id",
+            WHOLE,
+            REQUIRED,
+            "ID of the member.",
+            minimum=1,
+            maximum=65535,
+            range_error="expected a number from {minimum} to {maximum}, got {got}",
+        )
+    )
+    name: str = attrs.field(metadata=declared("name", NAME, REQUIRED, "Name of the member."))
+    peer: Address = attrs.field(
+        metadata=declared(
+            "peer",
+            ADDRESS,
+            REQUIRED,
+            "Address at which other nodes reach the member. Changing this node's own address [moves "
+            "it](../operations/membership.md#changing-addresses).",
+        )
+    )
 
 
 @attrs.frozen
 class HeartbeatConfig:
-    """Failure detection timing.
+    """Failure detection timing."""
 
-    :ivar interval_s: the time between two heartbeats from the master.
-    :ivar timeout_s: the period of silence after which a member is considered failed.
-    """
-
-    interval_s: float = 0.05
-    timeout_s: float = 0.4
+    interval_s: float = setting(
+        "interval", DURATION, 0.05, "Time between the master's heartbeats.", minimum=0.001, cluster_wide=True
+    )
+    timeout_s: float = setting(
+        "timeout",
+        DURATION,
+        0.4,
+        "Silence after which a member or the master is considered failed; at least 3 intervals. The default is raised "
+        "to 4 intervals if necessary.",
+        minimum=0.003,
+        cluster_wide=True,
+    )
 
 
 #: The values of ``heartbeat.preset``: for a single LAN, for distant sites, and for tests.
 HEARTBEAT_PRESETS: Final[Mapping[str, HeartbeatConfig]] = {
-    "lan": HeartbeatConfig(interval_s=0.05, timeout_s=0.4),
+    "lan": HeartbeatConfig(),
     "wan": HeartbeatConfig(interval_s=0.5, timeout_s=5.0),
-    "test": HeartbeatConfig(interval_s=0.05, timeout_s=0.4),
+    "test": HeartbeatConfig(),
 }
 
 #: The minimum default heartbeat timeout, in heartbeat intervals.
 TIMEOUT_INTERVALS: Final = 4
 
+_HEARTBEAT: Final = Section(
+    HeartbeatConfig,
+    {
+        "preset": Setting(
+            "preset",
+            Choice(tuple(HEARTBEAT_PRESETS)),
+            "lan",
+            "Default interval and timeout: 50ms and 400ms for `lan` and `test`, 500ms and 5s for `wan`.",
+        ),
+    },
+)
+
 
 @attrs.frozen
 class ResponseTimeoutConfig:
-    """Time limits for a member's vote on a 2PC or 3PC transaction.
+    """Time limits for a member's vote on a 2PC or 3PC transaction."""
 
-    :ivar normal_s: the time after which the coordinating node reports that a normal member has not voted.
-    :ivar inactive_s: the time after which the coordinating node proceeds without the vote of a member that has
-        announced an absence.
-    """
-
-    normal_s: float = 1.0
-    inactive_s: float = 0.0
+    normal_s: float = setting(
+        "normal",
+        DURATION,
+        1.0,
+        "Time after which a normal member's missing vote on a transaction is reported.",
+        minimum=0.001,
+        reloadable=True,
+    )
+    inactive_s: float = setting(
+        "inactive",
+        DURATION,
+        0.0,
+        "Time to wait for the vote of a member that has announced an absence.",
+        reloadable=True,
+    )
 
 
 @attrs.frozen
 class InactivityConfig:
-    """Limits on announced absences.
+    """Limits on announced absences."""
 
-    :ivar margin: the factor by which an absence may exceed its announced duration. The member is marked as failed after
-        that time plus one heartbeat timeout.
-    :ivar max_s: the longest absence that this node can announce.
-    :ivar at_once: the number of members that may be absent at the same time. A VM change that can be deferred waits
-        while this many other members are absent.
-    """
-
-    margin: float = 1.5
-    max_s: float = 3600.0
-    at_once: int = 1
+    margin: float = setting(
+        "margin",
+        NUMBER,
+        1.5,
+        "An absence may last its announced duration times this factor, plus one heartbeat timeout.",
+        minimum=1,
+        maximum=MARGIN_MAX,
+        range_error="expected a factor from {minimum} to {maximum}, got {got}",
+        reloadable=True,
+        cluster_wide=True,
+    )
+    max_s: float = setting(
+        "max",
+        DURATION,
+        3600.0,
+        "Longest absence that this node announces.",
+        minimum=0.001,
+        reloadable=True,
+        cluster_wide=True,
+    )
+    at_once: int = setting(
+        "at_once",
+        WHOLE,
+        1,
+        "A deferrable VM change waits while this many other members are inactive or catching up.",
+        minimum=1,
+        reloadable=True,
+        cluster_wide=True,
+    )
 
 
 @attrs.frozen
 class QuorumConfig:
-    """Rules for shrinking the set of voters while members are absent.
+    """Rules for shrinking the set of voters while members are absent."""
 
-    :ivar planned_floor: the minimum number of voters that must remain when absent members give up their votes.
-    :ivar last_man_standing: whether members that fail unannounced also lose their votes.
-    """
-
-    planned_floor: int = 1
-    last_man_standing: bool = False
+    # There is no upper limit, because the cluster may have unlisted members.
+    planned_floor: int = setting(
+        "planned_floor",
+        WHOLE,
+        1,
+        "Minimum number of voters that must remain when absent members give up their votes. A value of 2 prevents a "
+        "single node from committing alone.",
+        minimum=1,
+        reloadable=True,
+        cluster_wide=True,
+    )
+    last_man_standing: bool = setting(
+        "last_man_standing",
+        BOOLEAN,
+        False,
+        "Also remove the votes of members that fail unannounced. The quorum can shrink further, but a second failure "
+        "is more harmful.",
+        reloadable=True,
+        cluster_wide=True,
+    )
 
 
 @attrs.frozen
 class MasterConfig:
-    """Settings for transferring the master role back to the preferred node, the voter with the lowest ID.
+    """Settings for transferring the master role back to the preferred node, the voter with the lowest ID."""
 
-    :ivar handback: whether to transfer mastership to that node once all absent members have returned.
-    :ivar handback_delay_s: the delay before that transfer.
-    """
-
-    handback: bool = True
-    handback_delay_s: float = 1.0
+    handback: bool = setting(
+        "handback",
+        BOOLEAN,
+        True,
+        "Return mastership to the normal voter with the lowest ID once all members are back.",
+        reloadable=True,
+        cluster_wide=True,
+    )
+    handback_delay_s: float = setting(
+        "handback_delay",
+        DURATION,
+        1.0,
+        "Delay before mastership is returned to that voter.",
+        reloadable=True,
+        cluster_wide=True,
+    )
 
 
 @attrs.frozen
 class QueueConfig:
     """Size and age limits for the log entries that are retained for absent members."""
 
-    max_bytes: int = 1 << 30
-    max_age_s: float = 86400.0
+    max_bytes: int = setting(
+        "max_bytes",
+        SIZE,
+        1 << 30,
+        "Amount of log retained for absent members. A member that is further behind receives a "
+        "[snapshot](../design/snapshots.md).",
+        minimum=1,
+        reloadable=True,
+        cluster_wide=True,
+    )
+    max_age_s: float = setting(
+        "max_age",
+        DURATION,
+        86400.0,
+        "Maximum age of the entries retained for absent members.",
+        minimum=1,
+        reloadable=True,
+        cluster_wide=True,
+    )
 
 
 @attrs.frozen
 class LeasesConfig:
-    """Settings for key-value leases.
+    """Settings for key-value leases."""
 
-    :ivar hold_max_s: the longest time for which lease expiry is suspended during a member's announced absence.
-    """
-
-    hold_max_s: float = 60.0
+    hold_max_s: float = setting(
+        "hold_max",
+        DURATION,
+        60.0,
+        "Longest total time that members' absences suspend a [lease](../development/key-value-store.md) after its last"
+        " renewal; 0s disables suspension.",
+        cluster_wide=True,
+    )
 
 
 #: The values of ``etcd.drain``.
@@ -155,86 +307,182 @@ DRAIN_MODES: Final = ("auto", "always", "never")
 
 @attrs.frozen
 class EtcdConfig:
-    """Settings of the etcd API.
+    """Settings of the etcd API."""
 
-    :ivar drain: which clients are moved to other nodes before an absence, one of :data:`DRAIN_MODES`. With ``auto``,
-        those that are also connected to another member.
-    :ivar drain_timeout_s: the longest time for which that delays an absence or a shutdown.
-    :ivar progress_interval_s: the time between progress notifications for an idle watch that asks for them.
-    :ivar strict_health: whether ``/health`` also fails during an absence or an alarm, and not only without a master.
-    """
-
-    drain: str = "auto"
-    drain_timeout_s: float = 2.0
-    progress_interval_s: float = 600.0
-    strict_health: bool = True
+    drain: str = setting(
+        "drain",
+        Choice(DRAIN_MODES),
+        "auto",
+        "Which gRPC clients are [moved to other nodes](../development/etcd-compatibility.md#announced-pauses) before "
+        "an absence. `auto` moves those that are also connected to another member.",
+        reloadable=True,
+    )
+    drain_timeout_s: float = setting(
+        "drain_timeout",
+        DURATION,
+        2.0,
+        "Longest time for which moving clients delays the confirmation of an absence, or a shutdown.",
+        reloadable=True,
+    )
+    progress_interval_s: float = setting(
+        "progress_interval",
+        DURATION,
+        600.0,
+        "Time between progress notifications for an idle watch that asks for them.",
+        minimum=0.1,
+    )
+    strict_health: bool = setting(
+        "strict_health",
+        BOOLEAN,
+        True,
+        "With `false`, [`/health`](../development/etcd-compatibility.md#health-and-metrics) fails only while the node "
+        "has no master.",
+    )
 
 
 @attrs.frozen
 class KvConfig:
-    """Size limits of each key-value store. The master writes its own to the log, and all nodes use those.
+    """Size limits of each key-value store. The master writes its own to the log, and all nodes use those."""
 
-    :ivar quota_bytes: the total size of keys and values above which the store may not grow, or 0 for no quota.
-    :ivar history_changes: the number of key changes that the key history keeps.
-    :ivar history_bytes: the size of the key history above which it keeps fewer changes.
-    """
-
-    quota_bytes: int = 0
-    history_changes: int = 100_000
-    history_bytes: int = 256 << 20
+    quota_bytes: int = setting(
+        "quota",
+        SIZE,
+        0,
+        "Total size of keys and values above which writes that grow a key-value store are "
+        "[rejected](../development/key-value-store.md#quota); 0 means no quota. `vbcast create` and `vbcast init` "
+        "write `2GiB`.",
+        range_error="expected a size, or 0 for no quota, got {got}",
+        reloadable=True,
+        cluster_wide=True,
+    )
+    history_changes: int = setting(
+        "history_changes",
+        WHOLE,
+        100_000,
+        "Number of changes that the [key history](../development/key-value-store.md#history) keeps.",
+        minimum=1,
+        reloadable=True,
+        cluster_wide=True,
+    )
+    history_bytes: int = setting(
+        "history_bytes",
+        SIZE,
+        256 << 20,
+        "Size of the key history above which it keeps fewer changes.",
+        minimum=1,
+        reloadable=True,
+        cluster_wide=True,
+    )
 
 
 @attrs.frozen
 class LimitsConfig:
-    """Admission and size limits. A flight is a batch of transactions that becomes one log entry.
+    """Admission and size limits. A flight is a batch of transactions that becomes one log entry."""
 
-    :ivar pending: the maximum number of client transactions waiting on this node.
-    :ivar pending_bytes: the maximum total size of the transactions that are not yet in a flight.
-    :ivar wait_s: the maximum queueing delay. Above it, the node rejects new transactions as overloaded, unless commits
-        have stalled.
-    :ivar payload: the maximum size of one transaction's payload, in bytes.
-    :ivar flight_bytes: the maximum size of one flight, in bytes.
-    :ivar flights: the maximum number of flights that this node may have outstanding.
-    :ivar clients: the maximum number of connections to the native client port.
-    """
-
-    pending: int = 10_000
-    pending_bytes: int = 64 << 20
-    wait_s: float = 0.012
-    payload: int = 2 << 20
-    flight_bytes: int = 2 << 20
-    flights: int = 8
-    clients: int = 512
+    pending: int = setting(
+        "pending",
+        WHOLE,
+        10_000,
+        "Maximum number of transactions waiting on this node. Reads have the same limit.",
+        minimum=1,
+        reloadable=True,
+    )
+    pending_bytes: int = setting(
+        "pending_bytes",
+        SIZE,
+        64 << 20,
+        "Maximum total size of the transactions that this node has not yet proposed.",
+        minimum=1,
+        reloadable=True,
+    )
+    wait_s: float = setting(
+        "wait", DURATION, 0.012, "Queueing delay above which the node [sheds load](#load-shedding).", minimum=0.001
+    )
+    payload: int = setting(
+        "payload",
+        SIZE,
+        2 << 20,
+        "Maximum size of one transaction; at most `limits.flight_bytes`, to which the default is lowered if necessary.",
+        minimum=1,
+        cluster_wide=True,
+    )
+    flight_bytes: int = setting(
+        "flight_bytes",
+        SIZE,
+        2 << 20,
+        "Maximum size of a flight, the batch of transactions that becomes one log entry.",
+        minimum=1,
+        maximum=FLIGHT_BYTES_MAX,
+        cluster_wide=True,
+    )
+    flights: int = setting(
+        "flights",
+        WHOLE,
+        8,
+        "Maximum number of this node's outstanding flights.",
+        minimum=1,
+        maximum=FLIGHTS_MAX,
+        reloadable=True,
+    )
+    clients: int = setting(
+        "clients",
+        WHOLE,
+        512,
+        "Maximum number of connections to the native port. The node raises its open file limit to fit them; if it "
+        "cannot (`ulimit -n`, `LimitNOFILE=`), it logs how many clients can connect.",
+        minimum=1,
+    )
 
 
 @attrs.frozen
 class ListenConfig:
-    """The addresses on which this node listens.
+    """The addresses on which this node listens."""
 
-    :ivar peer: the TCP and UDP address for other nodes.
-    :ivar client: the address for the native client protocol.
-    :ivar http: the address for the HTTP API and the dashboard.
-    :ivar etcd: the address for the etcd API, or None to disable it.
-    """
-
-    peer: Address
-    client: Address
-    http: Address
-    etcd: Address | None = None
+    peer: Address = attrs.field(
+        metadata=declared(
+            "peer",
+            ADDRESS,
+            REQUIRED,
+            'TCP and UDP address for other nodes. `0.0.0.0` or `"[::]"` listens on all addresses.',
+        )
+    )
+    client: Address = attrs.field(
+        metadata=declared(
+            "client",
+            ADDRESS,
+            REQUIRED,
+            "Address of the native port, used by the [Python client](../development/python-client.md).",
+        )
+    )
+    http: Address = attrs.field(
+        metadata=declared("http", ADDRESS, REQUIRED, "Address of the [HTTP API](http-api.md) and dashboard.")
+    )
+    etcd: Address | None = setting(
+        "etcd",
+        ADDRESS,
+        None,
+        "Address of the [etcd API](../development/etcd-compatibility.md).",
+        default_doc="disabled",
+    )
 
 
 @attrs.frozen
 class AdvertiseConfig:
-    """The addresses that member lists give for this node's client-facing ports. None means no address.
+    """The addresses that member lists give for this node's client-facing ports. None means no address."""
 
-    :ivar client: the address of the native client port.
-    :ivar http: the address of the HTTP API and the dashboard.
-    :ivar etcd: the address of the etcd API.
-    """
-
-    client: Address | None = None
-    http: Address | None = None
-    etcd: Address | None = None
+    client: Address | None = setting(
+        "client",
+        ADDRESS,
+        None,
+        "[Address](#advertised-addresses) of the native port in member lists.",
+        default_doc="`listen.client`",
+    )
+    http: Address | None = setting(
+        "http", ADDRESS, None, "Address of the HTTP API in member lists.", default_doc="`listen.http`"
+    )
+    etcd: Address | None = setting(
+        "etcd", ADDRESS, None, "Address of the etcd API in member lists.", default_doc="`listen.etcd`"
+    )
 
 
 @attrs.frozen
@@ -252,38 +500,97 @@ class PluginConfig:
     required_mode: str = "broadcast"
 
 
+# Resource managers and adapters share a class, but have different keys.
+_RESOURCE_MANAGER: Final = Section(
+    PluginConfig,
+    {
+        "name": Setting("name", NAME, REQUIRED, "Name by which transactions address the resource manager."),
+        "plugin": Setting(
+            "plugin",
+            TEXT,
+            REQUIRED,
+            "`kv`, `program` (an [external resource manager](../development/resource-managers.md)), or a Twisted "
+            "plugin that provides `IResourceManagerFactory`.",
+        ),
+        "options": Setting("options", OPTIONS, {}, "Plugin options; `kv` has none."),
+        "required_mode": Setting(
+            "required_mode",
+            Choice(("broadcast", "2pc", "3pc")),
+            "broadcast",
+            "`2pc` or `3pc` [requires a vote](../development/resource-managers.md#requiring-a-vote): transactions in a "
+            "weaker mode are raised to this one.",
+        ),
+    },
+)
+_ADAPTER: Final = Section(
+    PluginConfig,
+    {
+        "plugin": Setting(
+            "plugin",
+            TEXT,
+            REQUIRED,
+            "A [built-in adapter](../adapters/README.md), or a Twisted plugin that provides `IChangeAdapterFactory`.",
+        ),
+        "kinds": Setting(
+            "kinds",
+            ListOf(Choice(CHANGE_KINDS, "kind of change")),
+            (),
+            "Kinds of VM change to act on.",
+            default_doc="all",
+        ),
+        "options": Setting("options", OPTIONS, {}, "Adapter options.", default_doc="depends on the adapter"),
+    },
+)
+
+
 @attrs.frozen
 class HookConfig:
     """A command that runs when a cluster event occurs.
 
-    :ivar events: kinds from :data:`EVENT_KINDS`, or :data:`ANY_EVENT`.
-    :ivar command: the program and its arguments.
-    :ivar timeout_s: how long the command may run.
-    :ivar member: run only for events about this node ID, or for all if None.
     :ivar folder: the working directory, against which a relative program path is also resolved.
     """
 
-    events: tuple[str, ...]
-    command: tuple[str, ...]
-    timeout_s: float = 30.0
-    member: int | None = None
+    events: tuple[str, ...] = attrs.field(
+        metadata=declared(
+            "event",
+            OneOrMore(Choice((*EVENT_KINDS, ANY_EVENT)), 'event kind, list of kinds, or `"*"`'),
+            REQUIRED,
+            "Events that trigger the hook.",
+        )
+    )
+    command: tuple[str, ...] = attrs.field(
+        metadata=declared("command", COMMAND, REQUIRED, "Program and arguments, run without a shell.")
+    )
+    timeout_s: float = setting(
+        "timeout", DURATION, 30.0, "Time after which the command is terminated.", minimum=HOOK_TIMEOUT_S_MIN
+    )
+    member: int | None = setting("member", MEMBER, None, "Run only for events about this member.", default_doc="any")
     folder: Path = Path("/")
 
 
 @attrs.frozen
 class SecurityConfig:
-    """The PEM files that hold this node's TLS credentials.
+    """The PEM files that hold this node's TLS credentials."""
 
-    :ivar ca: the trusted CA certificates.
-    :ivar cert: the node's certificate.
-    :ivar key: the private key of that certificate.
-    :ivar ca_key: the CA's private key, which makes this node a signer, or None.
-    """
-
-    ca: Path
-    cert: Path
-    key: Path
-    ca_key: Path | None = None
+    ca: Path = attrs.field(
+        metadata=declared(
+            "ca",
+            FILE,
+            REQUIRED,
+            "Trusted CA certificates. Either `security` or `insecure: true` [is required](../operations/security.md).",
+            reloadable=True,
+        )
+    )
+    cert: Path = attrs.field(metadata=declared("cert", FILE, REQUIRED, "This node's certificate.", reloadable=True))
+    key: Path = attrs.field(metadata=declared("key", FILE, REQUIRED, "The certificate's private key.", reloadable=True))
+    ca_key: Path | None = setting(
+        "ca_key",
+        FILE,
+        None,
+        "The CA's private key. It makes this node a [signer](../operations/security.md#the-signer), which admits "
+        "invited hosts.",
+        reloadable=True,
+    )
 
 
 #: The values of ``log.level``, from least to most severe.
@@ -309,23 +616,41 @@ LOG_STREAMS: Final = ("stdout", "stderr")
 
 @attrs.frozen
 class LogConfig:
-    """Logging settings for ``twistd``. An application that embeds a node configures logging itself.
+    """Logging settings for ``twistd``. An application that embeds a node configures logging itself."""
 
-    :ivar level: the minimum level to log.
-    :ivar file: the log file. If None, a daemon logs to a file next to its configuration file, and a foreground process
-        logs to the terminal.
-    :ivar levels: the levels of individual components, by key of :data:`LOG_PARTS`.
-    :ivar format: the line format, one of :data:`LOG_FORMATS`.
-    :ivar to: the output stream of a foreground process without a log file, one of :data:`LOG_STREAMS`.
-    :ivar former_names: whether loggers have the names that they had in version 0.1.0.
-    """
-
-    level: str = "info"
-    file: Path | None = None
-    levels: Mapping[str, str] = attrs.field(factory=dict)
-    format: str = "text"
-    to: str | None = None
-    former_names: bool = False
+    level: str = setting(
+        "level", Choice(LOG_LEVELS), "info", "Minimum level to [log](../operations/monitoring.md).", reloadable=True
+    )
+    file: Path | None = setting(
+        "file",
+        FILE,
+        None,
+        "Log file, also in the foreground. `twistd --logfile` and `--syslog` take precedence. An [embedding "
+        "application](../development/embedding.md) configures logging itself.",
+        default_doc="next to this file for a daemon, otherwise the terminal",
+    )
+    levels: Mapping[str, str] = setting(
+        "levels",
+        MapOf(Choice(LOG_LEVELS, "level"), "log component", tuple(LOG_PARTS)),
+        {},
+        "Log levels of individual components.",
+        reloadable=True,
+    )
+    format: str = setting("format", Choice(LOG_FORMATS), "text", "Format of log lines.")
+    to: str | None = setting(
+        "to",
+        Choice(LOG_STREAMS),
+        None,
+        "Stream for a foreground node. It cannot be combined with `log.file`.",
+        default_doc="stdout",
+    )
+    former_names: bool = setting(
+        "former_names",
+        BOOLEAN,
+        False,
+        "Show the logger names of version 0.1.0, such as `txvbcast.virt.aws` for `txvbcast.adapters.aws`, for log "
+        "filters that match them.",
+    )
 
     @property
     def has_flights(self) -> bool:
@@ -351,26 +676,63 @@ DEFAULT_RESOURCE_MANAGERS: Final = (PluginConfig(name="kv", plugin="kv"),)
 class ProtocolConfig:
     """The settings that the protocol core uses, which exclude listen addresses, files and plugins.
 
-    :ivar state_bytes: the approximate number of log bytes between two snapshots (``snapshot_every`` in YAML). It should
-        be the same on every node.
-    :ivar witness: whether this node only stores the log and votes. A witness applies nothing and never becomes master.
-    :ivar check_interval_s: time between two corruption checks; 0 disables periodic checks.
+    :ivar queue: a copy of :attr:`Config.queue`, which the service fills in.
     :ivar advertised: a copy of :attr:`Config.advertised`, which the service fills in.
     """
 
-    node_id: int
-    members: tuple[MemberConfig, ...]
-    heartbeat: HeartbeatConfig = HeartbeatConfig()
-    response_timeout: ResponseTimeoutConfig = ResponseTimeoutConfig()
-    inactivity: InactivityConfig = InactivityConfig()
-    quorum: QuorumConfig = QuorumConfig()
-    master: MasterConfig = MasterConfig()
-    limits: LimitsConfig = LimitsConfig()
-    estimates_s: Mapping[str, float] = attrs.field(factory=dict)
+    node_id: int = attrs.field(
+        metadata=declared(
+            "node.id", WHOLE, REQUIRED, "This node's ID in `members`. The lowest ID is the preferred master (leader)."
+        )
+    )
+    members: tuple[MemberConfig, ...] = attrs.field(
+        metadata=declared(
+            "members",
+            ListOf(Section(MemberConfig)),
+            REQUIRED,
+            "All bootstrap members and this node. After bootstrap, the log defines the "
+            "[membership](../operations/membership.md).",
+        )
+    )
+    heartbeat: HeartbeatConfig = setting("heartbeat", _HEARTBEAT, HeartbeatConfig(), "")
+    response_timeout: ResponseTimeoutConfig = section("response_timeout", ResponseTimeoutConfig())
+    inactivity: InactivityConfig = section("inactivity", InactivityConfig())
+    quorum: QuorumConfig = section("quorum", QuorumConfig())
+    master: MasterConfig = section("master", MasterConfig())
+    limits: LimitsConfig = section("limits", LimitsConfig())
+    estimates_s: Mapping[str, float] = setting(
+        "estimates",
+        MapOf(DURATION, "kind of change", CHANGE_KINDS),
+        {},
+        "Expected duration of each kind of VM change when no better estimate exists.",
+        default_doc="[depends on the kind](../adapters/estimates.md)",
+        example={kind: ESTIMATES_S[kind] for kind in ("migrate_out", "snapshot")},
+        reloadable=True,
+    )
     queue: QueueConfig = QueueConfig()
-    state_bytes: int = STATE_BYTES
-    witness: bool = False
-    check_interval_s: float = CHECK_INTERVAL_S
+    state_bytes: int = setting(
+        "snapshot_every",
+        SIZE,
+        STATE_BYTES,
+        "Amount of log between snapshots. Larger values cost less under load but slow down startup.",
+        minimum=1,
+        aliases=("state_every",),
+        cluster_wide=True,
+    )
+    witness: bool = setting(
+        "node.witness",
+        BOOLEAN,
+        False,
+        "Run as a [witness](../operations/membership.md), which stores the log and votes but applies nothing.",
+    )
+    check_interval_s: float = setting(
+        "corruption_check_interval",
+        INTERVAL,
+        CHECK_INTERVAL_S,
+        "Time between [corruption checks](../operations/repair.md); 0 or `off` disables them.",
+        reloadable=True,
+        cluster_wide=True,
+    )
     advertised: AdvertiseConfig = AdvertiseConfig()
 
 
@@ -381,37 +743,88 @@ class Config:
     :func:`txvbcast.config.file.load` reads one from YAML. :func:`txvbcast.config.validation.validate` checks one that
     was built in Python.
 
-    :ivar insecure: whether plaintext connections are accepted, with all permissions.
     :ivar security: the TLS credentials, or None if TLS is not configured.
     :ivar file: the file that the configuration was read from, or None if it was built in Python.
-    :ivar bootstrap_permit: a file that must exist for this node to bootstrap a new cluster, or None if no permit is
-        required.
-    :ivar advertise: the addresses to advertise in place of those in ``listen``.
-    :ivar generation: the number that distinguishes a restored cluster from others with the same ID; 0 for the original.
     """
 
-    cluster_id: str
-    cluster_name: str
-    node_name: str
-    vms: tuple[str, ...]
-    listen: ListenConfig
-    data_dir: Path
-    protocol: ProtocolConfig
-    insecure: bool = True
-    security: SecurityConfig | None = None
-    queue: QueueConfig = QueueConfig()
-    leases: LeasesConfig = LeasesConfig()
-    resource_managers: tuple[PluginConfig, ...] = DEFAULT_RESOURCE_MANAGERS
-    adapters: tuple[PluginConfig, ...] = ()
-    hooks: tuple[HookConfig, ...] = ()
-    log: LogConfig = LogConfig()
+    cluster_id: str = attrs.field(metadata=declared("cluster.id", NAME, REQUIRED, "Unique ID of the cluster."))
+    cluster_name: str = attrs.field(
+        metadata=declared("cluster.name", NAME, REQUIRED, "Human-readable name of the cluster.")
+    )
+    node_name: str = attrs.field(
+        metadata=declared(
+            "node.name", NAME, None, "Must match this node's name in `members`.", default_doc="as in `members`"
+        )
+    )
+    vms: tuple[str, ...] = attrs.field(
+        metadata=declared("node.vms", ListOf(NAME), (), "Virtual machines on this host, shown in every node's status.")
+    )
+    listen: ListenConfig = attrs.field(metadata=declared("listen", Section(ListenConfig), REQUIRED, ""))
+    data_dir: Path = attrs.field(
+        metadata=declared("data_dir", DIRECTORY, REQUIRED, "Data directory, created if missing.")
+    )
+    protocol: ProtocolConfig = attrs.field(metadata=declared("", Section(ProtocolConfig), REQUIRED, ""))
+    insecure: bool = attrs.field(
+        default=True,
+        metadata=declared(
+            "insecure", BOOLEAN, False, "Accept plaintext connections and grant them all permissions.", reloadable=True
+        ),
+    )
+    security: SecurityConfig | None = setting("security", Section(SecurityConfig), None, "")
+    queue: QueueConfig = section("queue", QueueConfig())
+    leases: LeasesConfig = section("leases", LeasesConfig())
+    resource_managers: tuple[PluginConfig, ...] = setting(
+        "resource_managers",
+        ListOf(_RESOURCE_MANAGER),
+        DEFAULT_RESOURCE_MANAGERS,
+        "The applications that apply transactions.",
+        default_doc="a key-value store named `kv`",
+        cluster_wide=True,
+    )
+    adapters: tuple[PluginConfig, ...] = setting(
+        "adapters", ListOf(_ADAPTER), (), "Sources of VM change notifications. The `pause` adapter always runs."
+    )
+    hooks: tuple[HookConfig, ...] = setting(
+        "hooks",
+        ListOf(Section(HookConfig)),
+        (),
+        "[Commands](../operations/hooks.md) that run on cluster events, such as `{event: node_inactive, command: "
+        "[/usr/local/bin/pause-jobs]}`.",
+        maximum=HOOKS_MAX,
+        range_error="expected at most {maximum}, got {got}: use a script to run several commands from one hook",
+        reloadable=True,
+    )
+    log: LogConfig = section("log", LogConfig())
     file: Path | None = attrs.field(default=None, eq=False)
-    bootstrap_permit: Path | None = None
-    kv: KvConfig = KvConfig()
-    etcd: EtcdConfig = EtcdConfig()
-    advertise: AdvertiseConfig = AdvertiseConfig()
-    generation: int = 0
-    actions: Mapping[str, ActionConfig] = attrs.field(factory=dict)
+    bootstrap_permit: Path | None = setting(
+        "cluster.bootstrap_permit",
+        FILE,
+        None,
+        "[Permit file](../design/divergence.md) that must exist before a node without data bootstraps a new cluster.",
+        default_doc="not required",
+    )
+    kv: KvConfig = section("kv", KvConfig())
+    etcd: EtcdConfig = section("etcd", EtcdConfig())
+    advertise: AdvertiseConfig = section("advertise", AdvertiseConfig())
+    generation: int = setting(
+        "cluster.generation",
+        WHOLE,
+        0,
+        "[Generation](../operations/backup-restore.md#generations) of a recovered cluster. `vbcast restore --host` and"
+        " `vbcast members force-quorum` set it.",
+        minimum=0,
+        maximum=GENERATION_MAX,
+        range_error="expected {minimum} to {maximum}, got {got}",
+    )
+    actions: Mapping[str, ActionConfig] = setting(
+        "actions",
+        MapOf(Section(ActionConfig), "action's name", form=(ACTION_NAME, ACTION_NAME_WANTED)),
+        {},
+        "This host's commands for each cluster-wide [action](../operations/actions.md).",
+        maximum=ACTIONS_MAX,
+        range_error="expected at most {maximum}, got {got}: use 'args' to combine similar actions",
+        reloadable=True,
+    )
 
     @property
     def qualified_cluster_id(self) -> str:
@@ -438,3 +851,15 @@ class Config:
     def members(self) -> tuple[MemberConfig, ...]:
         """All configured members, including this node."""
         return self.protocol.members
+
+
+#: The order of the keys in the reference, in generated files and in messages. Keys that are not listed come last.
+_ORDER: Final = (
+    "cluster.name", "cluster.id", "cluster.generation", "cluster", "node.id", "node", "listen", "advertise", "members",
+    "data_dir", "security", "insecure", "heartbeat", "response_timeout", "inactivity", "quorum", "master", "queue",
+    "snapshot_every", "corruption_check_interval", "kv", "leases", "etcd", "resource_managers", "adapters", "hooks",
+    "actions", "estimates", "log", "limits",
+)  # fmt: skip
+
+#: The whole configuration file.
+CONFIG: Final = Section(Config, order=_ORDER)

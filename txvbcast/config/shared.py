@@ -2,51 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import reduce
 from typing import Any, Final
 
 import attrs
 
-from txvbcast.config import Config, ProtocolConfig
-from txvbcast.config.units import format_duration, format_size
+from txvbcast.config.settings import CONFIG, Config
 
-
-def _managers(managers: Any) -> list[dict[str, Any]]:
-    return [
-        {
-            "name": each["name"],
-            "plugin": each["plugin"],
-            "options": dict(each["options"]),
-            "required_mode": each.get("required_mode", "broadcast"),
-        }
-        for each in managers
-    ]
-
-
-#: By YAML key: the setting's attribute path in :class:`Config`, and the function that formats its value for YAML.
-CLUSTER_WIDE: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
-    "heartbeat.interval": ("protocol.heartbeat.interval_s", format_duration),
-    "heartbeat.timeout": ("protocol.heartbeat.timeout_s", format_duration),
-    "inactivity.margin": ("protocol.inactivity.margin", float),
-    "inactivity.max": ("protocol.inactivity.max_s", format_duration),
-    "inactivity.at_once": ("protocol.inactivity.at_once", int),
-    "quorum.planned_floor": ("protocol.quorum.planned_floor", int),
-    "quorum.last_man_standing": ("protocol.quorum.last_man_standing", bool),
-    "master.handback": ("protocol.master.handback", bool),
-    "master.handback_delay": ("protocol.master.handback_delay_s", format_duration),
-    "queue.max_bytes": ("queue.max_bytes", format_size),
-    "queue.max_age": ("queue.max_age_s", format_duration),
-    "leases.hold_max": ("leases.hold_max_s", format_duration),
-    "corruption_check_interval": ("protocol.check_interval_s", format_duration),
-    "snapshot_every": ("protocol.state_bytes", format_size),
-    "kv.quota": ("kv.quota_bytes", format_size),
-    "kv.history_changes": ("kv.history_changes", int),
-    "kv.history_bytes": ("kv.history_bytes", format_size),
-    "limits.payload": ("protocol.limits.payload", format_size),
-    "limits.flight_bytes": ("protocol.limits.flight_bytes", format_size),
-    "resource_managers": ("resource_managers", _managers),
-}
+#: The cluster-wide settings.
+CLUSTER_WIDE: Final = tuple(entry for entry in CONFIG.leaves() if entry.setting.cluster_wide)
 
 #: The sections whose items :func:`compared_settings` lists one by one, as ``SECTION.NAME``.
 NAMED_SECTIONS: Final = ("resource_managers", "actions")
@@ -58,16 +23,19 @@ def cluster_wide_values(fields: Mapping[str, Any]) -> dict[str, Any]:
     :param fields: a configuration as :func:`attrs.asdict` returns it. That of an older version may lack settings.
     """
     values = {}
-    for key, (path, formatted) in CLUSTER_WIDE.items():
-        *sections, name = path.split(".")
-        section = reduce(lambda outer, inner: outer.get(inner, {}), sections, fields)
-        if name in section:
-            values[key] = formatted(section[name])
+    for entry in CLUSTER_WIDE:
+        *sections, name = entry.attribute.split(".")
+        section = reduce(lambda outer, inner: outer.get(inner) or {}, sections, fields)
+        if section.get(name) is not None:
+            values[entry.key] = entry.setting.type.to_yaml(section[name])
     return values
 
 
-_UNUSED: Final[Any] = None
-_DEFAULTS: Final = cluster_wide_values(attrs.asdict(Config("", "", "", (), _UNUSED, _UNUSED, ProtocolConfig(0, ()))))
+_DEFAULTS: Final = {
+    entry.key: entry.setting.type.to_yaml(entry.setting.default)
+    for entry in CLUSTER_WIDE
+    if entry.setting.default is not None
+}
 
 
 def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
@@ -78,7 +46,7 @@ def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
     :param config: a configuration, or its fields as for :func:`cluster_wide_values`.
     """
     values = cluster_wide_values(attrs.asdict(config) if isinstance(config, Config) else config)
-    changed = {key.partition(".")[0] for key, value in values.items() if value != _DEFAULTS[key]}
+    changed = {key.partition(".")[0] for key, value in values.items() if value != _DEFAULTS.get(key)}
     settings: dict[str, Any] = {}
     for key, value in values.items():
         section, _, name = key.partition(".")

@@ -11,23 +11,10 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-#: Default duration in seconds for each kind of change. The ``estimates`` setting overrides individual kinds.
-FIXED_S: Mapping[str, float] = {
-    "migrate_out": 5.0,
-    "migrate_in": 5.0,
-    "vcpu": 2.0,
-    "memory": 5.0,
-    "device": 2.0,
-    "network": 2.0,
-    "storage": 5.0,
-    "vswitch": 2.0,
-    "freeze": 10.0,
-    "snapshot": 10.0,
-    "suspend": 60.0,
-    "reboot": 120.0,
-    "redeploy": 300.0,
-    "custom": 10.0,
-}
+from txvbcast.config.settings import ESTIMATES_S
+
+#: The fixed time in seconds for each kind of change.
+FIXED_S = ESTIMATES_S
 
 #: Lower limit of a reported, computed or learned estimate. Adapters cannot resolve less than their poll interval.
 LEAST_S = 1.0

@@ -15,9 +15,9 @@ import yaml
 
 from txvbcast.config import Address, KvConfig
 from txvbcast.config.addresses import check_host, is_wildcard
+from txvbcast.config.comments import commented_settings
 from txvbcast.config.names import check_name
 from txvbcast.config.schema import COPIED
-from txvbcast.config.units import format_size
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
@@ -309,7 +309,7 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
         is_served="#" if node.witness else "",
         members=lines,
         access=_MODES[cluster.mode].format(security=f"security: {{{security}}}"),
-        kv=_kv_section(cluster.kv),
+        optional=commented_settings(_IN_TEMPLATE, {"kv": cluster.kv}),
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
@@ -322,22 +322,13 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
     return text
 
 
-def _kv_section(kv: KvConfig) -> str:
-    """Format the ``kv`` section. Settings that have their default value are written as comments."""
-    default = KvConfig()
-    lines = (
-        ("kv:", kv == default),
-        (f"  quota: {format_size(kv.quota_bytes)}", kv.quota_bytes == default.quota_bytes),
-        (f"  history_changes: {kv.history_changes}", kv.history_changes == default.history_changes),
-        (f"  history_bytes: {format_size(kv.history_bytes)}", kv.history_bytes == default.history_bytes),
-    )
-    return "".join(f"{'#' if is_default else ''}{line}\n" for line, is_default in lines)
-
-
 def _text(name: str) -> str:
     """Format a node name for YAML, quoting it unless it has the form ``nodeN``."""
     return name if re.fullmatch("node[0-9]+", name) else json.dumps(name, ensure_ascii=False)
 
+
+#: The top-level keys that the template writes. The text of all others follows from their declarations.
+_IN_TEMPLATE: Final = ("cluster", "node", "listen", "members", "data_dir", "security", "insecure")
 
 _TEMPLATE: Final = """\
 # Node {node.number} of a txvbcast cluster. Start it with: twistd -n vbcast --config {node.name}.yaml
@@ -370,85 +361,4 @@ members:
 data_dir: {data_dir}
 
 {access}
-# Failure detection. Presets (interval, timeout): lan (50ms, 400ms), wan (500ms, 5s), test (50ms, 400ms).
-#heartbeat:
-#  preset: lan
-#  interval: 50ms
-#  timeout: 400ms
-
-# Time to wait for the vote of a normal member, and of a member that has announced an absence.
-#response_timeout:
-#  normal: 1s
-#  inactive: 0s
-
-# An announced absence may last its expected duration x margin, up to max. After that the member is marked as failed.
-#inactivity:
-#  margin: 1.5
-#  max: 1h
-
-# Announced absences never reduce the number of voters below planned_floor. With last_man_standing, unannounced
-# absences also shrink the set of voters.
-#quorum:
-#  planned_floor: 1
-#  last_man_standing: false
-
-# Whether the node with the lowest id becomes master again when it returns, and after what delay.
-#master:
-#  handback: true
-#  handback_delay: 1s
-
-# Limits on the log entries that are retained for absent members.
-#queue:
-#  max_bytes: 1GiB
-#  max_age: 24h
-
-# Take a snapshot each time the log has grown by this much. The same on every node.
-#snapshot_every: 64MiB
-
-# Time between two comparisons of all nodes' data; off disables them.
-#corruption_check_interval: 1h
-
-# Above the quota, writes that grow the key-value store are rejected; 0 means no quota. The key history keeps
-# history_changes changes, unless they exceed history_bytes. The master's limits apply on every node.
-{kv}
-# Maximum time for which lease expiry is suspended during a member's announced absence.
-#leases:
-#  hold_max: 1m
-
-# Which etcd clients are moved to other nodes before an absence (auto, always or never), and how long that may take.
-# An idle watch that asks for progress notifications gets one every progress_interval.
-#etcd:
-#  drain: auto
-#  drain_timeout: 2s
-#  progress_interval: 10m
-
-# The resource managers: the applications that apply transactions.
-#resource_managers:
-#  - name: kv
-#    plugin: kv
-
-# Commands that this node runs on cluster events, for example:
-# - {{event: node_inactive, command: [/usr/local/bin/pause-jobs]}}
-#hooks: []
-
-# Expected duration of each kind of VM change, used when there is no better estimate.
-#estimates:
-#  migrate_out: 5s
-#  snapshot: 2s
-
-# Minimum log level: debug, info, warn or error. Add 'file: PATH' to choose the log file. By default a daemon logs
-# next to this file, and a node in the foreground logs to the terminal.
-#log:
-#  level: info
-
-# Limits on pending transactions (number, total size, queueing time), on the size of one transaction, on flights, which
-# are batches of transactions (size, number outstanding), and on client connections.
-#limits:
-#  pending: 10000
-#  pending_bytes: 64MiB
-#  wait: 12ms
-#  payload: 2MiB
-#  flight_bytes: 2MiB
-#  flights: 8
-#  clients: 512
-"""
+{optional}"""

@@ -12,8 +12,9 @@ from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.api.http.redaction import REDACTED
 from txvbcast.config import KvConfig
+from txvbcast.config.file import parse_section
 from txvbcast.config.shared import shared_settings
-from txvbcast.config.units import format_size, parse_size
+from txvbcast.config.units import format_size
 from txvbcast.deploy.init_files import ClusterSpec, MemberSpec, NodeSpec
 from txvbcast.runtime.text import printable
 from txvbcast.wire.status import NodeStatus
@@ -30,15 +31,12 @@ def joined_cluster(listed: ApiResponse, node: NodeSpec, mode: str, settings: Map
     """
     members = {each["node_id"]: (each["name"], each["peer"]) for each in listed.objects("members")}
     others = [MemberSpec(node_id, *member) for node_id, member in members.items() if node_id != node.number]
-    kv = KvConfig()
-    if limits := settings.get("kv"):
-        kv = KvConfig(parse_size(limits["quota"]), limits["history_changes"], parse_size(limits["history_bytes"]))
     return ClusterSpec(
         listed.field("cluster", str),
         listed.field("cluster_id", str),
         sorted([*others, node.member]),
         mode,
-        kv=kv,
+        kv=parse_section(KvConfig, settings.get("kv") or {}, "the cluster's kv settings"),
         generation=listed.field("generation", int) if "generation" in listed.to_json() else 0,
         settings={key: value for key, value in settings.items() if key != "kv"},
     )
@@ -68,7 +66,8 @@ def _settings_of(api: Api, status: NodeStatus, known_managers: object = None) ->
         if failed.kind != "not-found":
             raise
         settings = _of_older_version(api, known_managers)
-    return {**settings, **limits_in_effect(status)}
+    in_effect = {key: {**settings.get(key, {}), **values} for key, values in limits_in_effect(status).items()}
+    return {**settings, **in_effect}
 
 
 def _of_older_version(api: Api, known_managers: object) -> dict[str, Any]:

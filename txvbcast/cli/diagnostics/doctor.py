@@ -282,7 +282,7 @@ def _differing_setting(key: str, values: list[SettingValue]) -> Finding:
         by_value.setdefault(each["value"] or "missing", []).append(each["node_id"])
     detail = f"{key} differs: " + "; ".join(f"{value} on {_nodes(ids)}" for value, ids in by_value.items())
     section, _, name = key.partition(".")
-    then = "run vbcast reload there" if section in RELOADABLE else "restart those nodes"
+    then = "run vbcast reload there" if key in RELOADABLE or section in RELOADABLE else "restart those nodes"
     advice = f"correct the configurations that are wrong, and {then}"
     if section == "actions":
         return Finding(PROBLEM, f"action {name}", detail, f"a host vetoes the runs that it does not know: {advice}")
