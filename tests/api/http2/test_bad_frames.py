@@ -7,14 +7,15 @@ from collections.abc import Iterable
 from typing import Any
 
 from hpack import Encoder
-from hyperframe.frame import Frame, GoAwayFrame, RstStreamFrame
+from hyperframe.frame import DataFrame, Frame, GoAwayFrame, RstStreamFrame, WindowUpdateFrame
 from hypothesis import strategies as st
 from twisted.trial.unittest import TestCase
 
 from tests.api.grpc import in_memory_port
-from tests.api.grpc.in_memory_port import Side, put
+from tests.api.grpc.in_memory_port import Side, put, read
 from tests.core.samples import examples
 from tests.properties import given
+from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import frames
 from txvbcast.api.http2.flood_limits import CONTROL_FRAMES_MAX
@@ -40,7 +41,8 @@ from txvbcast.api.http2.frames import (
     H2ConnectionError,
     frame,
 )
-from txvbcast.api.http2.headers import block_of
+from txvbcast.api.http2.headers import BLOCK_BYTES_MAX, HEADER_LIST_BYTES_MAX, block_of
+from txvbcast.api.http2.streams import CREDIT_BYTES
 
 CLIENT_PREFACE = PREFACE + frame(SETTINGS, 0, 0)
 FIELDS = [
@@ -53,6 +55,13 @@ FIELDS = [
 BLOCK = Encoder().encode([(name, value, True) for name, value in FIELDS], huffman=False)
 OPENING = frame(HEADERS, END_HEADERS, 1, BLOCK)
 MESSAGE = with_prefix(put().SerializeToString())
+WHOLE = OPENING + frame(DATA, END_STREAM, 1, MESSAGE)
+TRAILERS = frame(HEADERS, END_HEADERS | END_STREAM, 1, block_of([("checksum", "1")]))
+
+
+def opening(*fields: tuple[str, str], path: str = in_memory_port.PUT, flags: int = 0) -> bytes:
+    """Return the HEADERS frame of a call on stream 1, with additional ``fields``."""
+    return frame(HEADERS, END_HEADERS | flags, 1, block_of([*FIELDS[:2], (":path", path), *FIELDS[3:], *fields]))
 
 
 def parse_frames(data: bytes) -> list[Frame]:
@@ -120,6 +129,7 @@ class ProtocolErrorTests(TestCase):
             frame(RST_STREAM, 0, 1, b"123"),
             frame(WINDOW_UPDATE, 0, 0, b"12345"),
             frame(PRIORITY, 0, 1, b"1234"),
+            frame(GOAWAY, 0, 0, bytes(7)),
             frame(HEADERS, END_HEADERS | HAS_PRIORITY, 1, b"1234"),
         )
 
@@ -158,6 +168,11 @@ class ProtocolErrorTests(TestCase):
             *(frame(HEADERS, END_HEADERS, 1, block) for block in (b"\x80", b"\xfe", b"\xff" * 9, b"@")),
             frame(HEADERS, END_HEADERS, 1, b"\x3f\xff\xff\x7f"),  # a larger header table than we offer
             frame(HEADERS, END_HEADERS, 1, BLOCK[:-1]),
+            frame(HEADERS, END_HEADERS, 1, BLOCK + b"\x20"),  # a table size update after a field
+            frame(HEADERS, END_HEADERS, 1, b"\x83\x86\x84\x20"),
+            frame(HEADERS, END_HEADERS, 1, BLOCK + b"\0\1x\x82\x1f\xff"),  # too much Huffman padding
+            frame(HEADERS, END_HEADERS, 1, BLOCK + b"\0\1x\x81\x18"),  # padding of zeros
+            frame(HEADERS, END_HEADERS, 1, BLOCK + b"\0\1x\x84\xff\xff\xff\xff"),  # the EOS symbol
         )
 
     def test_window_overflow_and_zero_increment_are_errors(self) -> None:
@@ -184,20 +199,20 @@ class ProtocolErrorTests(TestCase):
         self.assertEqual([each.error_code for each in resets], [ErrorCode.FLOW_CONTROL_ERROR])
 
     def test_stream_errors_and_late_frames_leave_the_connection_open(self) -> None:
-        whole = OPENING + frame(DATA, END_STREAM, 1, MESSAGE)
-        unanswered = frame(
-            HEADERS, END_HEADERS, 1, block_of([*FIELDS[:2], (":path", in_memory_port.DELETE), *FIELDS[3:]])
-        )
+        unanswered = opening(path=in_memory_port.DELETE)
         for code, data in (
             (
                 ErrorCode.STREAM_CLOSED,
                 unanswered + frame(DATA, END_STREAM, 1, with_prefix(b"")) + frame(DATA, 0, 1, b"x"),
             ),
             (ErrorCode.PROTOCOL_ERROR, OPENING + frame(HEADERS, END_HEADERS, 1, BLOCK)),
-            (None, whole),
-            (None, whole + frame(RST_STREAM, 0, 1, bytes(4))),
-            (None, whole + frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1")),
-            (None, OPENING + frame(RST_STREAM, 0, 1, bytes(4)) + frame(DATA, END_STREAM, 1, MESSAGE)),
+            (None, WHOLE),
+            (None, WHOLE + frame(RST_STREAM, 0, 1, bytes(4))),
+            (None, WHOLE + frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1")),
+            (ErrorCode.STREAM_CLOSED, OPENING + frame(RST_STREAM, 0, 1, bytes(4)) + frame(DATA, 0, 1, MESSAGE)),
+            (ErrorCode.STREAM_CLOSED, WHOLE + frame(DATA, 0, 1, b"x")),
+            (ErrorCode.STREAM_CLOSED, unanswered + frame(DATA, END_STREAM, 1, with_prefix(b"")) + TRAILERS),
+            (None, OPENING + frame(DATA, 0, 1, MESSAGE) + TRAILERS),
             (None, frame(PRIORITY, 0, 1, bytes(5)) + frame(99, 255, 1, b"of an extension")),
             (None, frame(99, 0, 0) + frame(GOAWAY, 0, 0, bytes(8)) + frame(PING, ACK, 0, bytes(8))),
         ):
@@ -215,9 +230,114 @@ class ProtocolErrorTests(TestCase):
             [*FIELDS, ("Upper", "x")],
             [*FIELDS, ("connection", "close")],
             [*FIELDS, ("transfer-encoding", "chunked")],
+            [*FIELDS, ("te", "trailers, deflate")],
+            [(":status", "200"), *FIELDS],
+            [FIELDS[0], (":scheme", ""), *FIELDS[2:]],
+            [*FIELDS[:2], (":path", "/a\r\nb"), *FIELDS[3:]],
+            *([*FIELDS, (name, "x")] for name in ("", "a b", "a:b", "a\0", "a\x7f", "\xe4")),
+            *([*FIELDS, ("a", value)] for value in ("x\0y", "x\ry", "x\n", " x", "x\t")),
+            *([*FIELDS, ("content-length", value)] for value in ("", "-1", "1.0", "x")),
         ):
             block = Encoder().encode(fields)
             self.assertEqual(self.reset_by(frame(HEADERS, END_HEADERS, 1, block)), ErrorCode.PROTOCOL_ERROR, fields)
+
+    def test_malformed_trailers_reset_the_stream(self) -> None:
+        for field in ((":method", "POST"), ("Upper", "x"), ("connection", "close"), ("a", "x\n")):
+            trailers = frame(HEADERS, END_HEADERS | END_STREAM, 1, block_of([field]))
+            data = OPENING + frame(DATA, 0, 1, MESSAGE) + trailers
+            self.assertEqual(self.reset_by(data), ErrorCode.PROTOCOL_ERROR, field)
+
+    def test_content_length_must_match_the_data(self) -> None:
+        size = len(MESSAGE)
+        for body in (
+            frame(DATA, END_STREAM, 1, MESSAGE),
+            frame(DATA, END_STREAM | PADDED, 1, b"\2" + MESSAGE + bytes(2)),
+            frame(DATA, 0, 1, MESSAGE[:3]) + frame(DATA, END_STREAM, 1, MESSAGE[3:]),
+            frame(DATA, 0, 1, MESSAGE) + TRAILERS,
+        ):
+            codes = [self.reset_by(opening(("content-length", str(size + more))) + body) for more in (-1, 0, 1)]
+            self.assertEqual(codes, [ErrorCode.PROTOCOL_ERROR, None, ErrorCode.PROTOCOL_ERROR], body)
+        self.assertEqual(self.reset_by(opening(("content-length", "1"), flags=END_STREAM)), ErrorCode.PROTOCOL_ERROR)
+
+    def test_settings_out_of_range_are_a_protocol_error(self) -> None:
+        invalid = (frames.ENABLE_PUSH, 2), (frames.MAX_FRAME_SIZE, (1 << 14) - 1), (frames.MAX_FRAME_SIZE, 1 << 24)
+        self.check_ends(ErrorCode.PROTOCOL_ERROR, *(frames.settings({name: value}) for name, value in invalid))
+        for valid in (
+            {frames.ENABLE_PUSH: 0, frames.MAX_FRAME_SIZE: 1 << 14, 99: 7},
+            {frames.ENABLE_PUSH: 1, frames.MAX_FRAME_SIZE: (1 << 24) - 1},
+        ):
+            self.assertIsNone(self.ended_by(frames.settings(valid)))
+
+    def test_stream_id_cannot_be_reused_or_lowered(self) -> None:
+        cancelled = OPENING + frame(RST_STREAM, 0, 1, bytes(4))
+        self.check_ends(ErrorCode.STREAM_CLOSED, WHOLE + OPENING, cancelled + OPENING)
+        self.check_ends(ErrorCode.PROTOCOL_ERROR, frame(HEADERS, END_HEADERS, 3, BLOCK) + OPENING)
+
+    def test_stream_cannot_depend_on_itself(self) -> None:
+        priority = b"\x80\0\0\1\xff"
+        for data in (
+            frame(HEADERS, END_HEADERS | HAS_PRIORITY, 1, priority + BLOCK),
+            frame(PRIORITY, 0, 1, priority),
+        ):
+            self.check_ends(ErrorCode.PROTOCOL_ERROR, data)
+        self.assertIsNone(self.reset_by(frame(HEADERS, END_HEADERS | HAS_PRIORITY, 1, bytes(5) + BLOCK)))
+
+    def test_frames_that_cross_a_reset_by_the_server_are_ignored(self) -> None:
+        """More streams are reset than the server remembers, each for one of three reasons."""
+        for block, is_refused in (
+            (block_of([*FIELDS[:2], (":path", "/unknown"), *FIELDS[3:]]), False),
+            (block_of([*FIELDS, ("Upper", "x")]), False),
+            (BLOCK, True),
+        ):
+            side, streams = Side(Limits(streams_max=2)), range(5, 21, 2)
+            side.feed(CLIENT_PREFACE + (OPENING + frame(HEADERS, END_HEADERS, 3, BLOCK)) * is_refused)
+            responses = parse_frames(side.feed(b"".join(frame(HEADERS, END_HEADERS, each, block) for each in streams)))
+            self.assertEqual([each.stream_id for each in responses if isinstance(each, RstStreamFrame)], [*streams])
+            for each in streams:
+                late = frame(DATA, 0, each, MESSAGE) + frame(HEADERS, END_HEADERS | END_STREAM, each)
+                self.assertEqual(side.feed(late), b"")
+
+    def test_oversized_metadata_resets_only_its_stream(self) -> None:
+        block = block_of([*FIELDS, ("large", "x" * (HEADER_LIST_BYTES_MAX + 4000))])
+        data = frame(HEADERS, 0, 1, block[:16_000]) + frame(CONTINUATION, END_HEADERS, 1, block[16_000:])
+        self.assertEqual(self.reset_by(data), ErrorCode.ENHANCE_YOUR_CALM)
+
+    def test_response_to_head_has_no_content(self) -> None:
+        block = block_of([(":method", "HEAD"), (":scheme", "http"), (":path", "/version")])
+        responses = parse_frames(Side().feed(CLIENT_PREFACE + frame(HEADERS, END_HEADERS | END_STREAM, 1, block)))
+        self.assertIn("END_STREAM", responses[-1].flags)
+        self.assertEqual(b"".join(each.data for each in responses if isinstance(each, DataFrame)), b"")
+
+
+class FlowControlTests(TestCase):
+    """Legal uses of flow control that stock clients rarely make."""
+
+    def test_response_waits_while_settings_have_made_its_window_negative(self) -> None:
+        side = Side()
+
+        def data_sizes(data: bytes) -> list[int]:
+            return [len(each.data) for each in parse_frames(side.feed(data)) if isinstance(each, DataFrame)]
+
+        request = frame(DATA, END_STREAM, 1, with_prefix(read(200_000).SerializeToString()))
+        large_window = frames.settings({frames.INITIAL_WINDOW_SIZE: 1 << 20})
+        sizes = data_sizes(PREFACE + large_window + opening(path=in_memory_port.RANGE) + request)
+        self.assertEqual(sum(sizes), frames.WINDOW_BYTES)
+        small_window = frames.settings({frames.INITIAL_WINDOW_SIZE: frames.WINDOW_BYTES - 5000})
+        self.assertEqual(data_sizes(small_window + frames.window_update(0, 1 << 20)), [])
+        self.assertEqual(data_sizes(frames.window_update(1, 5001)), [1])
+
+    def test_large_request_in_padded_frames_completes(self) -> None:
+        side, window_bytes = Side(), CREDIT_BYTES
+        side.feed(CLIENT_PREFACE + OPENING)
+        message = with_prefix(put(bytes(100_000)).SerializeToString())
+        while message:
+            part, message = message[:4000], message[4000:]
+            body = b"\xff" + part + bytes(255)
+            self.assertGreaterEqual(window_bytes, len(body))
+            responses = parse_frames(side.feed(frame(DATA, PADDED | (0 if message else END_STREAM), 1, body)))
+            window_bytes += sum(each.window_increment for each in responses if isinstance(each, WindowUpdateFrame))
+            window_bytes -= len(body)
+        self.assertEqual([type(each).__name__ for each in responses], ["HeadersFrame", "DataFrame", "HeadersFrame"])
 
 
 class ResourceExhaustionTests(TestCase):
@@ -248,7 +368,10 @@ class ResourceExhaustionTests(TestCase):
         self.assertEqual(end.error_code, ErrorCode.COMPRESSION_ERROR)
 
     def test_endless_continuation_frames_close_the_connection(self) -> None:
-        chunks = [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1, b"\0\1x\1y" * 100)] * 100]
+        chunks = [
+            frame(HEADERS, 0, 1, BLOCK),
+            *[frame(CONTINUATION, 0, 1, b"\0\1x\1y" * 100)] * (BLOCK_BYTES_MAX // 400),
+        ]
         self.assertEqual(self.goaway_code(chunks), ErrorCode.ENHANCE_YOUR_CALM)
 
     def test_control_frame_floods_close_the_connection(self) -> None:
@@ -263,6 +386,7 @@ class ResourceExhaustionTests(TestCase):
             "priorities": [frame(PRIORITY, 0, 1, bytes(5)) * half] * 2,
             "resets": [b"".join(opened)],
             "empty frames": [OPENING, *[frame(DATA, 0, 1) * half] * 2],
+            "padding": [OPENING, *[frame(DATA, PADDED, 1, b"\0") * half] * 2],
             "empty continuations": [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1) * half] * 2],
         }.items():
             self.side.connect()

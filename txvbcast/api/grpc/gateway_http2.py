@@ -42,9 +42,8 @@ class WebStream:
 
     def _declared_bytes(self) -> int:
         """Return the request's Content-Length, or the size limit plus one if it has none."""
-        length = self._headers.fields.get("content-length", "")
-        is_number = length.isdecimal() and len(length) <= 20  # int() raises an error for thousands of digits
-        return int(length) if is_number else self._body_bytes_max + 1
+        length = self._headers.content_bytes
+        return self._body_bytes_max + 1 if length is None else length
 
     def _begin(self) -> None:
         self._stream.release_budget()
@@ -76,7 +75,7 @@ class WebStream:
     def respond(self, status: int, content_type: str, body: bytes) -> None:
         """Send a complete response."""
         headers = block_of([*_fields(status, content_type), ("content-length", str(len(body)))])
-        self._stream.respond(headers, body, self._last())
+        self._stream.respond(headers, b"" if self._headers.verb == "HEAD" else body, self._last())
 
     def begin(self, status: int, content_type: str) -> None:
         """Start a streamed response by sending its headers."""

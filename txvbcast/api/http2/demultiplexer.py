@@ -7,9 +7,17 @@ from collections.abc import Callable
 from typing import Final
 
 from txvbcast.api.http2 import frames
+from txvbcast.api.http2.closed_streams import ClosedStreams
 from txvbcast.api.http2.flood_limits import ControlFrameLimiter
 from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError, H2StreamError, frame
-from txvbcast.api.http2.headers import HEADER_LIST_BYTES_MAX, HeaderDecoder, RequestHeaders
+from txvbcast.api.http2.headers import (
+    BLOCK_BYTES_MAX,
+    HEADER_LIST_BYTES_MAX,
+    Fields,
+    HeaderDecoder,
+    RequestHeaders,
+    check_field,
+)
 from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
 from txvbcast.api.http2.writer import FrameWriter
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
@@ -19,6 +27,11 @@ _SETTING: Final = struct.Struct(">HI")
 
 #: The payload length of the frame types that have a fixed size.
 _FIXED_BYTES: Final = {frames.PRIORITY: 5, frames.RST_STREAM: 4, frames.PING: 8, frames.WINDOW_UPDATE: 4}
+_GOAWAY_BYTES_MIN: Final = 8
+
+#: The valid values of the settings that are checked but have no effect: the server pushes nothing, and its frames
+#: stay within the default size.
+_VALID_SETTINGS: Final = {frames.ENABLE_PUSH: range(2), frames.MAX_FRAME_SIZE: range(frames.FRAME_BYTES_MAX, 1 << 24)}
 
 #: The frame types that apply to the connection, and those that apply to a stream. WINDOW_UPDATE can apply to either.
 _CONNECTION_FRAMES: Final = frozenset({frames.SETTINGS, frames.PING, frames.GOAWAY})
@@ -59,6 +72,7 @@ class Demultiplexer:
         self._on_busy = on_busy
         self._on_pong = on_pong
         self._streams: dict[int, Http2Stream] = {}
+        self._closed = ClosedStreams(streams_max)
         self._has_settings = False  # the client's first SETTINGS frame has arrived
         self._block: tuple[int, int, bytes] | None = None  # an incomplete field block: stream ID, flags, bytes
         self._credit_bytes = frames.WINDOW_BYTES  # the connection's receive window
@@ -88,13 +102,17 @@ class Demultiplexer:
         """Close a stream whose response has been sent completely."""
         self._control_frames.count = 0.0
         if not stream.has_ended:  # tell the client to stop sending the request
-            self.writer.write(frames.rst_stream(stream.stream_id, ErrorCode.NO_ERROR))
+            self._send_reset(stream.stream_id, ErrorCode.NO_ERROR)
         self._remove(stream)
 
     def reset(self, stream: Http2Stream, code: ErrorCode) -> None:
         """Abort ``stream`` with RST_STREAM."""
-        self.writer.write(frames.rst_stream(stream.stream_id, code))
+        self._send_reset(stream.stream_id, code)
         self._lose(stream)
+
+    def _send_reset(self, stream_id: int, code: ErrorCode) -> None:
+        self.writer.write(frames.rst_stream(stream_id, code))
+        self._closed.on_reset(stream_id)
 
     def stop(self) -> None:
         """Tell every stream's handler that the node is stopping."""
@@ -148,7 +166,7 @@ class Demultiplexer:
         self._control_frames.add()
         stream = self._streams.get(stream_id)
         if stream is None:
-            self.writer.write(frames.rst_stream(stream_id, code))
+            self._send_reset(stream_id, code)
         else:
             self.reset(stream, code)
 
@@ -156,21 +174,27 @@ class Demultiplexer:
         self._credit_bytes -= len(body)
         if self._credit_bytes < frames.WINDOW_BYTES_MAX // 2:
             self._grant()
+        data = frames.unpadded(flags, body) if flags & frames.PADDED else body
         stream = self._streams.get(stream_id)
         if stream is None:
             self._check_was_open(stream_id)
+            self._closed.check_data(stream_id)
             return
         stream.consume_window(len(body))
         if stream.has_ended:
             raise H2StreamError(ErrorCode.STREAM_CLOSED)
         has_ended = flags & frames.END_STREAM != 0
-        if not body and not has_ended:
-            self._control_frames.add()
+        if not has_ended:
+            if not data:
+                self._control_frames.add()
+            if flags & frames.PADDED:
+                stream.refund_padding(len(body) - len(data))
+        stream.count_content(len(data), has_ended)
         stream.has_ended = has_ended
-        stream.handler.received(frames.unpadded(flags, body) if flags & frames.PADDED else body, has_ended)
+        stream.handler.received(data, has_ended)
 
     def _check_was_open(self, stream_id: int) -> None:
-        """Ignore a late frame for a closed stream, but raise a connection error if the stream was never opened."""
+        """Raise a connection error if a frame is for a stream that was never opened, and not for a closed one."""
         self._control_frames.add()
         if stream_id > self.last_id or stream_id % 2 == 0:
             raise H2ConnectionError(
@@ -185,7 +209,7 @@ class Demultiplexer:
     # --- header fields ---
 
     def _on_headers(self, flags: int, stream_id: int, body: bytes) -> None:
-        block = frames.header_block(flags, body)
+        block = frames.header_block(flags, stream_id, body)
         if flags & frames.END_HEADERS:
             self._on_block(stream_id, flags, block)
         else:
@@ -196,8 +220,8 @@ class Demultiplexer:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
         _, first_flags, block = self._block
         block += body
-        if len(block) > HEADER_LIST_BYTES_MAX:
-            raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"header block exceeds {HEADER_LIST_BYTES_MAX} bytes")
+        if len(block) > BLOCK_BYTES_MAX:
+            raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"header block exceeds {BLOCK_BYTES_MAX} bytes")
         self._control_frames.add()
         if flags & frames.END_HEADERS:
             self._block = None
@@ -208,16 +232,20 @@ class Demultiplexer:
     def _on_block(self, stream_id: int, flags: int, block: bytes) -> None:
         has_ended = flags & frames.END_STREAM != 0
         if stream_id <= self.last_id:
-            self._decoder.decode(block)  # keeps the HPACK dynamic table in sync
-            self._on_trailers(stream_id, has_ended)
+            fields, _ = self._decoder.decode(block)  # even on a closed stream, to keep the HPACK table in sync
+            self._on_trailers(stream_id, fields, has_ended)
             return
         if stream_id % 2 == 0:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"client stream IDs must be odd, got {stream_id}")
+        if stream_id > self.last_id + 2:
+            self._closed.skipped = range(self.last_id + 1, stream_id)
         self.last_id = stream_id
         headers = self._decoder.read(block)
+        if has_ended and headers.content_bytes:
+            raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
         if len(self._streams) >= self._streams_max:
             raise H2StreamError(ErrorCode.REFUSED_STREAM)
-        stream = Http2Stream(self, stream_id, self._new_window_bytes)
+        stream = Http2Stream(self, stream_id, self._new_window_bytes, headers.content_bytes)
         if not self._streams:
             self._on_busy(True)
         self._streams[stream_id] = stream
@@ -229,13 +257,19 @@ class Demultiplexer:
         if self.is_draining:
             stream.handler.drain()
 
-    def _on_trailers(self, stream_id: int, has_ended: bool) -> None:
+    def _on_trailers(self, stream_id: int, fields: Fields, has_ended: bool) -> None:
         stream = self._streams.get(stream_id)
         if stream is None:
             self._check_was_open(stream_id)
-        elif not has_ended or stream.has_ended:
+            self._closed.check_headers(stream_id)
+        elif stream.has_ended:
+            raise H2StreamError(ErrorCode.STREAM_CLOSED)
+        elif not has_ended:
             raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
         else:
+            for name, value in fields:
+                check_field(name, value)
+            stream.count_content(0, True)
             stream.has_ended = True
             stream.handler.received(b"", True)
 
@@ -247,7 +281,7 @@ class Demultiplexer:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         if kind in _CONNECTION_FRAMES and stream_id or kind in _STREAM_FRAMES and not stream_id:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"frame type {kind} is not allowed on stream {stream_id}")
-        if len(body) != _FIXED_BYTES.get(kind, len(body)):
+        if len(body) != _FIXED_BYTES.get(kind, len(body)) or kind == frames.GOAWAY and len(body) < _GOAWAY_BYTES_MIN:
             raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"invalid length {len(body)} for frame type {kind}")
         if kind == frames.WINDOW_UPDATE:
             self._on_window_update(stream_id, int.from_bytes(body) & frames.WINDOW_BYTES_MAX)
@@ -265,6 +299,8 @@ class Demultiplexer:
                 self.writer.write(frame(frames.PING, frames.ACK, 0, body))
             elif kind == frames.RST_STREAM:
                 self._on_rst_stream(stream_id)
+            elif kind == frames.PRIORITY:
+                frames.check_priority(stream_id, body)
 
     def _on_window_update(self, stream_id: int, more_bytes: int) -> None:
         stream = self._streams.get(stream_id)
@@ -290,10 +326,14 @@ class Demultiplexer:
         self._has_settings = True
         if len(body) % _SETTING.size or flags & frames.ACK and body:
             raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"invalid length {len(body)} for a SETTINGS frame")
+        settings = tuple(_SETTING.iter_unpack(body))
+        for name, value in settings:
+            if name in _VALID_SETTINGS and value not in _VALID_SETTINGS[name]:
+                raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"invalid value {value} for setting {name}")
         if not flags & frames.ACK:
             # Must precede any frame that relies on the new settings.
             self.writer.write(frame(frames.SETTINGS, frames.ACK, 0))
-        for name, value in _SETTING.iter_unpack(body):
+        for name, value in settings:
             if name == frames.INITIAL_WINDOW_SIZE:
                 self._on_initial_window_size(value)
 

@@ -41,6 +41,8 @@ MAX_HEADER_LIST_SIZE: Final = 6
 WINDOW_BYTES: Final = 65_535
 FRAME_BYTES_MAX: Final = 16_384
 
+#: The largest padding of a frame, including its length byte.
+PADDING_BYTES_MAX: Final = 256
 WINDOW_BYTES_MAX: Final = (1 << 31) - 1
 STREAM_ID_MAX: Final = (1 << 31) - 1
 _HEADER: Final = struct.Struct(">HBBBI")
@@ -167,14 +169,24 @@ def unpadded(flags: int, body: bytes) -> bytes:
     return body[1 : len(body) - padding + 1]
 
 
-def header_block(flags: int, body: bytes) -> bytes:
+def header_block(flags: int, stream_id: int, body: bytes) -> bytes:
     """Return the field block fragment of a HEADERS frame.
 
-    :raises H2ConnectionError: if the frame is too short for its padding or priority fields.
+    :raises H2ConnectionError: if the frame is too short for its padding or priority fields, or they are invalid.
     """
     body = unpadded(flags, body)
     if not flags & HAS_PRIORITY:
         return body
     if len(body) < _PRIORITY_BYTES:
         raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS frame is too short for its priority fields")
+    check_priority(stream_id, body)
     return body[_PRIORITY_BYTES:]
+
+
+def check_priority(stream_id: int, body: bytes) -> None:
+    """Validate the priority fields at the start of ``body``, which are otherwise ignored.
+
+    :raises H2ConnectionError: if the stream depends on itself. The stream may be idle, and then cannot be reset.
+    """
+    if int.from_bytes(body[:4]) & STREAM_ID_MAX == stream_id:
+        raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} depends on itself")

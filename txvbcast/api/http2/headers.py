@@ -5,6 +5,7 @@ Most requests on a connection have the same fields and therefore the same encode
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeVar
 
@@ -19,17 +20,29 @@ from txvbcast.security.access import OPEN, AuthContext
 HEADER_LIST_BYTES_MAX: Final = 16_384
 _FIELD_BYTES: Final = 32
 
+#: The size up to which a larger field section is still decoded, so that only its stream fails and not the connection.
+BLOCK_BYTES_MAX: Final = 4 * HEADER_LIST_BYTES_MAX
+
 #: The maximum number of entries in each header cache.
 _CACHE_ENTRIES_MAX: Final = 64
 
 #: An indexed HPACK field whose index fits into one byte has this bit set, and the index (1 to 126) in the other bits.
 _INDEXED: Final = 0x80
 _LONG_INDEX: Final = 0xFF
+#: The first bytes of an HPACK dynamic table size update.
+_SIZE_UPDATES: Final = range(0x20, 0x40)
 
 _PSEUDO_FIELDS: Final = frozenset({b":method", b":scheme", b":path", b":authority"})
 _CONNECTION_SPECIFIC_FIELDS: Final = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
+
+#: The valid names of regular fields, and what a value must not contain (RFC 9113, section 8.2.1).
+_NAME: Final = re.compile(rb"[^\x00-\x20:A-Z\x7f-\xff]+")
+_INVALID_VALUE: Final = re.compile(rb"[\0\r\n]|\A[ \t]|[ \t]\Z")
+
+#: A longer ``content-length`` is cut off, because int() rejects thousands of digits. It still exceeds every limit.
+_LENGTH_DIGITS_MAX: Final = 20
 
 _TIMEOUT_NAME: Final = b"grpc-timeout"
 
@@ -46,6 +59,7 @@ class RequestHeaders:
 
     :ivar path: the path, including the query string.
     :ivar fields: the header fields by lower-case name, excluding pseudo-header fields and ``grpc-timeout``.
+    :ivar content_bytes: the ``content-length``, or None if there is none.
     :ivar timeout: the ``grpc-timeout`` value, or empty if there is none. It is kept apart because it is the only field
         that differs between a client's calls.
     """
@@ -55,6 +69,7 @@ class RequestHeaders:
     host: str
     fields: Mapping[str, str]
     caller: CallInfo
+    content_bytes: int | None = None
     timeout: str = ""
 
 
@@ -68,7 +83,7 @@ class HeaderDecoder:
     def __init__(self, peer: str, auth: AuthContext = OPEN) -> None:
         self._peer = peer
         self._auth = auth
-        self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
+        self._decoder = Decoder(BLOCK_BYTES_MAX)
         self._by_block: dict[bytes, RequestHeaders] = {}  # valid until the dynamic table changes
         self._by_fields: dict[Fields, RequestHeaders] = {}
 
@@ -109,6 +124,8 @@ class HeaderDecoder:
             fields.append(table.get_by_index(byte - _INDEXED))
         if len(fields) == len(block):
             return tuple(fields), True
+        if fields and block[len(fields)] in _SIZE_UPDATES:
+            raise HPACKError("a table size update follows a field")
         newest, count = next(iter(table.dynamic_entries), None), len(table.dynamic_entries)
         fields += self._decoder.decode(block[len(fields) :], raw=True)
         is_same = newest is next(iter(table.dynamic_entries), None) and count == len(table.dynamic_entries)
@@ -128,7 +145,13 @@ class HeaderDecoder:
         if not timeout:
             return headers
         return RequestHeaders(
-            headers.verb, headers.path, headers.host, headers.fields, headers.caller, timeout.decode("latin-1")
+            headers.verb,
+            headers.path,
+            headers.host,
+            headers.fields,
+            headers.caller,
+            headers.content_bytes,
+            timeout.decode("latin-1"),
         )
 
 
@@ -145,18 +168,36 @@ def _parse_fields(fields: Fields, peer: str, auth: AuthContext) -> RequestHeader
     regular: dict[str, str] = {}
     for name, value in fields:
         if name.startswith(b":"):
-            if regular or name in pseudo or name not in _PSEUDO_FIELDS:
+            if regular or name in pseudo or name not in _PSEUDO_FIELDS or _INVALID_VALUE.search(value):
                 raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
             pseudo[name] = value.decode("latin-1")
             continue
-        if name in _CONNECTION_SPECIFIC_FIELDS or name != name.lower():
-            raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
+        check_field(name, value)
         key, text = name.decode("latin-1"), value.decode("latin-1")
         regular[key] = f"{regular[key]},{text}" if key in regular else text
-    if not (pseudo.get(b":method") and pseudo.get(b":path") and b":scheme" in pseudo):
+    if not (pseudo.get(b":method") and pseudo.get(b":path") and pseudo.get(b":scheme")):
         raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
     host = pseudo.get(b":authority") or regular.get("host", "")
-    return RequestHeaders(pseudo[b":method"], pseudo[b":path"], host, regular, CallInfo(regular, peer, auth))
+    length = _content_bytes(regular.get("content-length"))
+    return RequestHeaders(pseudo[b":method"], pseudo[b":path"], host, regular, CallInfo(regular, peer, auth), length)
+
+
+def check_field(name: bytes, value: bytes) -> None:
+    """Validate a regular field of a request's headers or trailers.
+
+    :raises H2StreamError: if the field makes the request malformed.
+    """
+    is_connection_specific = name in _CONNECTION_SPECIFIC_FIELDS or name == b"te" and value.lower() != b"trailers"
+    if is_connection_specific or not _NAME.fullmatch(name) or _INVALID_VALUE.search(value):
+        raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
+
+
+def _content_bytes(length: str | None) -> int | None:
+    if length is None:
+        return None
+    if not length.isdecimal():
+        raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
+    return int(length.lstrip("0")[:_LENGTH_DIGITS_MAX] or 0)
 
 
 def block_of(fields: Iterable[tuple[str, str]]) -> bytes:

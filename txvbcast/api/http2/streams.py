@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from txvbcast.api.http2.frames import END_HEADERS, HEADERS, WINDOW_BYTES, ErrorCode, H2StreamError, frame, window_update
+from txvbcast.api.http2.frames import (
+    END_HEADERS,
+    HEADERS,
+    PADDING_BYTES_MAX,
+    WINDOW_BYTES,
+    ErrorCode,
+    H2StreamError,
+    frame,
+    window_update,
+)
 from txvbcast.api.http2.writer import FrameWriter, OutStream
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
@@ -64,19 +73,25 @@ class Http2Stream(OutStream):
     """A client-initiated stream.
 
     :ivar has_ended: whether the request is complete.
+    :ivar content_bytes: the part of the request's ``content-length`` that has not arrived, or None if it has none.
     """
 
-    __slots__ = ("_credit_bytes", "_owner", "_uses_budget", "_wanted_bytes", "handler", "has_ended")
+    __slots__ = (
+        "_credit_bytes", "_is_padded", "_owner", "_uses_budget", "_wanted_bytes", "content_bytes", "handler",
+        "has_ended",
+    )  # fmt: skip
 
     handler: RequestHandler
 
-    def __init__(self, owner: StreamOwner, stream_id: int, window_bytes: int) -> None:
+    def __init__(self, owner: StreamOwner, stream_id: int, window_bytes: int, content_bytes: int | None) -> None:
         super().__init__(stream_id, window_bytes)
         self._owner = owner
         self._uses_budget = False  # a large message holds or awaits receive budget
         self._wanted_bytes = 0
         self._credit_bytes = CREDIT_BYTES  # the stream's receive window
+        self._is_padded = False
         self.has_ended = False
+        self.content_bytes = content_bytes
 
     # --- the response ---
 
@@ -147,6 +162,27 @@ class Http2Stream(OutStream):
             raise H2StreamError(ErrorCode.FLOW_CONTROL_ERROR)
         if self._uses_budget:
             self._owner.budget.mark_active(self)
+
+    def refund_padding(self, size_bytes: int) -> None:
+        """Return a frame's padding to the receive window, which :meth:`expect` opens only for the message itself.
+
+        The first refund adds room for the padding of the last frame.
+        """
+        self._credit_bytes += size_bytes
+        self._owner.writer.write(
+            window_update(self.stream_id, size_bytes + (0 if self._is_padded else PADDING_BYTES_MAX))
+        )
+        self._is_padded = True
+
+    def count_content(self, size_bytes: int, has_ended: bool) -> None:
+        """Count request data towards the request's ``content-length``.
+
+        :raises H2StreamError: if the request is longer or shorter than declared.
+        """
+        if self.content_bytes is not None:
+            self.content_bytes -= size_bytes
+            if self.content_bytes < 0 or has_ended and self.content_bytes:
+                raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
 
     def on_budget_available(self) -> None:
         """Open the receive window for the rest of a large message, now that memory is reserved for it."""

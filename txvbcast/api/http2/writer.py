@@ -196,6 +196,8 @@ class FrameWriter:
         if stream.unsent and stream.window_bytes > 0:
             self._ready[stream] = None
             self._resume()
+        else:
+            self._ready.pop(stream, None)
 
     def on_writable(self) -> None:
         """Resume sending, because the transport has drained."""
