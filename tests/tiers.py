@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import os
+import random
 from typing import Any, Final, TypeVar
 
 #: True under ``scripts/test --thorough``: long searches run in full instead of in part.
 THOROUGH: Final = os.environ.get("TXVBCAST_THOROUGH") == "1"
+
+#: The first seed of the random searches. It is fixed, except under ``--thorough`` or if ``TXVBCAST_SEED`` sets it.
+FIRST_SEED: Final = int(os.environ.get("TXVBCAST_SEED") or (random.randrange(1 << 12, 1 << 24) if THOROUGH else 0))
 
 _T = TypeVar("_T")
 
@@ -33,8 +37,14 @@ def thorough(test: _T) -> _T:
 
 
 def exclusive(test: _T) -> _T:
-    """Run a test while no other test runs, because it measures time or needs the default heartbeat timeout."""
+    """Run a test while no other test runs, because it measures time."""
     test.is_exclusive = True
+    return test
+
+
+def sensitive(test: _T) -> _T:
+    """Run a test beside ``cpu_bound`` tests only, because it has short timeouts or keeps all cores busy."""
+    test.is_sensitive = True
     return test
 
 

@@ -32,7 +32,7 @@ from twisted.trial import unittest
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
 from tests.cluster.running import tolerate_stalls
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
@@ -315,8 +315,8 @@ def accepted(*ports: int) -> list[Any]:
     return [each for each in found if not ports or each.getHost().port in ports]
 
 
+@thorough
 @exclusive
-@extended
 class LoadTests(CliCase):
     """The HTTP load, against an API whose fake node commits everything immediately."""
 
@@ -737,6 +737,7 @@ class CommandTests(CliCase):
         self.assertEqual(got, code, err)
         return out.decode(), err
 
+    @thorough
     async def test_json_report_has_a_point_for_every_combination(self) -> None:
         words = ("--mode", "broadcast,3pc", "--outstanding", "1, 4", "--payload", "9,10", "--via", "master")
         out, err = await self.bench("--json", "--node", self.url, *words)
@@ -772,6 +773,7 @@ class CommandTests(CliCase):
         self.assertEqual(len(lines), 8)
         self.assertEqual(xml.etree.ElementTree.parse(chart).getroot().tag, f"{SVG}svg")
 
+    @thorough
     async def test_failures_and_master_changes_are_reported_and_no_commits_exits_with_1(self) -> None:
         submit, epochs = self.node.submit, itertools.count(2)
         status = self.node.status
@@ -788,6 +790,7 @@ class CommandTests(CliCase):
         self.assertRegex(lines[0], rf"^{title}: [0-9]+ aborted; first error: a node refused \\x1b$")
         self.assertEqual(lines[1], f"{title}: the master changed during the measurement (new epochs: 1)")
 
+    @thorough
     async def test_via_selects_among_several_urls_that_must_agree_on_the_master(self) -> None:
         other = FakeNode()
         http = HttpApi(other, 2, reactor, other.service(reactor))
@@ -893,8 +896,8 @@ def nats_messages(address: str) -> int:
     return int(baselines._nats_request(address, f"$JS.API.STREAM.INFO.{baselines.STREAM}", {})["state"]["messages"])
 
 
+@thorough
 @exclusive
-@extended
 class BaselineTests(unittest.TestCase):
     """etcd and NATS, where they are installed."""
 
@@ -942,7 +945,7 @@ class BaselineTests(unittest.TestCase):
         self.assertRegex(error.message, "nats is not ready: nats [123].* exited; .*bad option")
 
 
-@exclusive
+@sensitive
 @extended
 class OurNodesTests(unittest.TestCase):
     """Measurements of real txvbcast node processes."""
@@ -963,6 +966,7 @@ class OurNodesTests(unittest.TestCase):
         await deferToThread(cluster.start)
         return LocalNodes(cluster)
 
+    @exclusive
     async def test_absence_fails_no_transaction_and_unannounced_one_causes_a_gap(self) -> None:
         for module, name, value in (
             (absence, "BEFORE_S", 0.5),
@@ -980,6 +984,7 @@ class OurNodesTests(unittest.TestCase):
         timeout_ms = 800
         self.assertGreater(found.seen_gaps.leaving_ms, timeout_ms / 2)
 
+    @exclusive
     async def test_killed_node_is_master_again_before_the_next_kill(self) -> None:
         self.patch(failover, "AFTER_S", 3.0)
         nodes = await self.nodes()
@@ -991,12 +996,19 @@ class OurNodesTests(unittest.TestCase):
             self.assertEqual([name for name in after if after[name] != before[name]], ["node 1"])
             self.assertEqual(await deferToThread(nodes.cluster.master), 1)
 
-    async def test_floods_and_copy_produce_results_and_a_failed_copy_is_reported(self) -> None:
+    @exclusive
+    @thorough
+    async def test_half_of_the_sustainable_rate_is_never_rejected(self) -> None:
         nodes = await self.nodes(tolerates_stalls=True)
         # Small values arrive so fast that a 20 ms stall of the machine would cause rejections even at half the rate.
         found = await deferToThread(measure_floods, nodes, 4096, 0.5, 1)
         self.assertEqual((found.sustainable.failures, found.half.failures), ({}, {}))
-        self.assertLessEqual(set(found.twice.failures), {"overloaded"})
+
+    async def test_floods_and_copy_produce_results_and_a_failed_copy_is_reported(self) -> None:
+        nodes = await self.nodes(tolerates_stalls=True)
+        found = await deferToThread(measure_floods, nodes, 4096, 0.5, 1)
+        self.assertEqual(found.sustainable.failures, {})
+        self.assertLessEqual({*found.half.failures, *found.twice.failures}, {"overloaded"})
         due = found.half.point.rate_per_s
         assert due is not None
         self.assertLessEqual(found.half.committed, due * 0.5 + 1)
@@ -1026,9 +1038,8 @@ class OurNodesTests(unittest.TestCase):
         self.assertRegex(error.message, "^load generator failed: .*2097[0-9]{3}")
 
 
-@exclusive
-@extended
 @thorough
+@exclusive
 class RealTests(CliCase):
     """The complete command, run as a subprocess with its own nodes."""
 

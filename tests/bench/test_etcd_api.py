@@ -14,7 +14,8 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended, thorough
+from tests.cluster.running import tolerate_stalls
+from tests.tiers import exclusive, extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
@@ -111,7 +112,7 @@ def measured(system: str, call: str, rate: float) -> Measurement:
     return Measurement(**{**blank, "point": Point(system, ETCD, 3, "all", call, 128, 64), "committed_per_s": rate})
 
 
-@exclusive
+@sensitive
 @extended
 class NodesTests(unittest.TestCase):
     """Measurements of real txvbcast node processes."""
@@ -122,6 +123,7 @@ class NodesTests(unittest.TestCase):
         directory = Path(self.mktemp()).absolute()
         directory.mkdir(parents=True)
         cluster = LocalCluster(directory, 2, name="bench")
+        tolerate_stalls(cluster)
         self.addCleanup(deferToThread, cluster.stop)
         await deferToThread(cluster.start)
         for check in (self.check_calls, self.check_watchers, self.check_held):
@@ -167,9 +169,8 @@ async def call_master(nodes: LocalNodes, path: str, request: Any) -> bytes:
         return await client.call(path, request)
 
 
-@exclusive
-@extended
 @thorough
+@exclusive
 class CommandTests(CliCase):
     """The complete command, run as a subprocess with its own nodes."""
 

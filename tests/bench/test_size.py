@@ -8,7 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.size import Phase, StoreSize, exit_code_of
 from txvbcast.config.settings import STATE_BYTES
@@ -27,9 +27,8 @@ class RulesTests(unittest.SynchronousTestCase):
             self.assertEqual(store.snapshot_bytes, STATE_BYTES)
 
 
-@exclusive
-@extended
 @thorough
+@exclusive
 class CommandTests(CliCase):
     """The complete command, with real nodes."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.runner import OURS, WITHOUT_SNAPSHOTS
@@ -13,9 +13,8 @@ from txvbcast.bench.snapshots import NO_SNAPSHOTS
 from txvbcast.config.file import load
 
 
-@exclusive
-@extended
 @thorough
+@exclusive
 class CommandTests(CliCase):
     """The complete command, with real nodes."""
 

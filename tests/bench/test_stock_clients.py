@@ -7,7 +7,7 @@ import json
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from tests.tiers import exclusive, extended, thorough
+from tests.tiers import exclusive, thorough
 from tests.tools import tool
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.bench import tools
@@ -23,9 +23,8 @@ class TargetTests(unittest.SynchronousTestCase):
         )
 
 
-@exclusive
-@extended
 @thorough
+@exclusive
 class CommandTests(CliCase):
     timeout = 300
 

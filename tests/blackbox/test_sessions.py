@@ -17,7 +17,7 @@ from tests.blackbox.__main__ import REPORT
 from tests.blackbox.calibration import ANOMALIES
 from tests.blackbox.lab import ROOT
 from tests.blackbox.whole import WORKLOADS, WholeSession
-from tests.tiers import THOROUGH, exclusive, extended
+from tests.tiers import THOROUGH, exclusive, extended, sensitive, thorough
 
 #: The timeout for a session: several times its duration on a busy machine.
 SESSION_TIMEOUT_S = 900.0
@@ -97,6 +97,7 @@ class ProcessTests(SessionCase):
         )
 
 
+@sensitive
 @extended
 class RandomFaultTests(SessionCase):
     def attack(self, nodes: int, seed: int, episodes: int) -> dict[str, Any]:
@@ -112,15 +113,16 @@ class RandomFaultTests(SessionCase):
         report = self.attack(3, 1, 26)
         self.assertEqual(set(report["kinds"]), {kind.__name__ for kind in nemesis.available()})
 
+    @thorough
     def test_five_nodes_survive_random_faults(self) -> None:
-        self.attack(5, 2, 24 if THOROUGH else 6)
+        self.attack(5, 2, 24)
 
+    @thorough
     def test_cluster_survives_repeatedly_frozen_and_partitioned_masters(self) -> None:
         if machine.lack("packet filter") and not machine.is_reference():
             raise unittest.SkipTest(f"packet filter: {machine.lack('packet filter')}")
-        each = 7 if THOROUGH else 2
-        report = self.session("--only", "Depose", "--only", "CutMaster", "--seed", "5", "--episodes", str(2 * each))
-        self.assertEqual(report["kinds"], {"Depose": each, "CutMaster": each})
+        report = self.session("--only", "Depose", "--only", "CutMaster", "--seed", "5", "--episodes", "14")
+        self.assertEqual(report["kinds"], {"Depose": 7, "CutMaster": 7})
 
 
 @extended
@@ -147,6 +149,7 @@ class WholeProductTests(SessionCase):
                 self.assertGreater(report["work"][workload.__name__][work], 0, f"{workload.__name__}: {work}")
 
 
+@sensitive
 @extended
 class ScenarioTests(SessionCase):
     def need(self, *capabilities: str) -> None:

@@ -24,7 +24,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cli.test_commands import Child, until
 from tests.net.samples import free_port
-from tests.tiers import exclusive, extended
+from tests.tiers import extended, sensitive
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli import main as cli
@@ -61,6 +61,7 @@ class DemoProcess(Child):
     process: Any
 
 
+@sensitive
 @extended
 class RunTests(unittest.TestCase):
     """Tests that run the demo as a process, with real nodes."""
@@ -80,7 +81,6 @@ class RunTests(unittest.TestCase):
         self.addCleanup(stop)
         return child
 
-    @exclusive
     async def test_full_demo_passes_every_check(self) -> None:
         directory = Path(self.mktemp()) / "a cluster"
         child = self.start("--json", "--directory", str(directory))

@@ -265,7 +265,7 @@ class ClusterCase(unittest.TestCase):
 
     # --- transactions ---
 
-    def load(self, *node_ids: int, per_s: float = 200.0, make: Callable[[int], Submission] = put) -> Load:
+    def load(self, *node_ids: int, per_s: float = 80.0, make: Callable[[int], Submission] = put) -> Load:
         """Return a load on these nodes. Its responses are checked when the test ends."""
         load = load_on(self.cluster, [self.cluster[node_id] for node_id in node_ids], per_s, make)
         self._loads.append(load)

@@ -112,7 +112,7 @@ class AnnouncedGapTests(AnnouncedCase):
     def check_absence(self, nodes: int) -> None:
         """Check that an announced 4 s freeze at 200 transactions/s causes no failure and no long gap."""
         self.start(nodes)
-        with self.load(*range(2, nodes + 1)) as load:
+        with self.load(*range(2, nodes + 1), per_s=200) as load:
             load.wait_committed(QUIET_COMMITS // 4)
             measured = [self.measure(load)]
             while measured[-1].absence_s > GAP_OF_ANNOUNCED_S and len(measured) < ATTEMPTS:
@@ -178,7 +178,7 @@ class UnannouncedGapTests(UnannouncedCase):
     @thorough
     def test_commits_resume_in_time_after_the_master_is_killed(self) -> None:
         cluster = self.start()
-        with self.load(2, 3) as load:
+        with self.load(2, 3, per_s=200) as load:
             load.wait_committed(QUIET_COMMITS // 4)
             killed_s = time.monotonic()
             cluster[1].kill()
@@ -194,7 +194,7 @@ class UnannouncedGapTests(UnannouncedCase):
 
     def test_commits_resume_in_time_after_the_master_is_frozen(self) -> None:
         cluster = self.start()
-        with self.load(2, 3) as load:
+        with self.load(2, 3, per_s=200) as load:
             load.wait_committed(QUIET_COMMITS // 4)
             frozen_s = time.monotonic()
             cluster[1].freeze()

@@ -15,7 +15,7 @@ from tests.cluster.running import ProgramNode, tolerate_stalls
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_round_trip import RoundTripCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.verify import verify
 from txvbcast.wire.messages import LEVEL
@@ -106,6 +106,7 @@ class EarlierVersionTests(BackupsCase):
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertEqual(self.vbcast("verify", self.backup)["cluster_id"], verify(cluster[1].data_dir).cluster_id)
 
+    @thorough
     def test_users_added_after_a_level_4_snapshot_are_restored(self) -> None:
         unpack_earlier(self.code, WITH_MEMBERS)
         old = self.earlier_cluster(1)

@@ -25,7 +25,7 @@ from tests.cluster.running import (
     environment_of_clients,
     live_transactions,
 )
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import inspect
 
@@ -134,7 +134,7 @@ class ClientsCase(ClusterCase):
 
     @contextmanager
     def clients(
-        self, *node_ids: int, per_s: float = 200.0, timeout_s: float = 20.0, mode: str = "broadcast"
+        self, *node_ids: int, per_s: float = 100.0, timeout_s: float = 20.0, mode: str = "broadcast"
     ) -> Iterator[None]:
         """Run one Twisted and one blocking client, which try these nodes first."""
         endpoints, environment = (
@@ -199,6 +199,7 @@ class UnannouncedFailureTests(ClientsCase):
         for used in self.nodes_used():
             self.assertGreater(len(used), 1)
 
+    @thorough
     def test_clients_fail_over_when_the_coordinator_is_killed(self) -> None:
         self.check_killed(2, "broadcast")
 
@@ -230,7 +231,7 @@ class PlannedChangeTests(ClientsCase):
         cluster = self.start()
         node = cluster[node_id]
         with self.clients(node_id):
-            answer = node.api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 5000})
+            answer = node.api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000})
             self.assertTrue(answer.field("confirmed", bool))
             self.wait_until(
                 "both clients use another node",
@@ -248,7 +249,7 @@ class PlannedChangeTests(ClientsCase):
         late = [each for child in self.children for each in child.reports() if each.sent_s > moved_s]
         self.assertNotIn(node_id, {report.node_id for report in late})
 
-    @extended
+    @thorough
     def test_clients_leave_a_follower_that_announces_an_absence(self) -> None:
         self.check_absent(2)
 

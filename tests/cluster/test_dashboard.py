@@ -14,7 +14,7 @@ from twisted.trial import unittest
 from tests.cluster import dashboard_screenshot
 from tests.cluster.browser import chromium
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.cli.main import root
 
 NAME = "<script>document.title='harm'</script>"
@@ -148,7 +148,7 @@ class TlsClusterTests(DashboardCase):
         self.wait_home()
 
 
-@extended
+@thorough
 class ScreenshotTests(unittest.TestCase):
     """The script that makes the screenshot for the docs."""
 

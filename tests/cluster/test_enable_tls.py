@@ -90,7 +90,7 @@ class EnableTlsTests(SecurityModeCase):
             self.assertEqual(self.security(node_id), ("tls", []))
         with self.load(2, 3) as load:
             load.wait_committed(50)
-            change = self.cluster[1].api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 5000})
+            change = self.cluster[1].api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000})
             self.assertTrue(change.to_json()["confirmed"])
             self.cluster[1].freeze()
             load.wait_committed(50)

@@ -14,7 +14,7 @@ import attrs
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients, live_transactions
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 
 CHILD = Path(__file__).parent / "external_manager_child.py"
 MANAGERS = """
@@ -181,6 +181,7 @@ class VotingTests(ServingCase):
         self.wait_until("it is back", lambda: self.vote("yes", "2pc")[0] == COMMITTED)
         self.wait_for_all(*managers)
 
+    @sensitive
     @extended
     def test_vote_waits_for_a_manager_that_connects_in_time(self) -> None:
         self.start_serving("wait")

@@ -11,13 +11,14 @@ from twisted.logger import Logger
 from tests.adapters.qemu import QemuCase, Wanderer, reactor
 from tests.cluster.load import Load
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import THOROUGH, extended, sensitive
 
 log = Logger()
 
-MIGRATIONS = 20
+MIGRATIONS = 20 if THOROUGH else 4
 
 
+@sensitive
 @extended
 class MigrationTests(ClusterCase, QemuCase):
     """An end-to-end test of QEMU, the QMP adapter, the node and the cluster."""

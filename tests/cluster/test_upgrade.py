@@ -18,7 +18,7 @@ from twisted.trial import unittest
 from tests.blackbox.machine import is_reference
 from tests.cluster.load import put
 from tests.cluster.running import ROOT, ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
@@ -102,7 +102,7 @@ class RollingUpgradeTests(UpgradeCase):
         shutil.rmtree(node.data_dir)
 
 
-@extended
+@thorough
 class UsersAfterUpgradeTests(ClusterCase):
     """A cluster is upgraded from feature level 4."""
 
@@ -194,6 +194,7 @@ class OldDataDirectoryTests(UpgradeCase):
         self.backup.rename(self.cluster[2].data_dir)
         self.check_nothing_lost()
 
+    @thorough
     def test_no_write_is_lost_if_the_earlier_version_initializes_a_wiped_disk(self) -> None:
         self.upgrade()
         self.lose_disk()

@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.test_upgrade import WITHOUT_CHAIN, unpack_earlier
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text
 from txvbcast.conformance.requirements import SECTIONS, load_requirements
@@ -90,6 +90,7 @@ class WholeSuiteTests(NodeCase):
     def test_this_version_passes_every_case_and_skips_none(self) -> None:
         self.assert_all_pass(all_cases(), jobs=2)
 
+    @thorough
     def test_release_fails_only_for_known_faults_and_skips_only_later_feature_levels(self) -> None:
         code = Path(self.mktemp()).absolute()
         unpack_earlier(code, WITHOUT_CHAIN)

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from tests.conformance.patched_node import compile_patched
 from tests.conformance.wrong import WrongNode, wrong_nodes
-from tests.tiers import extended, thorough
+from tests.tiers import thorough
 from txvbcast.conformance.catalog import select
 from txvbcast.conformance.requirements import SECTIONS
 from txvbcast.conformance.results import Outcome
@@ -41,7 +41,6 @@ class TableTests(unittest.SynchronousTestCase):
             self.assertEqual([case.section for case in select([wrong.case])], [section], wrong.name)
 
 
-@extended
 @thorough
 class DetectionTests(unittest.SynchronousTestCase):
     """One test per wrong node, named ``test_SECTION_NAME``."""

@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.docs.pages import EXAMPLES, PAGES, blocks
-from tests.tiers import extended
+from tests.tiers import cpu_bound, extended
 
 #: The names under which other examples import a page's first example.
 MODULES = {"embedding_1": "seats", "resource_managers_1": "accounts_plugin"}
@@ -31,6 +31,7 @@ def examples() -> dict[str, str]:
     return found
 
 
+@cpu_bound
 @extended
 class TypeTests(unittest.TestCase):
     timeout = 600

@@ -12,7 +12,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.docs.pages import DOCS, blocks, rows
-from tests.tiers import exclusive, extended
+from tests.tiers import extended, sensitive
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.config import LOG_PARTS, HookConfig
 from txvbcast.config.validation import HOOKS_MAX
@@ -20,8 +20,8 @@ from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.node.processes import command_process, hooks
 
 
+@sensitive
 @extended
-@exclusive
 class GettingStartedTests(unittest.TestCase):
     """The commands of ``README.md`` and ``docs/getting-started.md``."""
 

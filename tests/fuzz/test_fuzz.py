@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import child_timeouts, fuzz
 from tests.fuzz import CORPUS, TARGETS, client_frames, corpus_selection, datagrams, frames, http2, runner, samples
 from tests.fuzz.mutants import MUTANTS, Mutant
-from tests.tiers import THOROUGH, cpu_bound, extended
+from tests.tiers import FIRST_SEED, extended, thorough
 from tests.wire.samples import CLUSTER_ID
 from txvbcast.config import schema
 from txvbcast.wire.client_messages import CLIENT_OPCODES
@@ -28,8 +28,8 @@ from txvbcast.wire.codec import CLIENTS, FrameDecoder
 from txvbcast.wire.datagram import decode_datagram
 from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 
-#: Seconds to fuzz each target. Each run uses a new seed.
-SECONDS = 60 if THOROUGH else 10
+#: Seconds for which the thorough tier fuzzes each target.
+SECONDS = 60
 
 #: A mutant must be detected within this many executions for one of the seeds. Several short attempts work better than
 #: one long one, because the fuzzer sometimes gets stuck in one area.
@@ -39,7 +39,7 @@ MUTANT_SEEDS = (1, 2, 3, 4)
 OTHER_SEEDS = {"client frame leaks": (8, 6, 5, 9)}
 MUTANT_SECONDS = 240
 
-#: Minimum number of executions per target.
+#: Number of executions per target in the extended tier, and the minimum in the thorough tier.
 RUNS_MIN = {
     "frames": 10_000, "strangers": 2_000, "client_frames": 5_000, "http2": 5_000, "entrances": 2_000,
     "logins": 2_000, "joins": 1_000,
@@ -139,10 +139,9 @@ class MutationTests(unittest.TestCase):
         return other
 
 
-@cpu_bound
 @extended
 class FuzzCase(unittest.TestCase):
-    """Base class for tests that need the fuzzer."""
+    """Base class for tests that need the fuzzer. They keep the normal priority, because each input has a timeout."""
 
     def setUp(self) -> None:
         self.folder = Path(self.mktemp()).absolute()
@@ -153,22 +152,33 @@ class FuzzCase(unittest.TestCase):
 
 
 class TargetTests(FuzzCase):
+    def test_fixed_seed_finds_no_violation_in_any_target(self) -> None:
+        for target in TARGETS:
+            runs = self.fuzzed(target, seconds=3600, seed=FIRST_SEED + 1, runs=RUNS_MIN[target])
+            self.assertGreaterEqual(runs, RUNS_MIN[target], target)
+
+    @thorough
     def test_fuzzing_finds_no_violation_in_any_target(self) -> None:
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(self.fuzzed, TARGETS))
+            list(pool.map(self.fuzz_for_a_while, TARGETS))
 
-    def fuzzed(self, target: str) -> None:
-        """Fuzz one target, repeating the run until it reaches the minimum number of executions."""
+    def fuzz_for_a_while(self, target: str) -> None:
+        """Fuzz one target with new seeds, repeating the run until it reaches the minimum number of executions."""
         runs = 0
         while runs < RUNS_MIN[target]:
-            outcome = runner.fuzz(target, SECONDS)
-            if outcome.found is not None:
-                self.fail(runner.finding(target, outcome))
-            self.assertEqual(outcome.status, 0, outcome.output)
-            self.assertGreater(outcome.progress.runs, 0, target)
-            runs += outcome.progress.runs
+            runs += self.fuzzed(target, seconds=SECONDS)
+
+    def fuzzed(self, target: str, seconds: int, seed: int = 0, runs: int = -1) -> int:
+        """Check that a run of the fuzzer finds nothing, and return its number of executions."""
+        outcome = runner.fuzz(target, seconds, seed, runs)
+        if outcome.found is not None:
+            self.fail(runner.finding(target, outcome))
+        self.assertEqual(outcome.status, 0, outcome.output)
+        self.assertGreater(outcome.progress.runs, 0, target)
+        return outcome.progress.runs
 
 
+@thorough
 class MutantTests(FuzzCase):
     """The fuzzer detects each mutant. A test method for each entry of ``MUTANTS`` is added below."""
 
@@ -197,6 +207,7 @@ def _add_mutant_tests() -> None:
 _add_mutant_tests()
 
 
+@thorough
 class CommandTests(FuzzCase):
     """``python -m tests.fuzz``."""
 

@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.model.reference import Mismatch
 from tests.kv.model.run import SMALL_LIMITS, Run
-from tests.tiers import cpu_bound, extended
+from tests.tiers import cpu_bound, extended, thorough
 from txvbcast.api.etcd.watch import EtcdWatch
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.kv.manager import KeyValueManager
@@ -69,7 +69,7 @@ class ModelTests(ModelCase):
         self.assertEqual((one.world.network.digest(), one.counts), (other.world.network.digest(), other.counts))
 
 
-@extended
+@thorough
 @cpu_bound
 class UndoneFixTests(ModelCase):
     """Each test restores a bug of an earlier release, which the model must detect."""

@@ -29,6 +29,7 @@ class Priority(enum.Enum):
     """How a job shares the machine with other jobs."""
 
     EXCLUSIVE = "exclusive"
+    SENSITIVE = "sensitive"
     NORMAL = "normal"
     CPU_BOUND = "cpu-bound"
 
@@ -91,7 +92,7 @@ def _group(test: Any, name: str) -> str:
     if not module.startswith("tests."):
         return name
     package = module.rpartition(".")[0]
-    if _priority(test) is Priority.EXCLUSIVE:
+    if _priority(test) in (Priority.EXCLUSIVE, Priority.SENSITIVE):
         return package
     return module if package in _SPLIT_PACKAGES or _tier(test) is not Tier.DEFAULT else package
 
@@ -105,4 +106,6 @@ def _tier(test: Any) -> Tier:
 def _priority(test: Any) -> Priority:
     if is_marked(test, "is_exclusive"):
         return Priority.EXCLUSIVE
+    if is_marked(test, "is_sensitive"):
+        return Priority.SENSITIVE
     return Priority.CPU_BOUND if is_marked(test, "is_cpu_bound") else Priority.NORMAL

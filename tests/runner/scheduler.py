@@ -20,7 +20,9 @@ _CLEANUP_S: Final = 5.0
 
 
 class Scheduler:
-    """Runs the exclusive tasks one at a time, and then all others side by side, in the given order.
+    """Runs the exclusive tasks one at a time, then the sensitive ones, and then the normal ones side by side.
+
+    CPU-bound tasks run beside all but the exclusive ones. Tasks of the same priority start in the given order.
 
     :param scratch: a directory for the tasks' output.
     :param slots: the number of tasks of normal priority that run at once.
@@ -28,7 +30,7 @@ class Scheduler:
     """
 
     def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int) -> None:
-        self._slots = {Priority.EXCLUSIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
+        self._slots = {Priority.EXCLUSIVE: 1, Priority.SENSITIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
         self._waiting = list(tasks)
         self._running: dict[Task, Process] = {}
         self._scratch = scratch
@@ -51,10 +53,14 @@ class Scheduler:
             self._stop()
 
     def _start_tasks(self) -> None:
-        is_exclusive = any(task.priority is Priority.EXCLUSIVE for task in (*self._waiting, *self._running))
+        unfinished = {task.priority for task in (*self._waiting, *self._running)}
+        if Priority.EXCLUSIVE in unfinished:
+            allowed = {Priority.EXCLUSIVE}
+        else:
+            allowed = {Priority.SENSITIVE if Priority.SENSITIVE in unfinished else Priority.NORMAL, Priority.CPU_BOUND}
         for task in list(self._waiting):
             busy = sum(other.priority is task.priority for other in self._running)
-            if is_exclusive == (task.priority is Priority.EXCLUSIVE) and busy < self._slots[task.priority]:
+            if task.priority in allowed and busy < self._slots[task.priority]:
                 self._waiting.remove(task)
                 output = self._scratch / f"{len(self._waiting)}.log"
                 self._running[task] = Process.start(task.command(), task.priority, output)

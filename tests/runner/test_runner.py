@@ -21,7 +21,7 @@ import os, signal, time
 from pathlib import Path
 from twisted.trial import unittest
 from tests import ROOT
-from tests.tiers import THOROUGH, cpu_bound, exclusive, extended, thorough
+from tests.tiers import THOROUGH, cpu_bound, exclusive, extended, sensitive, thorough
 """
 
 #: Stands in for ruff, mypy and lint-imports, and fails if its command line contains $FAILING.
@@ -147,12 +147,14 @@ class RunnerTests(unittest.TestCase):
     def test_empty_selection_fails(self) -> None:
         self.expect("0 passed, 1 failed", 1)
 
-    def test_exclusive_tests_finish_before_others_start(self) -> None:
+    def test_exclusive_tests_run_first_and_sensitive_tests_before_normal_ones(self) -> None:
         self.add_module(
             "one/test_priorities",
             """
             class T(unittest.TestCase):
-                def test_normal(self): self.assertTrue((ROOT / "done").exists())
+                def test_normal(self): self.assertTrue((ROOT / "sensitive").exists())
+                @sensitive
+                def test_sensitive(self): (ROOT / "sensitive").write_text((ROOT / "done").read_text())
                 @cpu_bound
                 def test_cpu_bound(self): self.assertEqual(((ROOT / "done").exists(), os.nice(0)), (True, 19))
                 @exclusive
@@ -161,7 +163,7 @@ class RunnerTests(unittest.TestCase):
                     (ROOT / "done").touch()
             """,
         )
-        self.expect("3 passed, 0 failed", 0)
+        self.expect("4 passed, 0 failed", 0)
 
     def test_jobs_start_in_the_order_of_their_recorded_durations_and_report_their_times(self) -> None:
         source = """

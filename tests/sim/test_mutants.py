@@ -17,7 +17,7 @@ from twisted.logger import globalLogBeginner
 from twisted.trial import unittest
 
 from tests.sim.mutants import MUTANTS, PROFILES, listed, relist
-from tests.tiers import cpu_bound, extended
+from tests.tiers import cpu_bound, thorough
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.swarm import Swarm
 
@@ -103,8 +103,8 @@ def _describe(find: Find) -> str:
     return f"{MUTANTS[find.name].profile}: {by} after {seeds} seed{'s' if seeds != 1 else ''}"
 
 
+@thorough
 @cpu_bound
-@extended
 class MutantTests(unittest.SynchronousTestCase):
     timeout = 900
 
@@ -124,6 +124,16 @@ class MutantTests(unittest.SynchronousTestCase):
 
     def test_every_invariant_is_violated_by_some_mutant(self) -> None:
         self.assertEqual(INVARIANTS - {find.invariant for find in self.finds.values()}, set())
+
+
+class CatalogTests(unittest.SynchronousTestCase):
+    def test_every_mutant_applies_to_the_current_code(self) -> None:
+        for name, mutation in MUTANTS.items():
+            try:
+                with mutation.patch():
+                    pass
+            except Exception as error:
+                raise AssertionError(f"mutant {name} no longer applies") from error
 
     def test_page_lists_every_mutant_with_its_profile_and_scope(self) -> None:
         again = "TXVBCAST_REWRITE_DOCS=1 with tests.sim.test_explore and tests.sim.test_mutants"

@@ -12,8 +12,8 @@ from twisted.trial import unittest
 from tests.api.etcd.compare import LENGTH, PROTOCOLS, compare, side_by_side
 from tests.api.etcd.requests import Ago, AwaitExpiry, Call, LeaseOf, OpenWatch, Request
 from tests.api.etcd.servers import etcd, txvbcast
-from tests.sim.test_swarm import say, seeds_of_commit
-from tests.tiers import THOROUGH, extended
+from tests.sim.test_swarm import say
+from tests.tiers import FIRST_SEED, THOROUGH, extended
 
 #: The number of requests sent per protocol.
 REQUESTS: Final = 50_000 if THOROUGH else 5_000
@@ -108,10 +108,9 @@ class AgainstEtcdTests(unittest.SynchronousTestCase):
         self.compare("grpc")
 
     def compare(self, way: str) -> None:
-        """Spread the sequences over all nodes. The seeds are derived from the git commit."""
-        first = seeds_of_commit()[0]
-        seeds = range(first, first + REQUESTS // LENGTH)
-        say(f"seeds {seeds[0]} to {seeds[-1]}, derived from the commit")
+        """Spread the sequences over all nodes."""
+        seeds = range(FIRST_SEED, FIRST_SEED + REQUESTS // LENGTH)
+        say(f"seeds {seeds[0]} to {seeds[-1]}")
         for k, address in enumerate(self.ours):
             if difference := compare((self.etcd, address), seeds[k :: len(self.ours)], way):
                 self.fail(difference)

@@ -22,7 +22,7 @@ from tests.api.etcd.report import describe, report
 from tests.api.etcd.requests import Call, OpenWatch, Request
 from tests.api.etcd.servers import etcd
 from tests.api.etcd.side import Side
-from tests.tiers import extended
+from tests.tiers import thorough
 
 #: Every alteration must be detected within these seeds.
 SEEDS: Final = range(1, 100)
@@ -131,7 +131,7 @@ class ChangedSide(Side):
             self._connection = self._changing
 
 
-@extended
+@thorough
 class DetectionTests(unittest.SynchronousTestCase):
     """A comparison of an unaltered etcd with an altered one."""
 
