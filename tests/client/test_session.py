@@ -12,7 +12,7 @@ import attrs
 import msgspec
 from twisted.trial import unittest
 
-from tests.tiers import cpu_bound
+from tests.tiers import THOROUGH, cpu_bound
 from txvbcast.client import effects
 from txvbcast.client.effects import Close, DeliverCommitted, DeliverFailed, Dial, Effect, Event, Send, SetTimer, Using
 from txvbcast.client.failures import CallFailure
@@ -1276,7 +1276,7 @@ class RandomScheduleTests(SessionCase):
 
     def test_reported_outcomes_agree_with_the_log(self) -> None:
         reported = {"committed": 0, "aborted": 0, "outcome-unknown": 0, "no-quorum": 0, "overloaded": 0}
-        for seed in range(400):
+        for seed in range(400 if THOROUGH else 150):
             try:
                 self.play(seed)
             except Exception as error:

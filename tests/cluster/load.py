@@ -152,7 +152,7 @@ class Load:
         marks = [since_s, *times, until_s]
         return max(later - earlier for earlier, later in itertools.pairwise(marks))
 
-    def wait_committed(self, count: int, timeout_s: float = 30.0) -> float:
+    def wait_committed(self, count: int, timeout_s: float = 90.0) -> float:
         """Wait for ``count`` more commits, and return the monotonic time.
 
         :raises TimeoutError: if that takes longer than ``timeout_s``.

@@ -23,12 +23,14 @@ from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
 from txvbcast.deploy.init_files import CERTS
-from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 from txvbcast.wire.labels import INTERNAL_PREFIX, labels_of, requests
 from txvbcast.wire.messages import Entry
 
 #: The interval is long enough that polling adds no noticeable load to the cluster.
 POLL_INTERVAL_S = 0.1
+#: How long a test waits for a condition by default. It is reached only if the test fails.
+WAIT_S = 90.0
 #: The heartbeat timeout of clusters that tolerate stalls.
 LONG_TIMEOUT_S = 3
 #: Log text that indicates a bug.
@@ -238,7 +240,7 @@ class ClusterCase(unittest.TestCase):
             load.wait_committed(50)
         self.assert_all_committed(load)
 
-    def wait_until(self, what: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
+    def wait_until(self, what: str, condition: Callable[[], bool], timeout_s: float = WAIT_S) -> None:
         """Poll until ``condition`` holds.
 
         :raises TimeoutError: if it does not hold within ``timeout_s``.

@@ -1,4 +1,4 @@
-"""This version of the node, and the last release, pass the conformance suite."""
+"""This version of the node, and the releases, pass the conformance suite."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.cluster.test_upgrade import WITHOUT_CHAIN, unpack_earlier
+from tests.cluster.test_upgrade import unpack_earlier
+from tests.released.trees import VERSION_0_1, VERSION_0_2
 from tests.tiers import extended, thorough
 from txvbcast.conformance.catalog import Case, all_cases
 from txvbcast.conformance.report import to_text
@@ -20,16 +21,20 @@ from txvbcast.conformance.results import Outcome
 from txvbcast.conformance.runner import run_cases
 from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
 
-#: The cases that the release fails, by their full names, each with the bug that has been fixed since.
-RELEASE_FAULTS: dict[str, str] = {
+#: The cases that version 0.2.0 fails, by their full names, each with the bug that has been fixed since.
+FAULTS_OF_0_2: dict[str, str] = {
+    "test_handover.OutgoingMasterTests.test_successor_whose_announcement_has_crossed_the_handoff_hands_over_again": (
+        "it stays master while it is inactive"
+    ),
+}
+#: The same for version 0.1.0.
+FAULTS_OF_0_1: dict[str, str] = {
+    **FAULTS_OF_0_2,
     "test_catch_up.AdoptionTests.test_log_that_ends_before_a_committed_entry_is_not_adopted": (
         "it acknowledges the log of a new master that ends before its own committed entries"
     ),
     "test_catch_up.AdoptionTests.test_log_with_another_epoch_at_a_committed_seq_is_not_adopted": (
         "it acknowledges the log of a new master that differs in a committed entry"
-    ),
-    "test_handover.OutgoingMasterTests.test_successor_whose_announcement_has_crossed_the_handoff_hands_over_again": (
-        "it stays master while it is inactive"
     ),
     "test_handshake.AcceptingTests.test_non_member_that_names_the_members_is_rejected_unless_its_log_is_newer": (
         "it accepts the link, and then drops it with a KeyError"
@@ -90,12 +95,21 @@ class WholeSuiteTests(NodeCase):
     def test_this_version_passes_every_case_and_skips_none(self) -> None:
         self.assert_all_pass(all_cases(), jobs=2)
 
-    @thorough
-    def test_release_fails_only_for_known_faults_and_skips_only_later_feature_levels(self) -> None:
+
+@thorough
+class ReleaseTests(unittest.SynchronousTestCase):
+    def test_version_0_1_fails_only_for_known_faults(self) -> None:
+        self.check(VERSION_0_1, 7, FAULTS_OF_0_1)
+
+    def test_version_0_2_fails_only_for_known_faults(self) -> None:
+        self.check(VERSION_0_2, 10, FAULTS_OF_0_2)
+
+    def check(self, commit: str, level: int, faults: dict[str, str]) -> None:
+        """Check that a release fails exactly these cases, and skips only those of later feature levels."""
         code = Path(self.mktemp()).absolute()
-        unpack_earlier(code, WITHOUT_CHAIN)
+        unpack_earlier(code, commit)
         run = run_cases(Target(("env", f"PYTHONPATH={code}", *DEFAULT_COMMAND)), all_cases(), jobs=2)
-        self.assertEqual(run.target.level, 7, to_text(run))
-        self.assertEqual({result.case for result in run.having(Outcome.FAILED)}, set(RELEASE_FAULTS), to_text(run))
+        self.assertEqual(run.target.level, level, to_text(run))
+        self.assertEqual({result.case for result in run.having(Outcome.FAILED)}, set(faults), to_text(run))
         for result in run.having(Outcome.SKIPPED):
-            self.assertGreater(max(load_requirements()[name].level for name in result.requirements), 7, result.case)
+            self.assertGreater(max(load_requirements()[name].level for name in result.requirements), level, result.case)
