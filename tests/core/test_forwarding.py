@@ -26,6 +26,8 @@ from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overlo
 from txvbcast.node.submissions import RESULTS_BYTES_MAX, _PeerSink
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import (
+    OPERATIONS_LEVEL,
+    SAFEGUARDS_LEVEL,
     FlightId,
     Forward,
     ForwardCommitted,
@@ -84,22 +86,27 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.assertEqual(effects(self.context), [Send(2, Forward(NAME, Mode.BROADCAST, 1950, items, labels))])
 
     def test_master_is_preferred_then_the_lowest_capable_member(self) -> None:
-        self.assertEqual(self.forwarding.choose((), 3), 3)
-        self.assertEqual(self.forwarding.choose((), 0), 2)
-        self.assertEqual(self.forwarding.choose((3,), 3), 2)
+        self.assertEqual(self.forwarding.choose((), 3, OPERATIONS_LEVEL), 3)
+        self.assertEqual(self.forwarding.choose((), 0, OPERATIONS_LEVEL), 2)
+        self.assertEqual(self.forwarding.choose((3,), 3, OPERATIONS_LEVEL), 2)
         self.context.links[2] = OLD_VERSION
-        self.assertEqual(self.forwarding.choose((3,), 3), 4)
+        self.assertEqual(self.forwarding.choose((3,), 3, OPERATIONS_LEVEL), 4)
         del self.context.links[4]
-        self.assertEqual(self.forwarding.choose((3,), 3), 0)
+        self.assertEqual(self.forwarding.choose((3,), 3, OPERATIONS_LEVEL), 0)
+
+    def test_absent_master_is_the_last_resort_once_it_may_stand_in(self) -> None:
+        self.assertEqual(self.forwarding.choose((2, 3), 3, SAFEGUARDS_LEVEL), 4)
+        self.assertEqual(self.forwarding.choose((2, 3, 4), 3, SAFEGUARDS_LEVEL), 3)
+        self.assertEqual(self.forwarding.choose((2, 3, 4), 3, OPERATIONS_LEVEL), 0)
 
     def test_member_that_declines_is_skipped_for_a_heartbeat_and_the_flight_returned(self) -> None:
         self.forward(2)
         batch = self.forwarding.on_refused(2, NAME)
         assert batch is not None
         self.assertEqual(batch.items, (b"0", b"1"))
-        self.assertEqual(self.forwarding.choose((), 2), 3)
+        self.assertEqual(self.forwarding.choose((), 2, OPERATIONS_LEVEL), 3)
         self.context.now_s += self.context.config.heartbeat.interval_s
-        self.assertEqual(self.forwarding.choose((), 2), 2)
+        self.assertEqual(self.forwarding.choose((), 2, OPERATIONS_LEVEL), 2)
         self.assertIsNone(self.forwarding.on_refused(2, NAME))
 
     def test_each_client_gets_its_own_results_once(self) -> None:

@@ -263,6 +263,13 @@ class WatermarkTests(TermCase):
         self.stored(n3=4)
         self.assertEqual(self.marks, (4, 4))
 
+    def test_everywhere_follows_committed_while_no_member_is_normal(self) -> None:
+        for node_id in (1, 2, 3):
+            self.order((node_id, Standing.INACTIVE, True))
+        self.order()
+        self.stored(n1=4, n2=4)
+        self.assertEqual(self.marks, (4, 4))
+
     def test_everywhere_never_exceeds_committed(self) -> None:
         self.order((1, Standing.INACTIVE, True), (3, Standing.INACTIVE, True))
         self.stored(n1=2, n2=2)
@@ -270,11 +277,6 @@ class WatermarkTests(TermCase):
         self.order()
         self.stored(n2=3)
         self.assertEqual(self.marks, (2, 2))
-
-    def test_everywhere_stays_at_zero_without_normal_members(self) -> None:
-        self.order(*((node_id, Standing.CATCHING_UP, True) for node_id in (1, 2, 3)))
-        self.stored(n1=3, n2=3, n3=3)
-        self.assertEqual(self.marks, (3, 0))
 
     def test_normal_member_without_a_vote_counts_for_everywhere(self) -> None:
         self.order((3, Standing.NORMAL, False))

@@ -154,6 +154,7 @@ PROFILES: Mapping[str, Options] = {
     "lost proxy announcements": attrs.evolve(QUIET, seconds=8.0, faults=("deaf", "one_way", "told")),
     "punctual": attrs.evolve(QUIET, nodes=4, seconds=8.0, faults=("punctual",), fault_every_s=0.5),
     "queued absences": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_confirmed_absences(),
+    "evacuations": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_evacuations(),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
     "unregistered disks": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
     "clones": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "isolated"), fault_every_s=0.6),
@@ -1289,4 +1290,30 @@ def inactive_node_stays_master() -> Iterator[None]:
         replaced(Absences, "stagger_s", lambda self, member: 0.0),
         replaced(DeferrableChange, "_check_slot", only_until_announced),
     ):
+        yield
+
+
+@mutant(24, profile="evacuations")
+def inactive_master_coordinates_nothing() -> Iterator[None]:
+    """An inactive master proposes no transactions, even if no member can take over."""
+    with replaced(AbsenceProtocol, "stands_in", property(lambda self: False)):
+        yield
+
+
+@mutant(24, profile="evacuations")
+def stand_in_not_followed() -> Iterator[None]:
+    """Members count an inactive master as lost, even if no normal voter can replace it."""
+    with replaced(Election, "_must_be_replaced", Election._is_leaving):
+        yield
+
+
+@mutant(8, profile="evacuations")
+def stand_in_does_not_vote() -> Iterator[None]:
+    """An inactive master does not wait for its own vote, so its flights commit without any."""
+    waited = Coordinator._waited
+
+    def without_inactive_self(self: Coordinator) -> frozenset[int]:
+        return waited(self) - {self.context.me} if len(self.absent_s) == len(self.context.others) else waited(self)
+
+    with replaced(Coordinator, "_waited", without_inactive_self):
         yield

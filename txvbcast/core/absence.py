@@ -75,6 +75,13 @@ class AbsenceProtocol:
     def _key(self) -> tuple[int, int]:
         return (self.context.incarnation, self.own.core.announced_number)
 
+    @property
+    def stands_in(self) -> bool:
+        """Whether this node coordinates transactions although it is inactive, as a master without a successor."""
+        election = self.election
+        is_inactive_master = self.own.state is OwnState.INACTIVE and election.mastership.is_leading
+        return is_inactive_master and election.allows_stand_in and not election.successor()
+
     # --- changes ---------------------------------------------------------------------
 
     def on_change_began(self, event: ChangeBegan, proxy_number: int | None = None) -> None:
@@ -197,8 +204,8 @@ class AbsenceProtocol:
     def continue_leaving(self) -> None:
         """Become inactive once outstanding flights are complete and mastership is handed over, or after a timeout.
 
-        An inactive node can still be the master, for example if a HANDOFF has crossed its announcement. The other
-        members send no transactions to an inactive master, so it keeps trying to hand over.
+        An inactive node can still be the master, if no member could take over or a HANDOFF has crossed its
+        announcement. It may be paused at any moment, so it keeps trying to hand over.
         """
         if self.own.state is OwnState.INACTIVE and self._term is not None and not self._is_handing_over():
             self._answer_unsafe()

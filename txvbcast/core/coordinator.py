@@ -85,7 +85,7 @@ class Coordinator:
 
     Only transactions with the same commit mode and timeout share a flight, so that all later handling is per flight.
 
-    :ivar absent_s: for each member that is not normal, when its announced absence began, or None if it is not inactive.
+    :ivar absent_s: for each peer that is not normal, when its announced absence began, or None if it is not inactive.
     :ivar refusing: the reason why new submissions are rejected, or an empty string.
     :ivar master: the node that orders flights, or 0 while flights must wait.
     :ivar queued_count: the number of transactions in ``queued``.
@@ -183,7 +183,7 @@ class Coordinator:
 
         The transactions stay queued if no member can accept them.
         """
-        to = self.forwarding.choose(self.absent_s, master)
+        to = self.forwarding.choose(self.absent_s, master, self.journal.table.level)
         while to and self._may_send:
             self.forwarding.forward(to, self._next_id(), self._next_batch())
 
@@ -281,7 +281,7 @@ class Coordinator:
     def _waited(self) -> frozenset[int]:
         """Return the members whose votes a new flight needs.
 
-        These are the normal members, plus the inactive ones if ``response_timeout.inactive`` is set.
+        These are this node and the normal members, plus the inactive ones if ``response_timeout.inactive`` is set.
         """
         are_waited_for = self.context.config.response_timeout.inactive_s > 0
         members = (member.id for member in self.context.members)
@@ -298,9 +298,11 @@ class Coordinator:
     def on_peer_absent(self, peer: int, announced: bool) -> None:
         """Stop waiting for votes from ``peer``, including its votes on transactions that are already proposed.
 
-        For an announced absence, the wait ends only after ``response_timeout.inactive``.
+        For an announced absence, the wait ends only after ``response_timeout.inactive``. This node's own vote is always
+        awaited, because it may be the only one.
         """
-        self.absent_s[peer] = self.context.now_s if announced else None
+        if peer != self.context.me:
+            self.absent_s[peer] = self.context.now_s if announced else None
         self._excuse_absent()
         self._sweep()
 

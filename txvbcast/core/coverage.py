@@ -105,6 +105,7 @@ class CoverageProbe(Enum):
     PROBE_FINDS_NO_QUORUM = "A probe round ends without a quorum that has lost the master."
     MASTER_KNOWN_GONE = "The followed master shows that it is no longer master, by probing or restarting."
     NO_MASTER_AFTER_OWN_TERM = "A former master probes because it has not heard from a new one."
+    PROBED_WHILE_INACTIVE = "An inactive node starts a pre-vote because the master is silent."
     PROBED_FOR_MASTERS_INACTIVE = "A node probes because the master has announced its own absence."
     CLAIM_OVER_NEW_LINK = "A claim in progress is repeated over a new link."
     CLAIM_BELOW_PROMISE = "A claim is rejected because a higher epoch was promised."

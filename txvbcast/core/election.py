@@ -24,8 +24,9 @@ from txvbcast.core.mastership import Candidacy, Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
 from txvbcast.core.signals import TermContinues
 from txvbcast.core.standing import OwnStanding, Peer
-from txvbcast.core.states import MastershipRole
+from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.wire.messages import (
+    SAFEGUARDS_LEVEL,
     Claim,
     ClaimWhy,
     FetchRefused,
@@ -83,12 +84,14 @@ class Election:
     # --- is there a master? --------------------------------------------------------
 
     def hears_master(self) -> bool:
-        """Return whether this node is the master, or has recently heard from a master that is not leaving."""
+        """Return whether this node is the master, or has recently heard from a master that need not be replaced."""
         if self.mastership.term is not None:
             return True
         epoch, master = self.follower.epoch, self.follower.master
-        if epoch == 0 or epoch < self.journal.promised or master == self.context.me or self._is_leaving(master):
-            return False  # no master, a deposed one, this node's own ended term, or a master that is leaving
+        if epoch == 0 or epoch < self.journal.promised or master == self.context.me:
+            return False  # no master, a deposed one, or this node's own ended term
+        if self._must_be_replaced(master):
+            return False
         return self.context.now_s - self.master_heard_s <= self.liveness.timeout_of(master)
 
     def on_master_heard(self) -> None:
@@ -137,6 +140,25 @@ class Election:
         peer = self.peers[node_id].core
         return peer.standing is Standing.INACTIVE
 
+    @property
+    def allows_stand_in(self) -> bool:
+        """Whether all members accept an inactive master while no normal voter can lead."""
+        return self.journal.table.level >= SAFEGUARDS_LEVEL
+
+    def _must_be_replaced(self, master: int) -> bool:
+        """Return whether the master is inactive, and may not stand in."""
+        return self._is_leaving(master) and (not self.allows_stand_in or bool(self._normal_candidates(master)))
+
+    def _normal_candidates(self, master: int) -> list[int]:
+        """Return the members other than ``master`` that could lead, if they are reachable."""
+        return [node_id for node_id in self.journal.table.voters if node_id != master and self._is_eligible(node_id)]
+
+    def _is_eligible(self, node_id: int) -> bool:
+        """Return whether a member is a normal voter that has announced no absence, and is not a witness."""
+        member = self.journal.table[node_id]
+        is_normal = member.standing is Standing.NORMAL and self.peers[node_id].core.standing is Standing.NORMAL
+        return is_normal and member.voter and member.role is not Role.WITNESS
+
     def on_tick(self) -> None:
         """Check the timeouts of the master's heartbeats, the current pre-vote or election, and any planned handover."""
         core = self.mastership.core
@@ -164,7 +186,7 @@ class Election:
 
     def _maybe_suspect(self) -> None:
         me, table, now_s = self.context.me, self.journal.table, self.context.now_s
-        if self.own.is_away or self.hears_master() or not self.disks.may_lead:
+        if self.hears_master() or not self._may_campaign:
             return
         if self._may_belong_to_larger_cluster:
             return
@@ -173,19 +195,35 @@ class Election:
         stagger_s = self.context.config.heartbeat.interval_s * claim_rank(table, me, without=master)
         is_behind = (self.journal.log_epoch, self.journal.stored) < core.lost_by
         is_stranger = self.journal.tail > 0 and not self.disks.is_registered(me) and not self.disks.lost
-        if is_behind or is_stranger:
-            # This node is unlikely to win, and each of its claims would delay those of the other members.
+        candidates = self._normal_candidates(master)
+        if is_behind or is_stranger or (self.own.is_away and candidates):
+            # Another member is the better master, and each of this node's claims would delay that member's.
             stagger_s += 2 * self.liveness.timeout_s
-        if master and self._is_leaving(master) and self.follower.epoch >= self.journal.promised:
-            # The master's HANDOFF may still arrive, so wait one more heartbeat interval.
-            quiet_s = now_s - max(self.peers[master].core.since_s, core.quiet_since_s)
+        is_current = master and self.follower.epoch >= self.journal.promised
+        if is_current and self._must_be_replaced(master) and not self.own.is_away:
+            # The master's HANDOFF may still arrive, so wait one more heartbeat interval. A master that has been
+            # standing in could not send it before a member became normal.
+            possible_s = min((self.peers[node_id].core.since_s for node_id in candidates), default=-inf)
+            quiet_s = now_s - max(self.peers[master].core.since_s, possible_s, core.quiet_since_s)
             if quiet_s > stagger_s + self.context.config.heartbeat.interval_s:
                 self.context.reach(CoverageProbe.PROBED_FOR_MASTERS_INACTIVE)
                 self._suspect(f"the master, node {master}, announced an absence")
             return
         is_silent = now_s - max(self.master_heard_s, core.quiet_since_s) > self.liveness.timeout_of(master) + stagger_s
         if is_silent and now_s - self.refused_s >= stagger_s:
+            if self.own.is_away:
+                self.context.reach(CoverageProbe.PROBED_WHILE_INACTIVE)
             self._suspect(self._why_suspect())
+
+    @property
+    def _may_campaign(self) -> bool:
+        """Whether this node may start a pre-vote.
+
+        A VM change may have stalled an inactive node's disk. The node could then depose a master, but not win.
+        """
+        if self.own.state is OwnState.INACTIVE:
+            return self.allows_stand_in and not self.journal.writing and self.disks.may_lead
+        return not self.own.is_away and self.disks.may_lead
 
     @property
     def _may_belong_to_larger_cluster(self) -> bool:
@@ -356,16 +394,7 @@ class Election:
 
     def can_take_over(self, node_id: int) -> bool:
         """Return whether mastership can be handed over to ``node_id`` now."""
-        member = self.journal.table.get(node_id)
-        return (
-            member is not None
-            and member.voter
-            and member.role is not Role.WITNESS
-            and member.standing is Standing.NORMAL
-            and node_id in self.context.links
-            and self.disks.is_registered(node_id)
-            and self.peers[node_id].core.standing is Standing.NORMAL
-        )
+        return self._is_eligible(node_id) and node_id in self.context.links and self.disks.is_registered(node_id)
 
     def plan_handover(self, to: int, why: HandoverWhy) -> None:
         """Plan a leadership transfer: stop appending entries, and hand over once node ``to`` has the whole log."""

@@ -20,6 +20,7 @@ from txvbcast.core.effects import Effect, ReplyAborted, ReplyForwarded, ReplyOve
 from txvbcast.core.slices import Unanswered
 from txvbcast.wire.labels import cut, neighbours
 from txvbcast.wire.messages import (
+    SAFEGUARDS_LEVEL,
     FlightId,
     Forward,
     ForwardCommitted,
@@ -67,10 +68,16 @@ class Forwarding:
         """The number of forwarded transactions that have no result yet."""
         return sum([slices.count(batch.unanswered) for _, batch in self.in_progress.values()])
 
-    def choose(self, absent: Collection[int], master: int) -> int:
-        """Choose a normal member to forward to, preferring the master. Return 0 if there is none."""
-        able = [peer for peer in self.context.links if peer not in absent and self._takes(peer)]
-        return master if master in able else min(able, default=0)
+    def choose(self, absent: Collection[int], master: int, level: int) -> int:
+        """Choose a normal member to forward to, preferring the master. Return 0 if there is none.
+
+        An absent master is the last resort if the cluster's feature ``level`` lets it stand in.
+        """
+        taking = [peer for peer in self.context.links if self._takes(peer)]
+        able = [peer for peer in taking if peer not in absent]
+        if master in able or (not able and master in taking and level >= SAFEGUARDS_LEVEL):
+            return master
+        return min(able, default=0)
 
     def _takes(self, peer: int) -> bool:
         again_s = self.refused_s.get(peer, -inf) + self.context.config.heartbeat.interval_s

@@ -190,7 +190,7 @@ class MasterTerm:
         # entry that restores it is in the log. So it counts while it is normal in either table.
         table, committed_table = self.journal.table, self.journal.committed_table
         normal = table.normal if table is committed_table else table.normal | committed_table.normal
-        lowest = min(map(self.stored.get, normal, repeat(0)), default=0)
+        lowest = min(map(self.stored.get, normal, repeat(0)), default=self.journal.committed)
         return min(lowest, self.journal.committed)
 
     # --- commit notifications------------------------------------------------------

@@ -461,7 +461,7 @@ class Replica:
 
     def _on_turn(self) -> None:
         """Send the work that was batched during the reactor turn that has just ended."""
-        if self.own.is_normal:
+        if self._coordinates:
             self.coordinator.dispatch()
         elif self.election.hears_master():
             self.coordinator.forward(self.follower.master)
@@ -606,6 +606,10 @@ class Replica:
     # --- flights -----------------------------------------------------------------------
 
     @property
+    def _coordinates(self) -> bool:
+        return self.own.is_normal or self.absence.stands_in
+
+    @property
     def _votes(self) -> bool:
         return self.own.is_present
 
@@ -615,7 +619,7 @@ class Replica:
             return
         if peer == self.context.me and self._order_at_once(flight):
             return
-        if self.participant.on_propose(flight, self._votes):
+        if self.participant.on_propose(flight, peer == self.context.me or self._votes):
             self._order(flight.id)
         if self.term is not None and flight.mode.voted:
             self.term.notify_now(ALL_MEMBERS)  # members cannot vote until they have applied as much as the coordinator
@@ -631,7 +635,7 @@ class Replica:
 
     def _on_forward(self, peer: int, message: messages.Forward) -> None:
         """Submit the transactions that an absent node has forwarded, or decline if this node is also unavailable."""
-        if self.own.is_normal and not self.coordinator.refusing:
+        if self._coordinates and not self.coordinator.refusing:
             self.context.out.append(SubmitForwarded(peer, message))
         else:
             self.context.reach(CoverageProbe.FORWARDED_TO_ABSENT)
@@ -791,6 +795,8 @@ class Replica:
         if term is not None and standings_changed:
             term.count()  # the set of members that count has changed
             self._resume_ordering()
+            if self.own.state is OwnState.INACTIVE:
+                self.absence.continue_leaving()  # hand over before a member that has returned starts an election
 
     # --- absence ---------------------------------------------------------------------------
 

@@ -448,6 +448,26 @@ def _queue(injector: FaultInjector, asked: int, node_id: int) -> None:
 
 
 @_fault
+def evacuated(injector: FaultInjector, node_id: int) -> None:
+    """Make most or all nodes announce an absence and keep running, as in the live migrations of a host evacuation.
+
+    Some absences are announced through another node.
+    """
+    random, nodes = injector.random, list(injector.world.nodes)
+    gap_s = random.choice([0.0, 0.002, 0.02, 0.2, 1.0])
+
+    def begin(asked: int, member: int, runs_s: float) -> None:
+        def end_later(change: ChangeReceipt) -> None:
+            injector.later(runs_s, injector.end, asked, change.change_id)
+
+        injector.announce(asked, QUEUED_S, random.random() < 0.5, end_later, member)
+
+    for each in random.sample(nodes, len(nodes) - random.choice([0, 0, 1])):
+        asked = random.choice([each, each, each, node_id])
+        injector.later(random.uniform(0.0, gap_s), begin, asked, each, random.choice([0.05, 1.0, 4.0]))
+
+
+@_fault
 def told(injector: FaultInjector, node_id: int) -> None:
     """Make another node announce an absence on this node's behalf.
 

@@ -35,6 +35,9 @@ LOSSY_SHARE = 0.06
 #: The fault of the runs that check progress during confirmed absences, and the fraction of all runs that do so.
 CONFIRMED_FAULT = "queued"
 CONFIRMED_SHARE = 0.06
+#: The fault of the runs that check progress while inactive nodes keep running, and the fraction of such runs.
+EVACUATION_FAULT = "evacuated"
+EVACUATION_SHARE = 0.06
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -98,7 +101,7 @@ class Options:
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
-        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT})
+        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT})
         options = cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
@@ -135,12 +138,19 @@ class Options:
             return options.with_lossy_disks()
         if not soak and Random(f"confirmed absences {seed}").random() < CONFIRMED_SHARE:
             return options.with_confirmed_absences()
+        if not soak and Random(f"evacuations {seed}").random() < EVACUATION_SHARE:
+            return options.with_evacuations()
         return options
 
     @property
     def must_commit(self) -> bool:
-        """Whether confirmed absences are the only fault, so that every transaction must commit."""
-        return self.faults == (CONFIRMED_FAULT,)
+        """Whether confirmed absences or mere announcements are the only fault, so that every write must commit."""
+        return self.faults in ((CONFIRMED_FAULT,), (EVACUATION_FAULT,))
+
+    def with_evacuations(self) -> Options:
+        """Return a copy of these options in which nodes announce absences, but none is paused and nothing fails."""
+        calm = self.with_confirmed_absences()
+        return attrs.evolve(calm, faults=(EVACUATION_FAULT,), fault_every_s=3.0, reads=max(self.reads, 0.1))
 
     def with_confirmed_absences(self) -> Options:
         """Return a copy of these options with queued absences, and without any other reason for a write to fail."""

@@ -224,6 +224,8 @@ class Absences:
         node = self._known_member(member)
         if not view.master:
             return "no master is known, so the absence cannot be checked"
+        if view.master != node and view.standing_of(view.master) is Standing.INACTIVE:
+            return f"the master, node {view.master}, is absent, and no member has taken over"
         if expected_s is not None and expected_s > config.inactivity.max_s:
             longest = format_duration(config.inactivity.max_s)
             return f"{format_duration(expected_s)} is longer than inactivity.max ({longest}), the limit for an absence"

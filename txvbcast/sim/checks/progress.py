@@ -1,11 +1,11 @@
-"""Invariant 24: while confirmed absences are the only fault, writes commit."""
+"""Invariant 24: writes commit while confirmed absences, or announcements without a pause, are the only fault."""
 
 from __future__ import annotations
 
 from math import inf
 
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import Outcome
+from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
@@ -16,7 +16,8 @@ COMMIT_TIMEOUTS = 3
 class WritesCommit(Watcher):
     """A check that every transaction commits in time, unless the node that received it is paused meanwhile.
 
-    It is valid only in runs without other faults, vetoes or overload, and begins with the first absence.
+    Reads must succeed as well, until a node is paused. The check is valid only in runs without other faults, vetoes or
+    overload, and begins with the first absence.
     """
 
     def __init__(self) -> None:
@@ -33,12 +34,19 @@ class WritesCommit(Watcher):
         if self._has_begun:
             self.world.clock.post(COMMIT_TIMEOUTS * self.world.config.heartbeat.timeout_s, self._check, outcome)
 
+    def on_read(self, read: ClientRead) -> None:
+        if read.failed and self._has_begun and not self._frozen_s:
+            raise Violation(
+                f"invariant 24: a read on node {read.node_id} failed ({read.failed}), although all nodes were running; "
+                f"{self.world.describe()}"
+            )
+
     def _check(self, outcome: Outcome) -> None:
         ended_s = inf if outcome.answer is None else outcome.ended_s
         was_paused = outcome.began_s <= self._frozen_s.get(outcome.node_id, -inf) <= ended_s
         if outcome.kind != "committed" and not was_paused:
             raise Violation(
                 f"invariant 24: a {outcome.mode.value} transaction that node {outcome.node_id} received at "
-                f"{outcome.began_s:.3f} s has not committed ({outcome.answer or 'no result'}), although the only "
-                f"faults were confirmed absences; {self.world.describe()}"
+                f"{outcome.began_s:.3f} s has not committed ({outcome.answer or 'no result'}), although no node "
+                f"was paused without a confirmation; {self.world.describe()}"
             )

@@ -27,7 +27,7 @@ _ABSENT = frozenset({"node_inactive", "node_catching_up", "node_failed", "member
 class ObservedBallot:
     """The votes observed for a flight (a batch of transactions) in 2pc or 3pc mode.
 
-    :ivar needed: the members that the coordinator has considered normal ever since it proposed the flight.
+    :ivar needed: the coordinator, and the members that it has considered normal ever since it proposed the flight.
     :ivar step: the simulation step in which the flight was proposed.
     :ivar refused: for each member that voted in time, the offsets of the transactions that it rejected.
     """
@@ -63,7 +63,7 @@ class Votes(Check):
             peers, context = node.driver.replica.peers, node.driver.replica.context
             members = [context.me, *context.others]
             normal = {peer for peer in members if peers[peer].core.standing is Standing.NORMAL}
-            self._ballots[flight.id] = ObservedBallot(normal, self.facts.step)
+            self._ballots[flight.id] = ObservedBallot(normal | {context.me}, self.facts.step)
 
     def _on_vote(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Vote)
@@ -87,7 +87,7 @@ class Votes(Check):
         """Stop requiring a member's vote if the member is absent, or returned after the transaction was proposed."""
         for flight, ballot in self._ballots.items():
             is_late = notify.kind == "node_normal" and ballot.step == self.facts.step
-            if flight.origin == node.node_id and (notify.kind in _ABSENT or is_late):
+            if flight.origin == node.node_id and (notify.kind in _ABSENT or is_late) and notify.node_id != node.node_id:
                 ballot.needed.discard(notify.node_id)
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:

@@ -127,6 +127,7 @@ class Scope:
     added: tuple[int, ...] = ()
     removed: tuple[int, ...] = ()
     disks: tuple[str, ...] = ()
+    planned_floor: int = 1
     last_man_standing: bool = False
     handback: bool = False
     prompt: frozenset[type[messages.Message]] = PROMPT
@@ -155,7 +156,7 @@ class Scope:
             heartbeat=HeartbeatConfig(interval_s=2 * TICK_S, timeout_s=TIMEOUT_S),
             response_timeout=ResponseTimeoutConfig(normal_s=TIMEOUT_S),
             inactivity=InactivityConfig(margin=1.0, max_s=10 * FAR_S),
-            quorum=QuorumConfig(last_man_standing=self.last_man_standing),
+            quorum=QuorumConfig(self.planned_floor, self.last_man_standing),
             master=MasterConfig(handback=self.handback, handback_delay_s=0.0),
         )
         return attrs.evolve(config, state_bytes=1, queue=QueueConfig(max_bytes=0)) if self.has_snapshots else config
@@ -344,6 +345,28 @@ SCOPES: Mapping[str, Scope] = _named(
         leaving=(1,),
         silent=(2,),
         lost=_ABSENCE,
+    ),
+    Scope(
+        "stand-in",
+        "two nodes, both announce an absence, one returns, a 2pc and a 3pc transaction, a change of master",
+        nodes=2,
+        submissions=(ScopeSubmission(1, b"a", Mode.TWO_PHASE), ScopeSubmission(2, b"b", Mode.THREE_PHASE)),
+        budgets={"submits": 2, "leaves": 2, "ends": 1, "claims": 1},
+        claiming=(1, 2),
+        leaving=(1, 2),
+        prompt=PROMPT_LOG,
+    ),
+    Scope(
+        "evacuation",
+        "three nodes, all announce an absence and keep their votes, a 2pc transaction, a change of master",
+        nodes=3,
+        submissions=(ScopeSubmission(1, b"a", Mode.TWO_PHASE),),
+        budgets={"submits": 1, "leaves": 3, "claims": 1},
+        claiming=(2,),
+        leaving=(1, 2, 3),
+        planned_floor=3,
+        prompt=PROMPT_LOG | {messages.Inactive, messages.Confirmed, messages.Unsafe},
+        lost=LOST | {messages.Committed},
     ),
     Scope(
         "standing",
