@@ -25,14 +25,12 @@ def extended(test: _T) -> _T:
 
 
 def thorough(test: _T) -> _T:
-    """Run a test only with ``scripts/test --thorough``, and not in CI.
+    """Move a test to ``scripts/test --thorough``, which CI does not run.
 
     A test belongs there if it is a long search, a slow test of the project's own tools, or a heavy variant of another
     test.
     """
     test.is_thorough = True
-    if not THOROUGH:
-        test.skip = "runs only with --thorough"
     return test
 
 

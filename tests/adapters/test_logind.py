@@ -30,7 +30,7 @@ from zope.interface.verify import verifyObject
 from tests.adapters.private_bus import Pipe, PrivateBus, Service, reply
 from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.blackbox.machine import is_reference
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 from txvbcast.adapters import logind
 from txvbcast.adapters.dbus import Bus, member
 from txvbcast.adapters.logind import MANAGER, NAME, PROPERTIES
@@ -432,6 +432,7 @@ class ConnectionTests(LogindCase):
         facts = {"shutdown": "poweroff", "expected_s": logind.POWER_OFF_S}
         self.assertEqual(self.sink.of("begin"), [("redeploy", facts, "shutdown", False, {})])
 
+    @sensitive
     @inlineCallbacks
     def test_hung_logind_times_out(self) -> Any:
         for name in ("GetAll", "Inhibit"):
@@ -446,6 +447,7 @@ class ConnectionTests(LogindCase):
             yield self.wait_for("connected")
             yield self.adapter.stop()
 
+    @sensitive
     @inlineCallbacks
     def test_hung_bus_times_out(self) -> Any:
         self.start_logind()

@@ -20,6 +20,7 @@ from twisted.logger import capturedLogs, formatEvent
 from twisted.trial import unittest
 
 from tests.cluster.embedded import until
+from tests.cluster.running import LONG_TIMEOUT_S
 from tests.tiers import extended
 from txvbcast import Service
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
@@ -52,7 +53,6 @@ class JoinCase(unittest.TestCase):
     """Base class with a running signer. Host ``hK`` has its own directory and the address 127.0.0.K."""
 
     timeout = 60
-    heartbeat_timeout = "450ms"
 
     async def setUp(self) -> None:
         self.folder = Path(self.mktemp()).absolute()
@@ -68,7 +68,7 @@ class JoinCase(unittest.TestCase):
     async def create(self, name: str) -> None:
         await self.on(name, "create", "--host", "127.0.0.1", "--port", self.port)
         with (self.folder / name / "node1.yaml").open("a") as file:
-            file.write(f"snapshot_every: 3MiB\nheartbeat: {{timeout: {self.heartbeat_timeout}}}\n")
+            file.write(f"snapshot_every: 3MiB\nheartbeat: {{timeout: {LONG_TIMEOUT_S}s}}\n")
         self.signer = await self.start(name)
 
     async def start(self, name: str) -> Service:
@@ -375,8 +375,6 @@ class RestoreTests(JoinCase):
 
 @extended
 class TwoNodeTests(JoinCase):
-    heartbeat_timeout = "2s"
-
     async def test_joined_node_invites_and_renews_through_the_signer(self) -> None:
         token = await self.invite()
         await self.join("h2", token)

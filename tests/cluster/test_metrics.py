@@ -17,7 +17,7 @@ from tests.api.http.test_metrics import BOARD, EXAMPLES
 from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
 from tests.docs.pages import DOCS, blocks
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 from txvbcast.api.http.metrics import METRICS
 
 #: Metrics that have no samples unless a disk is filling up, an external resource manager is configured, or an
@@ -55,6 +55,7 @@ class EndpointTests(ClusterCase):
         self.assertIn(b"<html", cluster[1].api.get("/").content)
 
 
+@sensitive
 @extended
 class PrometheusTests(ClusterCase):
     """Prometheus is set up as ``docs/operations/monitoring.md`` describes."""

@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import child_timeouts, fuzz
 from tests.fuzz import CORPUS, TARGETS, client_frames, corpus_selection, datagrams, frames, http2, runner, samples
 from tests.fuzz.mutants import MUTANTS, Mutant
-from tests.tiers import FIRST_SEED, extended, thorough
+from tests.tiers import FIRST_SEED, THOROUGH, extended, thorough
 from tests.wire.samples import CLUSTER_ID
 from txvbcast.config import schema
 from txvbcast.wire.client_messages import CLIENT_OPCODES
@@ -28,8 +28,8 @@ from txvbcast.wire.codec import CLIENTS, FrameDecoder
 from txvbcast.wire.datagram import decode_datagram
 from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 
-#: Seconds for which the thorough tier fuzzes each target.
-SECONDS = 60
+#: Seconds to fuzz each target with new seeds.
+SECONDS = 60 if THOROUGH else 10
 
 #: A mutant must be detected within this many executions for one of the seeds. Several short attempts work better than
 #: one long one, because the fuzzer sometimes gets stuck in one area.

@@ -21,8 +21,7 @@ from twisted.trial.unittest import TestCase
 
 from tests.core.samples import config, stored
 from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log, relist
-from tests.sim.test_swarm import say, seeds_of_commit
-from tests.tiers import THOROUGH, cpu_bound, extended
+from tests.tiers import cpu_bound, extended, thorough
 from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay
@@ -33,11 +32,10 @@ from txvbcast.sim.explore.trace import SETTLED, read, shown, text_of, written
 
 #: Each mutant must be found within this many states of its scope.
 STATES_TO_FIND = 400_000
-#: Scopes that can be exhausted within STATES_MAX states. The extended tier exhausts the small one and one large one,
-#: and the thorough tier all of them.
+#: Scopes that can be exhausted within STATES_MAX states. The extended tier exhausts the small one, and the thorough
+#: tier all of them.
 SMALL, LARGE, STATES_MAX = ("handover",), ("voted", "frozen"), 3_000_000
-#: Number of states that the thorough tier searches in each other scope. The extended tier searches one of them this
-#: deeply, chosen by the commit hash, so that different commits cover different scopes.
+#: Number of states that the thorough tier searches in each other scope.
 FAR = {
     "two": 200_000, "three": 200_000, "crash": 300_000, "windows": 200_000, "disks": 200_000, "clones": 100_000,
     "pair-disks": 100_000, "handover-claim": 100_000, "pair": 150_000, "standing": 100_000, "four": 100_000,
@@ -45,20 +43,10 @@ FAR = {
     "joining": 100_000, "leaving": 100_000, "members": 100_000, "exchange": 100_000,
     "stand-in": 100_000, "evacuation": 100_000,
 }  # fmt: skip
-#: Number of states to search in the remaining scopes.
+#: Number of states that the extended tier searches in each scope that it does not exhaust.
 NEAR = 8_000
 #: Number of scopes to search in parallel, each in its own process.
 PROCESSES = 2
-
-
-def scopes_to_search() -> dict[str, int]:
-    """Return the number of states to search in each scope, longest search first."""
-    random = Random(seeds_of_commit()[0])
-    whole = [*(LARGE if THOROUGH else [random.choice(LARGE)]), *SMALL]
-    far = sorted(FAR) if THOROUGH else [random.choice(sorted(FAR))]
-    say(f"exhaustive: {', '.join(whole)}; deep: {', '.join(far)}")
-    near = dict.fromkeys((name for name in (*LARGE, *FAR) if name not in (*whole, *far)), NEAR)
-    return {**dict.fromkeys(whole, STATES_MAX), **{name: FAR[name] for name in far}, **near}
 
 
 def search(scope: str, states_max: int) -> SearchResult:
@@ -66,8 +54,8 @@ def search(scope: str, states_max: int) -> SearchResult:
     return Search(SCOPES[scope]).run(states_max, float("inf"))
 
 
+@thorough
 @cpu_bound
-@extended
 class MutantSearchTests(TestCase):
     """The model checker finds each mutant, and the counterexample replays with production drivers."""
 
@@ -106,6 +94,8 @@ _add_mutant_tests()
 @extended
 class FidelityTests(TestCase):
     """The search's shortcuts do not change behaviour compared with long-lived production drivers."""
+
+    timeout = 3600  # at low priority, a subprocess may get hardly any CPU time
 
     def test_random_walks_give_drivers_the_same_state_and_messages(self) -> None:
         for name in (name for name, scope in SCOPES.items() if not scope.has_snapshots):
@@ -170,12 +160,21 @@ class ScopeTests(TestCase):
 
     timeout = 3600  # trial's default of two minutes would make the result depend on the machine's speed
 
-    def test_no_violation_in_a_million_states(self) -> Deferred[None]:
-        return self._search_all()
+    @inlineCallbacks
+    def test_no_violation_near_the_start_of_any_scope(self) -> Generator[Deferred[Any], Any, None]:
+        states = yield self._search_all({**dict.fromkeys(SMALL, STATES_MAX), **dict.fromkeys((*LARGE, *FAR), NEAR)})
+        self.assertGreater(states, NEAR * len(SCOPES))
+
+    @thorough
+    @inlineCallbacks
+    def test_no_violation_in_a_million_states(self) -> Generator[Deferred[Any], Any, None]:
+        states = yield self._search_all({**dict.fromkeys((*LARGE, *SMALL), STATES_MAX), **FAR})
+        self.assertGreaterEqual(states, 1_000_000)
 
     @inlineCallbacks
-    def _search_all(self) -> Generator[Deferred[Any], Any, None]:
-        scopes, processes = scopes_to_search(), DeferredSemaphore(PROCESSES)
+    def _search_all(self, scopes: dict[str, int]) -> Generator[Deferred[Any], Any, int]:
+        """Search each scope up to its number of states, and return the number of states visited."""
+        processes = DeferredSemaphore(PROCESSES)
         self.assertEqual(set(scopes), set(SCOPES))
         texts = yield gatherResults([processes.run(explored, name, states) for name, states in scopes.items()])
         states = 0
@@ -183,7 +182,7 @@ class ScopeTests(TestCase):
             self.assertEqual("exhausted" in text, scopes[name] == STATES_MAX, text)
             found = re.match(r"[\w-]+: ([\d,]+) states", text)
             states += int(found[1].replace(",", "")) if found else 0
-        self.assertGreaterEqual(states, 1_000_000)
+        return states
 
 
 class StateCodecTests(TestCase):

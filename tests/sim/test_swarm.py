@@ -1,12 +1,11 @@
 """Random simulation runs. ``test_mutants`` and ``test_checks`` show that their checks can fail.
 
 ``scripts/test --thorough`` runs all seeds and regenerates ``reaching.txt``, the list of seeds that together hit every
-coverage probe. The extended tier runs those seeds, plus new ones derived from the commit hash.
+coverage probe. The extended tier runs those seeds, and a few others.
 """
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -14,10 +13,9 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
-from tests import ROOT
 from tests.sim.mutants import PROFILES, QUIET
 from tests.sim.test_regressions import LOSSES
-from tests.tiers import THOROUGH, cpu_bound, extended
+from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.errors import NoQuorum
 from txvbcast.sim.campaign import CampaignResult, Result, run
@@ -30,8 +28,7 @@ from txvbcast.wire.messages import ChangeMember, MemberChange
 
 #: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
-#: Number of seeds in the extended tier, which also has one soak run. They are derived from the commit hash, so that
-#: each commit tries different ones.
+#: Number of seeds, starting at ``FIRST_SEED``, in the extended tier, which also has one soak run.
 FEW_SEEDS = 70
 #: The seeds of the default tier.
 FIXED_SEEDS = range(6)
@@ -73,7 +70,7 @@ class SwarmTests(unittest.SynchronousTestCase):
     @extended
     def test_campaign(self) -> None:
         """The campaign violates no invariant and hits every coverage probe."""
-        soaks = self.campaign(range(SOAKS) if THOROUGH else [seeds_of_commit()[0] % SOAKS], soak=True)
+        soaks = self.campaign(range(SOAKS) if THOROUGH else [FIRST_SEED % SOAKS], soak=True)
         results = list(soaks.results)
         reached = CoverageReport((CoverageProbe,))
         for marks in (*(result.marks for result in results), *self.rare(), self.membership_timeout()):
@@ -98,14 +95,14 @@ class SwarmTests(unittest.SynchronousTestCase):
 
     def seeds(self) -> Iterator[Sequence[int]]:
         """Yield batches of seeds, to be run until every probe has been hit."""
+        few = range(FIRST_SEED, FIRST_SEED + FEW_SEEDS)
         if THOROUGH:
-            yield range(SEEDS)
+            yield sorted({*range(SEEDS), *few})
             return
         reaching = [int(line) for line in REACHING.read_text().split()]
-        few = seeds_of_commit()
-        say(f"seeds {few[0]} to {few[-1]}, from the commit, and {len(reaching)} that hit every probe")
-        yield [*few, *reaching]
-        others = [seed for seed in range(SEEDS) if seed not in reaching]
+        say(f"seeds {few[0]} to {few[-1]}, and {len(reaching)} that hit every probe")
+        yield sorted({*few, *reaching})
+        others = [seed for seed in range(SEEDS) if seed not in reaching and seed not in few]
         for begin in range(0, len(others), MORE_SEEDS):
             yield others[begin : begin + MORE_SEEDS]
 
@@ -155,14 +152,6 @@ class SwarmTests(unittest.SynchronousTestCase):
         self.assertEqual({kind for option in options for kind in option.faults}, FAULTS.keys() - MEMBER_FAULTS)
         self.assertEqual({option.comings for option in options}, {False, True})
         self.assertEqual({option.nodes for option in options}, {2, 3, 4, 5, 6, 7, 8, 9})
-
-
-def seeds_of_commit() -> range:
-    """Return seeds derived from the current commit hash, or the first seeds outside a Git checkout."""
-    words = ("git", "rev-parse", "HEAD")
-    commit = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    begin = SEEDS + int(commit[:6], 16) if commit else 0
-    return range(begin, begin + FEW_SEEDS)
 
 
 def cover(results: Iterable[Result]) -> list[int]:
