@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -15,6 +14,7 @@ from twisted.logger import Logger
 
 from txvbcast.config.actions import ActionConfig
 from txvbcast.node.processes.command_process import CommandProcess, CommandSpec, ProcessResult, program_problem
+from txvbcast.runtime.files import replace_file, sync_directory
 from txvbcast.wire.actions import Attempts, HostReport
 
 log = Logger()
@@ -81,18 +81,8 @@ class LocalMachine:
 
 def _replace(path: Path, content: bytes) -> None:
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    new = path.with_suffix(".new")
-    with open(new, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    new.replace(path)
-    for directory in (path.parent, path.parent.parent):
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+    replace_file(path, content)
+    sync_directory(path.parent.parent)
 
 
 def action_problems(actions: Mapping[str, ActionConfig]) -> list[str]:

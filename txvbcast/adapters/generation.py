@@ -14,6 +14,7 @@ import attrs
 import msgspec
 
 from txvbcast.adapters.polling import PlatformUnreachable
+from txvbcast.runtime.files import replace_file
 
 #: Maximum number of bytes read from a generation file. The node's own record is smaller than this.
 FILE_BYTES_MAX: Final = 1 << 16
@@ -75,18 +76,8 @@ class GenerationRecord:
 
         :raises PlatformUnreachable: the write failed. ``saved`` is then left unchanged.
         """
-        temporary = self.path.with_name(f"{self.path.name}.new")
         try:
-            with temporary.open("wb") as file:
-                file.write(msgspec.json.encode(self.seen))
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(self.path)
-            folder = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-            try:
-                os.fsync(folder)
-            finally:
-                os.close(folder)
+            replace_file(self.path, msgspec.json.encode(self.seen), 0o666)
         except OSError as error:
             raise PlatformUnreachable(f"{self.path} cannot be written: {error.strerror}") from error
         self.saved = True

@@ -8,7 +8,6 @@ Requests, replies and error messages follow VMware's documentation and public sc
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,6 +25,7 @@ from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+from txvbcast.runtime.files import fixed_draft, replace_file
 
 log = Logger()
 
@@ -157,12 +157,12 @@ class VmwareAdapter:
 
     async def _register(self) -> str:
         # The token is issued only once and a VM can register few applications, so first check that it can be saved.
-        await self._in_thread(_write, _temporary_path(self._token_path), "")
+        await self._in_thread(Path.write_bytes, fixed_draft(self._token_path), b"")
         wanted = {"appName": self._app_name, "notificationTypes": ["sla-miss"]}
         reply = await self._call("register", wanted)
         if not reply.unique_token:
             raise PlatformUnreachable("the host accepted the registration but returned no token")
-        await self._in_thread(_save_token, self._token_path, reply.unique_token)
+        await self._in_thread(replace_file, self._token_path, reply.unique_token.encode())
         log.info(
             "registered with the host as {name!r}: notification timeout {wait_s} s (timeout guaranteed: {guaranteed})",
             name=self._app_name,
@@ -171,10 +171,10 @@ class VmwareAdapter:
         )
         return reply.unique_token
 
-    async def _in_thread(self, write: Any, path: Path, text: str) -> None:
+    async def _in_thread(self, write: Any, path: Path, content: bytes) -> None:
         """Write a file in a thread, so that a slow disk does not block the reactor."""
         try:
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), write, path, text)
+            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), write, path, content)
         except OSError as error:
             raise PlatformUnreachable(f"cannot save the token in {path}: {error.strerror}") from error
 
@@ -285,29 +285,3 @@ def _read_token(path: Path) -> str:
         return ""
     except OSError as error:
         raise PlatformUnreachable(f"cannot read the token from {path}: {error.strerror}") from error
-
-
-def _temporary_path(path: Path) -> Path:
-    return path.with_suffix(".new")
-
-
-def _save_token(path: Path, token: str) -> None:
-    """Replace the token file atomically and durably.
-
-    :raises OSError: the file cannot be written.
-    """
-    temporary = _temporary_path(path)
-    _write(temporary, token)
-    temporary.rename(path)
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
-
-
-def _write(path: Path, text: str) -> None:
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())

@@ -1,4 +1,4 @@
-"""Atomic file replacement."""
+"""The output files of commands, which may be devices, pipes or symbolic links."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ import shutil
 import signal
 import stat
 import threading
-import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from txvbcast.store.directory import sync_directory
-from txvbcast.store.private_files import open_private
+from txvbcast.runtime.files import replacing, sync_directory, unique_draft
 
 
 @contextmanager
@@ -32,19 +30,15 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
             yield device
         return
     path = Path(name).resolve()  # replace the target of a symbolic link, not the link
-    draft = path.with_name(f"vbcast-{uuid.uuid4().hex}.part")
-    with _removed_afterwards(draft):
-        with open(draft, "xb", opener=open_private) as file:
-            if keep_mode:
-                before = path.stat()
-                with suppress(PermissionError):  # only root can give a file to another user
-                    os.fchown(file.fileno(), before.st_uid, before.st_gid)
-                shutil.copymode(path, draft)
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(path)
-        _sync_rename(path.parent)
+    draft = unique_draft(path)
+    with _removed_if_terminated(draft), replacing(path, draft) as file:
+        if keep_mode:
+            before = path.stat()
+            with suppress(PermissionError):  # only root can give a file to another user
+                os.fchown(file.fileno(), before.st_uid, before.st_gid)
+            shutil.copymode(path, draft)
+        yield file
+    _sync_rename(path.parent)
 
 
 @contextmanager
@@ -63,8 +57,8 @@ def data_file(name: str) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def _removed_afterwards(path: Path) -> Iterator[None]:
-    """Remove ``path`` when the block exits, or when SIGTERM or SIGHUP terminates the process."""
+def _removed_if_terminated(path: Path) -> Iterator[None]:
+    """Remove ``path`` if SIGTERM or SIGHUP terminates the process during the block."""
 
     def terminate(number: int, frame: object) -> None:
         path.unlink(missing_ok=True)
@@ -81,7 +75,6 @@ def _removed_afterwards(path: Path) -> Iterator[None]:
     finally:
         for number in fatal:
             signal.signal(number, signal.SIG_DFL)
-        path.unlink(missing_ok=True)
 
 
 def _sync_rename(directory: Path) -> None:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
-import uuid
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -22,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
 from OpenSSL import crypto
 
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.files import replacing, sync_directory, unique_draft
 
 #: The key types that TLS can use.
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
@@ -183,30 +182,19 @@ def _group_access(found: os.stat_result) -> int:
 
 def _write(path: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically, and preserve its owner and group. The umask does not apply."""
-    temporary = path.with_name(f"vbcast-{uuid.uuid4().hex}.part")
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        with open(descriptor, "wb") as file:
+        with replacing(path, unique_draft(path), mode) as file:
             file.write(content)
-            file.flush()
-            os.fchmod(descriptor, mode)
-            _keep_owner(descriptor, path)
-            os.fsync(descriptor)
-        temporary.replace(path)
+            os.fchmod(file.fileno(), mode)
+            _keep_owner(file.fileno(), path)
     except OSError as error:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
         raise ConfigError(f"{path}: cannot be written: {error.strerror}") from error
 
 
 def _sync_name(path: Path) -> None:
     """Make the replacement of a file durable."""
     try:
-        descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_directory(path.parent)
     except OSError as error:
         raise ConfigError(f"{path.parent}: cannot be synced to disk: {error.strerror}") from error
 

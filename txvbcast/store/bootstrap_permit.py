@@ -11,7 +11,7 @@ from pathlib import Path
 
 from twisted.logger import Logger
 
-from txvbcast.store.directory import sync_directory
+from txvbcast.runtime.files import sync_directory
 
 log = Logger()
 

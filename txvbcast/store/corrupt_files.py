@@ -17,9 +17,10 @@ from typing import Final
 import attrs
 
 from txvbcast.errors import StoreError
+from txvbcast.runtime.files import sync_directory, sync_file
 from txvbcast.store import progress, segments, snapshot_files
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, store_errors
-from txvbcast.store.directory import DirectoryLock, make_directory, sync_directory, sync_file
+from txvbcast.store.directory import DirectoryLock, make_directory
 from txvbcast.store.quarantine import QUARANTINE_NAME
 
 DIRECTORY_NAME: Final = "damaged"

@@ -25,8 +25,9 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore, DiskFull, StoreError
+from txvbcast.runtime.files import sync_directory
 from txvbcast.store import absence_history, segments
-from txvbcast.store.directory import REPAIR_HINT, OpenFiles, sync_directory
+from txvbcast.store.directory import REPAIR_HINT, OpenFiles
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import MEMBERS_LEVEL

@@ -12,9 +12,10 @@ import attrs
 
 from txvbcast.core.inputs import StoredState
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.runtime.files import sync_directory
 from txvbcast.store import absence_history, database, disk_identity, segments
 from txvbcast.store.database import DATABASE_NAME, HEADER_BYTES, PAGE_BYTES, UNFINISHED_NAME, Meta
-from txvbcast.store.directory import REPAIR_HINT, file_fingerprint, sync_directory
+from txvbcast.store.directory import REPAIR_HINT, file_fingerprint
 from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
 from txvbcast.store.space import Space
 from txvbcast.wire.messages import (

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from txvbcast.errors import DiskFull, StoreError
+from txvbcast.runtime.files import sync_directory
 from txvbcast.runtime.machine_id import difference
 
 LOCK_NAME = "lock"
@@ -30,30 +31,6 @@ _AFTER_LOSS = (
 
 #: The Linux ioctl FS_IOC_GETVERSION.
 _GET_GENERATION = 0x80087601
-
-
-def sync_directory(directory: Path) -> None:
-    """Make the directory entries of ``directory`` durable.
-
-    :raises OSError: the sync failed.
-    """
-    _sync(directory, os.O_DIRECTORY)
-
-
-def sync_file(path: Path) -> None:
-    """Make the contents of the file at ``path`` durable.
-
-    :raises OSError: the sync failed.
-    """
-    _sync(path, 0)
-
-
-def _sync(path: Path, flags: int) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | flags)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _directory_error(problem: str, error: OSError) -> StoreError:

@@ -16,9 +16,10 @@ from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
+from txvbcast.runtime.files import sync_directory
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.direct_io import BLOCK_BYTES, write_fully
-from txvbcast.store.directory import OpenFiles, sync_directory
+from txvbcast.store.directory import OpenFiles
 
 FILE_NAME: Final = "progress"
 #: The end of the log is recorded once no entry has been appended for this long.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from txvbcast.errors import StoreError
+from txvbcast.runtime.files import sync_directory, sync_file
 from txvbcast.store.database import store_errors
-from txvbcast.store.directory import sync_directory, sync_file
 
 #: The marker file in a quarantined data directory.  It holds the reason.
 QUARANTINE_NAME = "condemned"

@@ -23,9 +23,10 @@ from txvbcast.errors import StoreError
 from txvbcast.node.formats.backup_format import BackupHeader, Complete, Content, unpack
 from txvbcast.node.formats.restored_log import RestoredLog
 from txvbcast.node.formats.snapshot_format import DeltaHeader, End, Frame, Packer
+from txvbcast.runtime.files import sync_directory, sync_file
 from txvbcast.store import database, database_open
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
-from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, sync_directory, sync_file
+from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory
 from txvbcast.store.private_files import open_private
 from txvbcast.store.snapshot_files import DIRECTORY_NAME
 from txvbcast.wire.messages import LEVEL, Entry

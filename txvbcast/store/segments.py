@@ -22,8 +22,9 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore
+from txvbcast.runtime.files import sync_directory
 from txvbcast.store import direct_io
-from txvbcast.store.directory import REPAIR_HINT, OpenFiles, sync_directory
+from txvbcast.store.directory import REPAIR_HINT, OpenFiles
 from txvbcast.wire.codec import encode_entry, is_intact_entry
 from txvbcast.wire.messages import Entry
 

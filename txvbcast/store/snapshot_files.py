@@ -17,13 +17,13 @@ from pathlib import Path
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
+from txvbcast.runtime.files import sync_directory, sync_file
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import database, direct_io
 from txvbcast.store.base import Completion
 from txvbcast.store.database import explain, store_errors
 from txvbcast.store.database_open import has_tables, inspecting
 from txvbcast.store.deleter import files_except
-from txvbcast.store.directory import sync_directory, sync_file
 
 #: The subdirectory of the data directory that holds the snapshot files.
 DIRECTORY_NAME = "states"
