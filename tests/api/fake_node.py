@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
@@ -12,6 +13,7 @@ from tests.kv.contents import lease_times
 from txvbcast.config import CHANGE_KINDS, ProtocolConfig
 from txvbcast.core.absence_stats import predictions
 from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.states import OwnState
 from txvbcast.errors import Committed, SubmissionError, Unsafe
 from txvbcast.interfaces import Clearance, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
@@ -26,7 +28,17 @@ from txvbcast.security.users import Users
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_limits import StoreLimits
 from txvbcast.wire.labels import INTERNAL_PREFIX, requests
-from txvbcast.wire.messages import KV_LIMITS_LEVEL, MEMBERS_LEVEL, USERS_LEVEL, ChangeMember, Label, LeaseTime, Mode
+from txvbcast.wire.messages import (
+    KV_LIMITS_LEVEL,
+    MEMBERS_LEVEL,
+    USERS_LEVEL,
+    Addresses,
+    ChangeMember,
+    Label,
+    LeaseTime,
+    Mode,
+    Standing,
+)
 from txvbcast.wire.users import USERS_MANAGER
 
 INTERNAL_KV = INTERNAL_PREFIX + "kv"
@@ -149,6 +161,30 @@ class FakeLeases:
         return Deferred() if self.holding else succeed(LeaseTime(full_s, full_s * 1000))
 
 
+class FakeView:
+    """The replica's view that corresponds to a fake node's status."""
+
+    node_id = 1
+    member_ids = (1, 2, 3)
+    state = OwnState.NORMAL
+    is_normal = property(lambda self: self.state is OwnState.NORMAL)
+    table = dict.fromkeys(member_ids, SimpleNamespace(has_joined=True, voter=True))
+    applied_table = SimpleNamespace(removed=(7,))
+    master = property(lambda self: self._node.master or 0)
+    has_quorum = property(lambda self: self._node.quorum)
+    election_blocked_reason = property(lambda self: self._node.hindrance)
+
+    def __init__(self, node: FakeNode) -> None:
+        self._node = node
+        self.config: Any = node.config
+
+    def standing_of(self, member: int) -> Standing:
+        return Standing.INACTIVE if member == 2 else Standing.NORMAL
+
+    def addresses(self) -> dict[int, Addresses]:
+        return dict.fromkeys(self.member_ids, Addresses())
+
+
 class FakeNode:
     """A fake driver that applies every transaction locally.  Set ``failure`` or ``holding`` to inject faults.
 
@@ -165,6 +201,7 @@ class FakeNode:
     def __init__(self) -> None:
         self.kv = KeyValueManager()
         self.config = ProtocolConfig(1, ())
+        self.view: Any = FakeView(self)
         self.leases = FakeLeases(self.kv)
         self.events = FakeEvents()
         self.node_metrics = NodeMetrics()
@@ -334,7 +371,7 @@ class FakeNode:
         self.asked.append(("change", change))
         return self._failing() or succeed(None)
 
-    def status(self) -> dict[str, Any]:
+    def status(self, with_output: bool = True) -> dict[str, Any]:
         members = [self._member(1, "normal"), self._member(2, "inactive"), self._member(3, "normal")]
         return {
             "witness": False, "node_id": 1, "name": "one", "epoch": 65537, "epoch_text": "1.1",
@@ -344,7 +381,7 @@ class FakeNode:
             "quorum": {"voters": [1, 2, 3], "needed": 2, "ok": self.quorum, "hindrance": self.hindrance},
             "adapters": self.adapters, "hooks": self.hooks, "actions": self.actions, "absences": [],
             "cluster": "test", "cluster_id": "c0ffee", "generation": 0, "removed": [7], "level": 4,
-            "heartbeat_interval_ms": 50, "heartbeat_timeout_ms": 400,
+            "heartbeat_interval_ms": 50, "heartbeat_timeout_ms": 400, "stopped": [], "leases": None, "disk": None,
         }  # fmt: skip
 
     def wait_for(self, hindrance: str) -> None:
@@ -360,6 +397,7 @@ class FakeNode:
             "heartbeat_timeout_ms": 6800 if inactive else 800, "response_timeout_ms": 0 if inactive else 1000,
             "stored": 7, "applied": 7, "queue_entries": 12 if inactive else 0, "queue_bytes": 3456, "vms": ["web"],
             "client": None, "http": None, "etcd": None, "version": None, "lag": 0,
+            "has_named_disk": True, "linked": True, "source": None,
         }  # fmt: skip
 
 

@@ -45,6 +45,10 @@ class RecentLinesTests(unittest.SynchronousTestCase):
         self.log.error("resource manager {rm} cannot: {reason}", rm="seats", reason="unspeakable")
         self.assertIn("resource manager seats cannot: (redacted)", self.recent.text())
 
+    def test_output_of_commands_is_redacted_in_any_wording(self) -> None:
+        self.log.warn("the hook printed {printed} and failed", printed="unspeakable")
+        self.assertIn("the hook printed (redacted) and failed", self.recent.text())
+
     def test_events_from_users_plugins_are_not_retained(self) -> None:
         Logger("seats", observer=LogPublisher(self.recent)).info("unspeakable")
         self.recent({"log_time": time.time(), "log_format": "unspeakable"})

@@ -46,13 +46,8 @@ _FIELDS: Final = {
 _PEM: Final = re.compile(r"(-----BEGIN [A-Z ]+-----\n)([A-Za-z0-9+/=\n]+)(-----END .*)", re.DOTALL)
 
 
-class _Node(FakeNode):
-    def _member(self, node_id: int, standing: str) -> dict[str, Any]:
-        return {**super()._member(node_id, standing), "voter": True}
-
-
 def _signer() -> tuple[logins.Port, FakeNode]:
-    port, node = logins.Port(), _Node()
+    port, node = logins.Port(), FakeNode()
     credentials, config = attrs.evolve(ONE, issuer=RACK), parse(LEAST, "node1.yaml")
     enrolment = Enrolment(node, UserAdmin(node, node.users), lambda: credentials, NOW.timestamp)
     requests = EnrolmentRequests(node, enrolment, lambda: config, port.clock)

@@ -26,6 +26,7 @@ from txvbcast.wire.actions import (
     encode_command,
 )
 from txvbcast.wire.messages import OPERATIONS_LEVEL, Mode
+from txvbcast.wire.status import ActionStatus
 
 #: A vote is aborted after this many times the action's timeout, plus the margin. That is enough for a host to check and
 #: apply the previous run before it checks this one.
@@ -139,7 +140,7 @@ class ActionService:
 
     # --- JSON objects ---
 
-    def to_json(self) -> list[dict[str, Any]]:
+    def to_json(self) -> list[ActionStatus]:
         """Describe all actions, for ``status`` and ``GET /v1/actions``."""
         return views.actions_to_json(self.state, self.configs(), all_hosts(self._driver), self._former_alarms)
 

@@ -12,6 +12,7 @@ from txvbcast.config.actions import ActionConfig
 from txvbcast.core.membership_table import Member
 from txvbcast.wire.actions import CommandResult, HostAlarm, HostRecord, HostState, RunRecord, RunState
 from txvbcast.wire.messages import Standing
+from txvbcast.wire.status import ActionHostStatus, ActionStatus
 
 #: The members other than witnesses, by node ID.
 Hosts = Mapping[int, Member]
@@ -80,7 +81,7 @@ def _result(result: CommandResult | None) -> dict[str, Any] | None:
 
 def actions_to_json(
     state: ActionState, configs: Mapping[str, ActionConfig], hosts: Hosts, former: Callable[[str], Former]
-) -> list[dict[str, Any]]:
+) -> list[ActionStatus]:
     """Describe each action that this node has configured or that has runs.
 
     The result has no commands, argument values or output, because every user may see it.
@@ -88,11 +89,14 @@ def actions_to_json(
     return [_action(name, configs.get(name), state, hosts, former(name)) for name in sorted({*configs, *state.actions})]
 
 
-def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts, former: Former) -> dict[str, Any]:
+def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: Hosts, former: Former) -> ActionStatus:
     newest = state.newest_run(name)
     committed = [run for run in state.unfinished_runs(name) if run.state is RunState.COMMITTED]
     pending = [host.node_id for run in committed for host in run.hosts if run.is_pending(host)]
     alarms = {alarm.node_id: alarm for alarm in state.alarms.get(name, ())}
+    former_hosts: list[ActionHostStatus] = [
+        {**_backlog(f"node{alarm.node_id}", 0, alarm), "former": True} for alarm in former
+    ]
     return {
         "name": name,
         "configured": config is not None,
@@ -104,11 +108,11 @@ def _action(name: str, config: ActionConfig | None, state: ActionState, hosts: H
             _backlog(member.name, pending.count(node_id), alarms.get(node_id, HostAlarm(node_id)))
             for node_id, member in hosts.items()
         ]
-        + [{**_backlog(f"node{alarm.node_id}", 0, alarm), "former": True} for alarm in former],
+        + former_hosts,
     }
 
 
-def _backlog(name: str, pending: int, alarm: HostAlarm) -> dict[str, Any]:
+def _backlog(name: str, pending: int, alarm: HostAlarm) -> ActionHostStatus:
     return {
         "node_id": alarm.node_id,
         "name": name,

@@ -17,6 +17,7 @@ from zope.interface import implementer
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.wire.status import AdapterStatus
 
 log = Logger()
 
@@ -287,7 +288,7 @@ class ChangeSink:
         if not self._closed:
             self._node.stop_for(reason)
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self) -> AdapterStatus:
         """Return the adapter's status as a JSON object."""
         return {
             "adapter": self.source,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
@@ -15,6 +15,7 @@ from txvbcast.adapters.sink import ChangeSink, SinkHost
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory
 from txvbcast.plugins import make
+from txvbcast.wire.status import AdapterStatus
 
 log = Logger()
 
@@ -76,7 +77,7 @@ class AdapterSupervisor:
     def _cannot_stop(self, failure: Failure, sink: ChangeSink) -> None:
         log.failure("adapter {name} failed to stop", failure, name=sink.source)
 
-    def documents(self) -> list[Mapping[str, object]]:
+    def documents(self) -> list[AdapterStatus]:
         """Return the status of each started adapter as a JSON object."""
         return [sink.to_json() for _, sink in self._started]
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 import attrs
 
 from txvbcast.core.estimator import PAST_MAX, QUANTILE
 from txvbcast.core.inputs import PastAbsence
+from txvbcast.wire.status import AbsenceCounters
 
 #: Number of (kind, source) pairs counted separately. Further sources are counted under ``OTHERS``.
 PAIRS_MAX = 200
@@ -125,6 +127,6 @@ class Counters:
             pair = (record.kind, OTHERS)
         self._pairs.setdefault(pair, Counter(*pair)).count(record)
 
-    def documents(self) -> list[dict[str, object]]:
+    def documents(self) -> list[AbsenceCounters]:
         """Return the counters as JSON objects, sorted by kind and source."""
-        return [attrs.asdict(counter) for _, counter in sorted(self._pairs.items())]
+        return [cast(AbsenceCounters, attrs.asdict(counter)) for _, counter in sorted(self._pairs.items())]

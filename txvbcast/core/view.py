@@ -118,6 +118,11 @@ class ReplicaView:
         return self._replica.has_quorum
 
     @property
+    def election_blocked_reason(self) -> str:
+        """The reason why no master can be elected, or an empty string."""
+        return self._replica.election.blocked_reason
+
+    @property
     def term(self) -> MasterTerm | None:
         """The current term, or None if this node is not the master."""
         return self._replica.term
@@ -198,6 +203,11 @@ class ReplicaView:
     def addresses(self) -> dict[int, Addresses]:
         """Return the addresses at which each member is reached, by node ID. An unknown address is empty."""
         return member_addresses(self._replica.context, self.table, self._replica.disks.identities)
+
+    @property
+    def member_ids(self) -> list[int]:
+        """The IDs of :attr:`members`."""
+        return [member.id for member in self.members]
 
     def standing_of(self, member: int) -> Standing:
         """Return a member's standing, including an announcement that the log does not record yet."""

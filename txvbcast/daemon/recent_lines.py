@@ -25,7 +25,8 @@ _REDACTED_KEYS: Final = ("reason", "vote")
 class RecentLines:
     """A log observer that retains recent lines.
 
-    Exception messages and text from resource managers are omitted, because they may contain user data.
+    Exception messages, the output of commands and text from resource managers are omitted, because they may contain
+    user data.
     """
 
     def __init__(self) -> None:
@@ -56,6 +57,8 @@ def _format_redacted(event: LogEvent) -> str:
     known = {name: value for name, value in event.items() if name != "log_failure"}
     if "rm" in event:
         known |= dict.fromkeys(_REDACTED_KEYS, "(redacted)")
+    if "printed" in event:
+        known["printed"] = "(redacted)"
     failure = event.get("log_failure")
     if failure is None:
         return as_text(known)

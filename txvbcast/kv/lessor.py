@@ -46,6 +46,7 @@ from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import encode_command
 from txvbcast.wire.messages import KeepLeases, LeaseDeadlines, LeaseMessage, LeasesKept, LeaseTime, Mode, Standing
+from txvbcast.wire.status import HeldLeases, LeasesStatus
 
 log = Logger()
 
@@ -412,7 +413,6 @@ class Lessor:
             leases = newly_held if member in state.reported else held
             if leases:
                 keys = ", ".join(self._keys(leases)) or "no keys are attached"
-                # Limited users receive only the part before the colon; see Visibility.event.
                 reason = f"leases are suspended while node {member} is absent ({kind}): {keys}"
                 self._node.emit_event("lease_held", reason, {"member": member, "leases": len(leases)})
         state.reported, state.newly_due = set(state.absent), set()
@@ -422,9 +422,10 @@ class Lessor:
         names = nsmallest(KEYS_NAMED, chain.from_iterable(map(self._kv.keys_of, islice(leases, BATCH_MAX))))
         return [key_of(name).decode(errors="backslashreplace") for name in names]
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> LeasesStatus:
         """Return the lease count for ``status`` and, on the master, the held leases for each absent member."""
-        state, held = self._state, []
+        state = self._state
+        held: list[HeldLeases] = []
         if state is not None and (leases := state.term.deadlines.held):
             for member, kind in state.absent.items():
                 held.append({"member": member, "kind": kind, "leases": len(leases), "keys": self._keys(leases)})

@@ -55,6 +55,7 @@ from txvbcast.wire.kv_operations import (
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.labels import INTERNAL_PREFIX
 from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, KV_LIMITS_LEVEL, MEMBERS_LEVEL, SAFEGUARDS_LEVEL
+from txvbcast.wire.status import KvStoreStatus
 
 _MALFORMED = "the payload is not an operation of the key-value store"
 #: The commands that are malformed below ``KV_LIMITS_LEVEL``, as they are for the versions that do not know them.
@@ -136,7 +137,7 @@ class KeyValueManager:
         """Return the names of the keys that are attached to a lease."""
         return self.store.held.get(lease, ())
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> KvStoreStatus:
         """Return the store's size, limits and alarms for ``status``. The limits are None below feature level 9."""
         store, limits = self.store, self.store.limits.current
         return {

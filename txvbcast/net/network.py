@@ -22,6 +22,7 @@ from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.credentials import Credentials
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import MemberLine, Message
+from txvbcast.wire.status import SettingsStatus
 
 #: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
 #: same host name can be bound.
@@ -220,7 +221,7 @@ class Network:
         """Report this node's cluster-wide settings to the other members, now and on each new link."""
         self._links.share_settings(settings)
 
-    def compared_settings(self) -> dict[str, Any]:
+    def compared_settings(self) -> SettingsStatus:
         """Describe how the cluster-wide settings of this node and of the linked members differ."""
         return self._links.settings.to_json()
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from txvbcast.config.shared import NAMED_SECTIONS
 from txvbcast.wire.messages import PeerSettings
+from txvbcast.wire.status import SettingDifference, SettingsStatus, SettingValue
 
 
 class SettingsComparison:
@@ -13,7 +12,7 @@ class SettingsComparison:
 
     def __init__(self) -> None:
         self._by_node: dict[int, dict[str, str]] = {}
-        self._json: dict[str, Any] | None = None  # cached, because every readiness check builds the status
+        self._json: SettingsStatus | None = None  # cached, because the dashboard builds the status often
 
     def reported(self, node_id: int, message: PeerSettings) -> None:
         """Replace a node's settings. A node that reports none is not compared."""
@@ -26,17 +25,17 @@ class SettingsComparison:
         self._by_node.pop(node_id, None)
         self._json = None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> SettingsStatus:
         """Return the IDs of the compared nodes, and each node's value of the settings that differ."""
         if self._json is None:
-            found = ({"key": key, "values": self._differing(key)} for key in self._keys())
+            found = (SettingDifference(key=key, values=self._differing(key)) for key in self._keys())
             self._json = {"compared": sorted(self._by_node), "differences": [each for each in found if each["values"]]}
         return self._json
 
     def _keys(self) -> list[str]:
         return sorted({key for settings in self._by_node.values() for key in settings})
 
-    def _differing(self, key: str) -> list[dict[str, Any]]:
+    def _differing(self, key: str) -> list[SettingValue]:
         # A missing action or resource manager is a difference. Any other missing key is unknown to that version.
         is_named = key.partition(".")[0] in NAMED_SECTIONS
         values = {node_id: each.get(key) for node_id, each in sorted(self._by_node.items()) if is_named or key in each}

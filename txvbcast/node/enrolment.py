@@ -19,6 +19,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from txvbcast.config import Address
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Unsafe
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.ca import CertificateAuthority, format_time
@@ -59,8 +60,9 @@ class EnrolmentHost(Protocol):
     def change_member(self, change: ChangeMember, /) -> Deferred[None]:
         """Change the membership."""
 
-    def status(self) -> dict[str, Any]:
-        """Return the node's status."""
+    @property
+    def view(self) -> ReplicaView:
+        """The replica's state."""
 
 
 class Enrolment:
@@ -155,21 +157,21 @@ class Enrolment:
 
     def to_json(self, invitations: Iterable[Invitation]) -> list[dict[str, Any]]:
         """Describe invitations, without their digests."""
-        status = self._node.status()
         return [
             {
                 "node_id": each.node_id,
                 "role": each.role.value,
-                "state": self._state(each, status),
+                "state": self._state(each),
                 "expires": _utc(each.expires_s).isoformat(),
             }
             for each in invitations
         ]
 
-    def _state(self, invitation: Invitation, status: dict[str, Any]) -> str:
+    def _state(self, invitation: Invitation) -> str:
         """Return ``open``, ``joining``, ``used``, ``revoked`` or ``expired``."""
-        member = _member(status, invitation.node_id)
-        if invitation.node_id in status["removed"] or (member and (member["has_joined"] or not invitation.key)):
+        view, node_id = self._node.view, invitation.node_id
+        is_taken = node_id in view.member_ids and (view.table[node_id].has_joined or not invitation.key)
+        if is_taken or node_id in view.applied_table.removed:
             return "used"
         if not invitation.is_live(self._wall_s()):
             return "revoked" if invitation.is_revoked else "expired"
@@ -181,15 +183,15 @@ class Enrolment:
         await self._admin.execute(command)
 
     def _taken_ids(self) -> set[int]:
-        status = self._node.status()
-        return {*status["removed"], *(member["node_id"] for member in status["members"])}
+        view = self._node.view
+        return {*view.applied_table.removed, *view.member_ids}
 
     # --- the signer ----------------------------------------------------------------------
 
     def expects(self, secret: bytes) -> bool:
         """Return whether a secret belongs to an invitation that, as far as this node knows, can still be used."""
         invitation = self._invitations.find(_digest(secret))
-        return invitation is not None and self._state(invitation, self._node.status()) in ("open", "joining")
+        return invitation is not None and self._state(invitation) in ("open", "joining")
 
     async def admit(
         self, secret: bytes, public_key: CertificatePublicKeyTypes, peer: Address
@@ -226,7 +228,7 @@ class Enrolment:
         invitation = self._invitations.find(digest)
         if invitation is None:
             raise InvalidToken(f"this cluster has no invitation for the token; {_INVITE_AGAIN}")
-        state = self._state(invitation, self._node.status())
+        state = self._state(invitation)
         if state == "revoked":
             raise InvalidToken(f"the token was revoked; {_INVITE_AGAIN}")
         if state == "used" or invitation.key not in (b"", key):
@@ -238,7 +240,7 @@ class Enrolment:
     async def _add_member(self, invitation: Invitation, peer: Address) -> None:
         node_id = invitation.node_id
         change = ChangeMember(MemberChange.ADD, node_id, f"node{node_id}", str(peer), invitation.role)
-        if _member(self._node.status(), node_id):
+        if node_id in self._node.view.member_ids:
             change = ChangeMember(MemberChange.SET_ADDRESS, node_id, peer=str(peer))
         was_busy = self._is_other_joining(node_id)
         try:
@@ -249,15 +251,13 @@ class Enrolment:
             raise NotChanged(str(error)) from error
 
     def _is_other_joining(self, node_id: int) -> bool:
+        view = self._node.view
         return any(
-            not member["has_joined"] or (member["standing"] != Standing.NORMAL.value and not member["voter"])
-            for member in self._node.status()["members"]
-            if member["node_id"] != node_id
+            not view.table[other].has_joined
+            or (view.standing_of(other) is not Standing.NORMAL and not view.table[other].voter)
+            for other in view.member_ids
+            if other != node_id
         )
-
-
-def _member(status: dict[str, Any], node_id: int) -> dict[str, Any] | None:
-    return next((member for member in status["members"] if member["node_id"] == node_id), None)
 
 
 def _digest(secret: bytes) -> bytes:

@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+#: Precedes the output of a user's program in a message. Diagnostic bundles omit everything after it.
+OUTPUT_MARK: Final = "; output: "
+
 
 def printable(text: str) -> str:
     """Escape newlines and other control characters in ``text``, so that it is safe to print on a terminal."""
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def quote_output(problem: str, output: str) -> str:
+    """Append a program's output, if it has any, to the description of its failure."""
+    return f"{problem}{OUTPUT_MARK}{output}" if output else problem

@@ -12,6 +12,7 @@ from txvbcast.config import Config
 from txvbcast.config.addresses import is_wildcard
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.security.credentials import Credentials, format_time, subject_of
+from txvbcast.wire.status import CertificateStatus
 
 #: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
@@ -81,7 +82,7 @@ class ExpiryMonitor:
         if self._loop.running:
             self._loop.stop()
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self) -> CertificateStatus:
         """Return a JSON object with the validity of the node's certificate chain, and the addresses that it lacks.
 
         The remaining validity is negative once the chain has expired.

@@ -80,7 +80,7 @@ class ReplicaStatus(TypedDict):
     pending: int
     heartbeat_interval_ms: int
     heartbeat_timeout_ms: int
-    records: list[int]
+    records: list[str]
     removed: list[int]
     diverged: list[NodeReason]
     members: list[MemberStatus]
@@ -297,7 +297,7 @@ class CheckedNode(TypedDict):
     """One member's part in a corruption check."""
 
     node_id: int
-    checksum: str | None
+    checksum: int | None
     result: str
 
 

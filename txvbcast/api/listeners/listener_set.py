@@ -18,6 +18,7 @@ from txvbcast.security.ca import hosts_of
 from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.log_once import LogOnce
+from txvbcast.wire.status import PlaintextClient
 
 #: Maximum number of plaintext client addresses to remember.
 PLAIN_MAX: Final = 32
@@ -143,7 +144,7 @@ class ListenerSet:
             reason = f"rejected a plaintext client at {address}, because listen.{port} requires TLS; {_ADVICE[port]}"
             self._emit("program_refused", reason, {"address": address, "port": port})
 
-    def plain_programs(self) -> list[dict[str, object]]:
+    def plain_programs(self) -> list[PlaintextClient]:
         """Return the addresses that recently connected in plaintext although TLS is configured, newest first."""
         now_s = self._reactor.seconds()
         return [

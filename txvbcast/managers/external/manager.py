@@ -32,6 +32,7 @@ from txvbcast.managers.external.work import snapshot_for, starts_download, work_
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.external_messages import ExternalTx
+from txvbcast.wire.status import ExternalManagerStatus
 
 #: Default and minimum for the backlog size above which clients are asked for a snapshot.
 KEEP_BYTES: Final = 64 << 20
@@ -88,7 +89,7 @@ class ExternalManager:
         for vote in votes:
             self.votes.cast(registration_id, (vote.flight, vote.index), vote.refusal)
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self) -> ExternalManagerStatus:
         """Return this manager's JSON object for ``status``."""
         return {
             "name": self.name,

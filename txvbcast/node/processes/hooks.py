@@ -20,6 +20,8 @@ from txvbcast.node.processes.command_process import (
     node_variables,
     program_problem,
 )
+from txvbcast.runtime.text import quote_output
+from txvbcast.wire.status import HookStatus
 
 log = Logger("txvbcast.node.hooks")
 
@@ -91,9 +93,9 @@ class Hooks:
         for hook in (*self._hooks, *self._former):
             hook.abort()
 
-    def documents(self) -> list[Mapping[str, object]]:
-        """Return each hook's JSON object for ``status``."""
-        return [hook.to_json() for hook in self._hooks]
+    def documents(self, with_output: bool = True) -> list[HookStatus]:
+        """Return each hook's JSON object for ``status``. See :meth:`Hook.to_json`."""
+        return [hook.to_json(with_output) for hook in self._hooks]
 
 
 class Hook:
@@ -110,6 +112,7 @@ class Hook:
         self._done = self._failed = self._dropped = 0
         self._dropped_in_a_row = 0
         self._problem = program_problem(config.command[0], config.folder)
+        self._last_line = ""
         self._since_s = reactor.seconds()
 
     def matches(self, event: Event) -> bool:
@@ -159,12 +162,12 @@ class Hook:
         self._run_next_soon()
         if not ended.problem:
             self._done += 1
-            self._problem = ""
+            self._problem = self._last_line = ""
             return
         self._failed += 1
         if not self._problem:
             self._since_s = self._reactor.seconds()
-        self._problem = "; output: ".join([ended.problem, *ended.printed.splitlines()[-1:]])
+        self._problem, self._last_line = ended.problem, "".join(ended.printed.splitlines()[-1:])
         log.warn(
             "{hook} failed on {event[kind]} of node {event[node_id]} (event {event[id]}): {problem}; "
             "output: {printed!r}",
@@ -193,8 +196,11 @@ class Hook:
         if self._process is not None:
             self._process.end("terminated because the node stopped")
 
-    def to_json(self) -> Mapping[str, object]:
-        """Return the JSON object for ``status``. It omits the command's arguments, which may contain secrets."""
+    def to_json(self, with_output: bool) -> HookStatus:
+        """Return the JSON object for ``status``. It omits the command's arguments, which may contain secrets.
+
+        :param with_output: whether the problem quotes the last line that the failed command printed.
+        """
         since_ms = round((self._reactor.seconds() - self._since_s) * 1000)
         return {
             "events": list(self.config.events),
@@ -202,7 +208,7 @@ class Hook:
             "program": self.config.command[0],
             "running": self._process is not None,
             "waiting": len(self._waiting),
-            "problem": self._problem,
+            "problem": quote_output(self._problem, self._last_line) if with_output else self._problem,
             "problem_ms": since_ms if self._problem else None,
             "counters": {"done": self._done, "dropped": self._dropped + self._dropped_in_a_row, "failed": self._failed},
         }

@@ -37,6 +37,7 @@ from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.pacer import Pacer
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.messages import SnapshotChecksum
+from txvbcast.wire.status import SnapshotStatus
 
 from .snapshot_merge import DeltaMerger
 from .snapshot_storage import SnapshotFileStore, SnapshotStorage, StoredSnapshot
@@ -130,7 +131,7 @@ class Snapshotter:
         self.sender.stop()
         self._writing = None
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self) -> SnapshotStatus:
         """Return the ``state_on_disk`` field of the node's status.
 
         It describes the latest snapshot, the progress of an incoming one, and the longest time for which snapshot work
