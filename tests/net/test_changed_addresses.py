@@ -34,7 +34,7 @@ from txvbcast.wire.messages import OPERATIONS_LEVEL, Addresses, MemberLine, Peer
 class AddressBookTests(unittest.TestCase):
     def setUp(self) -> None:
         self.book, self.listed = AddressBook(PAIR), Address("listed", 1)
-        self.book.know({2: self.listed})
+        self.book.set_members({2: self.listed})
 
     def test_reported_address_is_tried_before_the_listed_and_the_configured_one(self) -> None:
         self.book.report(2, "reported:1")
@@ -47,7 +47,7 @@ class AddressBookTests(unittest.TestCase):
 
     def test_only_the_listed_address_remains_once_the_list_has_caught_up(self) -> None:
         self.book.linked(2, "moved:1")
-        self.book.know({2: Address("moved-again", 1)})
+        self.book.set_members({2: Address("moved-again", 1)})
         self.assertEqual(self.book.candidates(2), (Address("moved-again", 1),))
 
 
@@ -77,7 +77,7 @@ class LoggedMembersCase(NetCase):
         notes = RecordingReceiver(self.changed, identity_of(hello(node_id, in_file, start=node_id)))
         notes.own = replace(notes.own, names_members=True)
         network = Network(config(node_id, in_file), reactor, notes)
-        network.know(configured(config(in_log[-1].id, in_log)))
+        network.set_members(configured(config(in_log[-1].id, in_log)))
         self.addCleanup(network.stop)
         await network.start()
         return network, notes
@@ -111,7 +111,7 @@ class MovedClusterTests(LoggedMembersCase):
         listed = members(3)
         network, _ = await self.start(2, listed[:2], listed[1:])
         self.assertIsNone(network.difference)
-        network.know((MemberLine(1, "n1", "moved:1"), *network.members))
+        network.set_members((MemberLine(1, "n1", "moved:1"), *network.members))
         self.assertIn("member 1 has the peer address", network.difference or "")
 
     def test_node_that_could_bootstrap_alone_after_losing_its_disk_reports_the_other_members(self) -> None:
@@ -120,7 +120,7 @@ class MovedClusterTests(LoggedMembersCase):
         for permit, is_reported in ((None, True), (Path("permit"), False)):
             network = Network(attrs.evolve(alone, bootstrap_permit=permit), reactor, notes)
             self.assertIsNone(network.difference)
-            network.know(configured(config(1, listed)))
+            network.set_members(configured(config(1, listed)))
             self.assertEqual("set cluster.bootstrap_permit" in (network.difference or ""), is_reported)
 
 

@@ -125,11 +125,11 @@ class DatagramTests(TlsCase, test_datagrams.SendingTests):
         """A node can learn of a member from a peer before its own log lists that member."""
         (first, _), (_, notes), _ = await self.pair()
         everyone = first.members
-        first.know(everyone[:1])
-        first.know(everyone)
+        first.set_members(everyone[:1])
+        first.set_members(everyone)
         first.send_datagram(2, announcement(1))
         await self.until(lambda: bool(notes.got))
-        first.know(everyone[:1])
+        first.set_members(everyone[:1])
         first.reset_links("a test")
         await self.until(lambda: 2 not in first._links.encryption._had_tls)
 

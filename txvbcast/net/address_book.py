@@ -40,7 +40,7 @@ class AddressBook:
         found = (self._reported.get(peer), self.listed[peer], self._configured.get(peer))
         return tuple(dict.fromkeys(filter(None, found)))
 
-    def know(self, listed: dict[int, Address]) -> None:
+    def set_members(self, listed: dict[int, Address]) -> None:
         """Replace the member list. A report about a member is dropped when its listed address changes."""
         self._reported = {peer: at for peer, at in self._reported.items() if listed.get(peer) == self.listed[peer]}
         self.listed = listed

@@ -127,7 +127,7 @@ class Datagrams:
 
     # --- addresses ---------------------------------------------------------------------
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Replace the member list."""
         before = self._peers
         self._peers = {member.id: parse_address(member.peer) for member in members if member.id != self._own_id}

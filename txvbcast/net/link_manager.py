@@ -159,7 +159,7 @@ class LinkManager:
         self.hello_timeout_s = hello_timeout_s
         self.encryption = encryption or Encryption(config.node_id)
         self.is_running = False
-        self.on_new_members: Callable[[tuple[MemberLine, ...]], None] = self.know
+        self.on_new_members: Callable[[tuple[MemberLine, ...]], None] = self.set_members
         self.on_peer_up: Callable[[], None] = lambda: None
         self._config = config
         self._linked = linked
@@ -193,15 +193,15 @@ class LinkManager:
         self._will_flush = False
         self._encoded: tuple[Message, bytes] | None = None
         self._all_gone: Deferred[None] = Deferred()
-        self.know(configured(config))
+        self.set_members(configured(config))
 
     # --- membership --------------------------------------------------------------------
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Replace the member list. Links to removed members are closed after a short delay."""
         addresses = {member.id: parse_address(member.peer) for member in members if member.id != self.node_id}
         before, self._members = self.book.listed, members
-        self.book.know(addresses)
+        self.book.set_members(addresses)
         for peer in before.keys() | addresses.keys():
             self._update_dialler(peer)
             self._forget_if_gone(peer)

@@ -75,7 +75,7 @@ class Network:
             encryption=encryption,
             timeouts=timeouts,
         )
-        self._links.on_new_members = self.know
+        self._links.on_new_members = self.set_members
         self._links.on_peer_up = lambda: self.on_members_changed()
         self._links.is_absent = is_absent
         self._links.page_key = page_key
@@ -144,11 +144,11 @@ class Network:
 
     # --- sending and status ------------------------------------------------------------
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Replace the member list. Links to removed members are closed."""
         self.members = members
-        self._datagrams.know(members)
-        self._links.know(members)
+        self._datagrams.set_members(members)
+        self._links.set_members(members)
         self.on_members_changed()
 
     @property

@@ -98,7 +98,7 @@ class Transport(Protocol):
     def reset_links(self, reason: str) -> None:
         """Close and reopen every link."""
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Set the current members, and close the links to all other nodes."""
 
 
@@ -222,7 +222,7 @@ class Driver:
             effects.SetTimer: self._set_timer,
             effects.DropDatagrams: lambda e: self._network.drop_datagrams(),
             effects.ResetLinks: lambda e: self._network.reset_links(e.reason),
-            effects.MembersKnown: lambda e: self._network.know(e.members),
+            effects.MembersKnown: lambda e: self._network.set_members(e.members),
             effects.ReadLog: self.log_reader.read,
             effects.StopForRepair: self.log_reader.stop_for_repair,
             effects.TakeSnapshot: lambda e: self.snapshotter.take_snapshot(e.prefix),

@@ -242,7 +242,7 @@ class SimNode:
             if other != self.node_id:
                 self.world.network.break_link(self.node_id, other, reason)
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Update the member list. Links to removed members close after a delay, so that final messages arrive."""
         network = self.world.network
         for other in network.hosts.keys() - {member.id for member in members} - {self.node_id}:

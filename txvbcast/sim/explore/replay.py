@@ -193,7 +193,7 @@ class ReplayNode:
     def reset_links(self, reason: str) -> None:
         """Ignore the request to reset peer connections. In a replay, only the trace opens and closes them."""
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Ignore the new member list. In a replay, only the trace opens and closes peer connections."""
 
     # --- trace events ------------------------------------------------------------------------
