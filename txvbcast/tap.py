@@ -17,6 +17,7 @@ from twisted.python import usage
 from txvbcast.config import LogConfig
 from txvbcast.config.file import load
 from txvbcast.daemon.log_lines import FORMATS, Format, is_journal, with_priority
+from txvbcast.daemon.log_queue import LogQueue
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.monotonic import use_monotonic_time
@@ -93,22 +94,24 @@ def makeService(options: Options) -> service.IService:
     gc.disable()  # startup objects are long-lived; txvbcast.daemon.process.freeze_heap enables it again
     from twisted.internet import reactor  # imported late, because twistd installs the reactor first
 
-    from txvbcast.daemon.process import Launch, NodeProcess, install_signal_handlers
+    from txvbcast.daemon.process import Launch, NodeProcess, install_signal_handlers, queue_log_while_running
 
     use_monotonic_time(reactor)
     twistd: Any = options.parent
     pid_file = Path(twistd["pidfile"]) if twistd.get("pidfile") else None
+    queue = LogQueue()
     try:
         config = load(Path(options["config"]))
         file = _log_file(config.log, options)
         level = Level(config.log.level, config.log.levels, config.log.former_names)
-        observer = _log(config.log, twistd, file, level)
+        observer = _log(config.log, twistd, file, level, queue)
         process = NodeProcess(
             config, reactor, pid_file, observer, Launch(twistd) if _is_daemon(twistd) else None, level
         )
     except (ConfigError, StoreError) as error:
         raise SystemExit(f"vbcast: {error}") from None
-    install_signal_handlers(reactor, file, process.reload)
+    install_signal_handlers(reactor, file, queue, process.reload)
+    queue_log_while_running(reactor, queue)
     return process
 
 
@@ -129,7 +132,7 @@ def _log_file(config: LogConfig, options: Options) -> LogFile | None:
         raise ConfigError(f"cannot write the log to {path}: {error.strerror}") from error
 
 
-def _log(config: LogConfig, twistd: Any, file: LogFile | None, level: Level) -> ILogObserver | None:
+def _log(config: LogConfig, twistd: Any, file: LogFile | None, level: Level, queue: LogQueue) -> ILogObserver | None:
     """Set up logging. Return the observer to install, or None if twistd or twist creates it."""
     stream: Any = file or getattr(sys, config.to or "stdout")
     if "logLevel" in twistd:
@@ -142,16 +145,16 @@ def _log(config: LogConfig, twistd: Any, file: LogFile | None, level: Level) -> 
         if config.format == "json" or observe is textFileLogObserver:
             observe = partial(FileLogObserver, formatEvent=_formatter(config, twistd["logFile"]))
         twistd["logLevel"] = LogLevel.debug
-        twistd["fileLogObserverFactory"] = lambda file: level.only(observe(file))
+        twistd["fileLogObserverFactory"] = lambda file: level.only(queue.to_file(file, observe))
         return None
     if twistd.get("syslog"):
         from twisted.python import syslog  # imported late, because not every platform has syslog
 
         emit: Any = syslog.SyslogObserver(twistd["prefix"]).emit
-        return level.only(LegacyLogObserverWrapper(emit))
+        return level.only(queue.to_observer(LegacyLogObserverWrapper(emit)))
     if file is None and _is_daemon(twistd):
         return None
-    return level.observer(stream, _formatter(config, stream))
+    return level.only(queue.to_file(stream, partial(FileLogObserver, formatEvent=_formatter(config, stream))))
 
 
 def _formatter(config: LogConfig, stream: Any) -> Format:

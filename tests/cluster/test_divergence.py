@@ -91,7 +91,7 @@ class PermitTests(DivergenceCase):
     def test_wiped_node_bootstraps_again_only_with_a_new_permit(self):
         node = self.start(1)[1]
         permit = node.data_dir / "bootstrap-permit"
-        self.assertFalse(permit.exists())
+        self.wait_until("the permit is deleted", lambda: not permit.exists())
         node.stop()
         shutil.rmtree(node.data_dir)
         self.restart(1)
@@ -100,7 +100,7 @@ class PermitTests(DivergenceCase):
         permit.touch()
         self.restart(1)
         self.write(1, 1)
-        self.assertFalse(permit.exists())
+        self.wait_until("the permit is deleted", lambda: not permit.exists())
 
     def test_configuration_without_the_key_needs_no_permit(self):
         node = self.make(1)[1]

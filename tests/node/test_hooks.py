@@ -119,7 +119,7 @@ class ReloadTests(HooksCase):
         self.emit()
         await self.until(lambda: sorted(self.lines()) == ["goes", "stays"])
         await self.counted(started, done=1)
-        started.use([stays, self.sh("echo new >>out")])
+        started.use([stays, self.sh("echo new >>out")], ["", ""])
         self.emit()
         await self.counted(started, done=2)
         await self.until(lambda: sorted(self.lines()) == ["goes", "new", "stays", "stays"])

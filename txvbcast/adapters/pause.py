@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import attrs
+from twisted.internet.defer import Deferred, execute
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from zope.interface import implementer
@@ -25,6 +26,7 @@ from txvbcast.adapters.uevents import Uevents
 from txvbcast.adapters.vmclock import VmclockPage
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime import machine_id
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.work_meter import WorkMeter
 
 log = Logger()
@@ -128,6 +130,9 @@ class PauseAdapter:
     def __init__(self, settings: PauseSettings, context: AdapterContext, clocks: Clocks) -> None:
         self._settings = settings
         self._reactor: Any = context.reactor
+        self._timeouts = context.timeouts
+        self._disk = DiskCalls(context.reactor)
+        self._has_polled = False
         self._clocks = clocks
         self._work = WorkMeter(lambda: self._clocks.cpu_s())
         self._steal = _Steal(settings.proc_stat)
@@ -151,7 +156,7 @@ class PauseAdapter:
         self._load_record()
         self._ahead_s = self._clocks.ahead_s()
         self._schedule_tick()
-        self._poller = Poller(self._reactor, self._poll, self._settings.read_interval_s, _POLL_TIMEOUT_S, sink.lost)
+        self._poller = Poller(self._timeouts, self._poll, self._settings.read_interval_s, _POLL_TIMEOUT_S, sink.lost)
         self._poller.start()  # the first poll runs immediately
         if self._next is not None and self._next.active():
             # Measure from the next reactor turn on, because the rest of the process's startup is not a pause.
@@ -227,19 +232,27 @@ class PauseAdapter:
 
         If one source is unreadable, the error is reported and the others are still checked.
         """
-        problems = []
-        for step in (
-            self._check_vmclock,
-            self._check_files,
-            self._check_uevents,
-            self._report,
-            self._check_machine_id,
-            self._save_record,  # last, so that a crash causes a duplicate report rather than a missed one
-        ):
+        # The first poll is part of the startup, because a cloned or restored node must know that before it listens.
+        run: Callable[[Callable[[], Any]], Deferred[Any]] = self._disk.run if self._has_polled else execute
+        self._has_polled = True
+        generations, problems, signs = await run(self._read_files)
+        for step in (self._check_vmclock, self._check_uevents):
             try:
                 step()
             except PlatformUnreachable as error:
                 problems.append(str(error))
+        for path, generation in generations.items():
+            self._compare(path, generation)
+        self._report()
+        self._check_machine_id(signs)
+        if not self._record.saved:  # last, so that a crash causes a duplicate report rather than a missed one
+            record = attrs.evolve(self._record)  # a tick may note a newer generation during the write
+            try:
+                await run(record.save)
+            except PlatformUnreachable as error:
+                problems.append(str(error))
+            else:
+                self._record.saved = self._record.seen is record.seen
         self._steal.sample()
         if problems:
             raise PlatformUnreachable("; ".join(problems))
@@ -262,17 +275,17 @@ class PauseAdapter:
         if reading.generation is not None:
             self._compare(path, str(reading.generation))
 
-    def _check_files(self) -> None:
-        problems = []
+    def _read_files(self) -> tuple[dict[str, str], list[str], dict[str, str]]:
+        """Return the hash of each generation file, the errors in reading them, and the machine's identifiers."""
+        generations, problems = {}, []
         for path in self._settings.generation_files:
             try:
-                self._compare(path, hashlib.sha256(read_file(path)).hexdigest())
+                generations[path] = hashlib.sha256(read_file(path)).hexdigest()
             except FileNotFoundError:
                 problems.append(f"generation_files: {path} does not exist")
             except PlatformUnreachable as error:
                 problems.append(f"generation_files: {error}")
-        if problems:
-            raise PlatformUnreachable("; ".join(problems))
+        return generations, problems, machine_id.signs()
 
     def _check_uevents(self) -> None:
         settings = self._settings
@@ -285,9 +298,9 @@ class PauseAdapter:
         self._add_restore_evidence("the kernel reported a new VM generation ID")
         self._tick()
 
-    def _check_machine_id(self) -> None:
+    def _check_machine_id(self, now: dict[str, str]) -> None:
         """Report a change of machine ID, which means that this node is running in a clone."""
-        before, now = self._machine, machine_id.signs()
+        before = self._machine
         self._machine = {**before, **now}
         evidence = machine_id.difference(before, now)
         if evidence:
@@ -333,10 +346,6 @@ class PauseAdapter:
         if seen.changed:
             self._sink.doubted(seen.changed)
             self._record.note(attrs.evolve(seen, changed=""))  # the next poll saves it
-
-    def _save_record(self) -> None:
-        if not self._record.saved:
-            self._record.save()
 
     def _where(self) -> str:
         sources = ["the system clocks"]

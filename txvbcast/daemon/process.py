@@ -6,6 +6,7 @@ import atexit
 import gc
 import os
 import signal
+import sys
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,7 @@ from zope.interface import implementer
 from txvbcast.config import Config
 from txvbcast.core.vm_changes import silence_timeout_s
 from txvbcast.daemon import exit_status
+from txvbcast.daemon.log_queue import LogQueue
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
@@ -62,16 +64,23 @@ def exit_with_failure(reactor: Any, status: int = exit_status.FAILED) -> None:
     reactor.callWhenRunning(stop, reactor)
 
 
+def queue_log_while_running(reactor: Any, queue: LogQueue) -> None:
+    """Write the log from a thread while the reactor runs, and flush it when the reactor stops."""
+    reactor.callWhenRunning(queue.start)
+    reactor.addSystemEventTrigger("after", "shutdown", queue.stop)
+
+
 # --- signals -----------------------------------------------------------------------------
 
 
-def install_signal_handlers(reactor: Any, file: LogFile | None, reload: Callable[[], None]) -> None:
+def install_signal_handlers(reactor: Any, file: LogFile | None, queue: LogQueue, reload: Callable[[], None]) -> None:
     """Install the signal handlers.
 
     SIGTERM shuts the node down cleanly with exit status 0. SIGHUP reopens the log and reloads the configuration.
     SIGUSR1 rotates the log.
 
     :param file: the log file, if this process writes one itself.
+    :param queue: the queue of writes to the log.
     :param reload: a function that reloads the node's configuration.
     """
 
@@ -82,7 +91,7 @@ def install_signal_handlers(reactor: Any, file: LogFile | None, reload: Callable
         _on_signal(reactor, signal.SIGTERM, lambda: _shut_down(reactor))
         _on_signal(reactor, signal.SIGHUP, lambda: _on_sighup(reactor, file, has_terminal, reload))
         if file is not None:
-            _on_signal(reactor, signal.SIGUSR1, file.rotate)
+            _on_signal(reactor, signal.SIGUSR1, partial(queue.put, file.rotate))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     install()
@@ -226,10 +235,13 @@ class NodeProcess(service.MultiService):
 
     def reload(self) -> None:
         """Reload the node's configuration. If the new one is invalid, log an error and keep the old one."""
-        try:
-            self._node.reload()
-        except ConfigError as error:
-            log.error("reload failed; keeping the previous configuration: {error}", error=error)
+        self._node.reload_in_background().addErrback(self._reload_failed)
+
+    def _reload_failed(self, failure: Failure) -> None:
+        if isinstance(failure.value, ConfigError):
+            log.error("reload failed; keeping the previous configuration: {error}", error=failure.value)
+        else:
+            log.failure("unexpected error while reloading the configuration", failure)
 
     def _reloaded(self, config: Config) -> None:
         if (config.log.level, config.log.levels) != (self._config.log.level, self._config.log.levels):
@@ -262,6 +274,7 @@ class NodeProcess(service.MultiService):
             if self._pid_file is not None:
                 self._pid_file.unlink(missing_ok=True)
             raise SystemExit(1) from None
+        sys.dont_write_bytecode = True  # a late import, such as a plugin's, must not write to a frozen disk
         self._supervisor.feed()
         self._node.observe(self)
         self._reactor.callWhenRunning(freeze_heap)

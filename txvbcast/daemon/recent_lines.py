@@ -62,6 +62,6 @@ def _format_redacted(event: LogEvent) -> str:
     failure = event.get("log_failure")
     if failure is None:
         return as_text(known)
-    frames = traceback.extract_tb(failure.getTracebackObject())
-    where = "".join(f"\t{frame.filename}:{frame.lineno} {frame.name}\n" for frame in frames)
+    frames = traceback.walk_tb(failure.getTracebackObject())  # reads no source file
+    where = "".join(f"\t{frame.f_code.co_filename}:{line} {frame.f_code.co_name}\n" for frame, line in frames)
     return f"{as_text(known)}{where}\t{failure.type.__name__}\n"

@@ -2,21 +2,32 @@
 
 Without systemd, nothing is sent. A reactor timer feeds the watchdog, so systemd terminates a process whose event loop
 has stalled.
+
+systemd's clock may count a pause of the whole machine, and then its watchdog expires before the node can feed it. The
+unit therefore sets a long watchdog timeout, and a thread triggers the watchdog earlier. That thread is paused with the
+event loop, so it can tell a hang from a pause.
 """
 
 from __future__ import annotations
 
 import os
 import socket
+import threading
+import time
 from collections.abc import Mapping
 from typing import Any, Final
 
 from twisted.logger import Logger
 
 from txvbcast.runtime.callbacks import periodic
+from txvbcast.runtime.threads import start_thread
 
 #: The delay before resending a notification when systemd's socket buffer is full.
 RETRY_DELAY_S: Final = 0.1
+#: The environment variable that holds the seconds of running time after which a stalled event loop counts as hung.
+HANG_VARIABLE: Final = "VBCAST_HANG_SECONDS"
+#: The number of checks into which that time is divided. A pause of any length counts as one.
+HANG_CHECKS: Final = 20
 
 
 class Supervisor:
@@ -33,11 +44,29 @@ class Supervisor:
         self._address = environment.get("NOTIFY_SOCKET", "")
         self._watchdog_s = _watchdog_s(environment)
         self._feeding = periodic(reactor, self._send, "WATCHDOG=1")
+        hang_s = environment.get(HANG_VARIABLE, "")
+        self._hang_s = int(hang_s) if hang_s.isdecimal() else 0
 
     def feed(self) -> None:
         """Start sending keep-alive notifications to systemd's watchdog, twice per watchdog timeout."""
         if self._address and self._watchdog_s and not self._feeding.running:
             self._feeding.start(self._watchdog_s / 2)
+            if self._hang_s:
+                start_thread(threading.Thread(target=self._trigger_when_hung, name="txvbcast-hang", daemon=True))
+
+    def _trigger_when_hung(self) -> None:
+        served, missed = threading.Event(), 0
+        while missed < HANG_CHECKS:
+            if not missed:
+                served.clear()
+                self._reactor.callFromThread(served.set)
+            time.sleep(self._hang_s / HANG_CHECKS)
+            missed = 0 if served.is_set() else missed + 1
+        self.log.critical(
+            "the event loop has not run for {hang_s} s; asking systemd to end the node", hang_s=self._hang_s
+        )
+        while not self._send("WATCHDOG=trigger"):
+            time.sleep(RETRY_DELAY_S)
 
     def expect_pause(self, pause_s: float) -> None:
         """Extend the configured watchdog timeout by ``pause_s`` seconds. Pass 0 to restore it."""

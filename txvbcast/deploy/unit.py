@@ -85,8 +85,10 @@ RestartPreventExitStatus={removed}
 KillMode=mixed
 # Replaying a long log takes time, and the node waits up to a minute for its addresses to become available.
 TimeoutStartSec=10min
-# Restart the node if its event loop stalls for this long. An announced absence extends the limit.
-WatchdogSec=1min
+# Restart the node if its event loop stalls for this long. A pause of the machine does not count.
+Environment=VBCAST_HANG_SECONDS=60
+# Restart it if the whole process is silent for this long, even in a pause. An announced absence extends this limit.
+WatchdogSec=15min
 
 [Install]
 WantedBy=multi-user.target

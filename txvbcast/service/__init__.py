@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from twisted.application import service
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -28,11 +28,12 @@ from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.runtime.clock import check_thread
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.security.requirements import check_manager
 from txvbcast.service.api_servers import ApiContext, ApiServers
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started, shut_down
-from txvbcast.service.reload import reload_config
+from txvbcast.service.reload import ConfigFiles, apply_files, read_files
 from txvbcast.service.repair import Repair, raise_if_unrepairable, report_repair
 from txvbcast.service.running_node import NodeCallbacks, RunningNode, open_node
 from txvbcast.service.status import status_details
@@ -45,6 +46,8 @@ log = Logger()
 
 #: The name of this object in the error message for a call from the wrong thread.
 _THIS = "a node"
+#: The maximum number of reloads that wait for an earlier one.
+RELOADS_WAITING_MAX = 16
 
 
 class Service(service.Service):
@@ -81,6 +84,7 @@ class Service(service.Service):
 
             reactor = default
         self._components = Components(config, managers, reactor)
+        self._reloads = DiskCalls(reactor)
         self._has_on_halt = on_halt is not None
         self._on_halt = on_halt or (lambda error: reactor.callWhenRunning(reactor.stop))
         self._callbacks = NodeCallbacks(
@@ -172,11 +176,26 @@ class Service(service.Service):
     def reload(self) -> Reloaded:
         """Reload the configuration and the TLS credentials, and apply the settings that can change at run time.
 
+        This blocks the reactor while it reads the files. :meth:`reload_in_background` does not.
+
         :return: the settings that have changed, and those that take effect only at the next start.
         :raises ConfigError: if the configuration or the credentials are invalid, or would lock out a plaintext
             connection. Nothing is changed in that case.
         """
-        result = reload_config(self._components, self._running)
+        return self._apply(read_files(self.config), self._running)
+
+    def reload_in_background(self) -> Deferred[Reloaded]:
+        """Reload as :meth:`reload` does, but read the files in a thread. Reloads take effect in order.
+
+        :return: a Deferred with the result or the error of :meth:`reload`.
+        """
+        if self._reloads.waiting >= RELOADS_WAITING_MAX:
+            return fail(errors.ConfigError(f"{self.config.file}: earlier reloads are still reading it; check its disk"))
+        reading = self._reloads.run(lambda: read_files(self.config))
+        return reading.addCallback(lambda files: self._apply(files, self._running if self.running else None))
+
+    def _apply(self, files: ConfigFiles, started: Started | None) -> Reloaded:
+        result = apply_files(self._components, started, files)
         self.reloaded(self.config)
         log.info(
             "reloaded the configuration; changed: {changed}; needs a restart: {waiting}",

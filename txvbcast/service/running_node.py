@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 import msgspec
@@ -24,6 +24,7 @@ from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
 from txvbcast.store.disk_monitor import DiskMonitor
@@ -93,7 +94,7 @@ class RunningNode:
         for publisher in self.limits_publishers:
             publisher.start(config.kv)
         self.actions.start()
-        warn_about_actions(config)
+        warn_about_actions(action_problems(config.actions))
         self.disk_monitor.start()
         if not self.driver.halted:
             self.progress.start()
@@ -113,7 +114,7 @@ class RunningNode:
         def on_event(event: Mapping[str, object]) -> None:
             if event["kind"] == "master_changed":
                 unsubscribe()
-                bootstrap_permit.use_up(permit)
+                DiskCalls(self.components.reactor).run(lambda: bootstrap_permit.use_up(permit))
 
         if self.stored.last_seq:
             bootstrap_permit.use_up(permit)
@@ -170,9 +171,9 @@ def _action_service(components: Components, driver: Driver) -> ActionService:
     )
 
 
-def warn_about_actions(config: Config) -> None:
+def warn_about_actions(problems: Sequence[str]) -> None:
     """Log each program of an action that is missing or not executable."""
-    for problem in action_problems(config.actions):
+    for problem in problems:
         log.warn("{problem}; the command will fail until that is fixed", problem=problem)
 
 

@@ -140,8 +140,10 @@ class CommandProcess(ProcessGroup):
 
 
 def _anonymous_file() -> IO[bytes]:
-    """Open an empty file without a name. It is kept in memory if this build of Python supports that."""
-    return open(os.memfd_create("stdin"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile()
+    """Open an empty file without a name. It is kept in memory if the system supports that."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("stdin"), "w+b")
+    return tempfile.TemporaryFile(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None)
 
 
 # --- environment ---------------------------------------------------------------------------------

@@ -44,20 +44,25 @@ class Hooks:
         self._names: dict[int, str] = {}
         self._reactor = reactor
         self._variables = node_variables(config)
+        self._problems: Sequence[str] = check_programs(config.hooks)
         self._hooks = [self._make_hook(index, hook) for index, hook in enumerate(config.hooks)]
         self._former: list[Hook] = []  # hooks removed by a reload that are still busy
         self._unsubscribe: Callable[[], None] = lambda: None
 
     def _make_hook(self, index: int, config: HookConfig) -> Hook:
-        return Hook(index, config, self._variables, self._reactor)
+        return Hook(index, config, self._variables, self._reactor, self._problems[index])
 
     def start(self, events: EventLog) -> None:
         """Subscribe to the node's events."""
         self._warn()
         self._unsubscribe = events.subscribe(self._on_event)
 
-    def use(self, hooks: Sequence[HookConfig]) -> None:
-        """Switch to a new list of hooks. Removed hooks still process the events that they have queued."""
+    def use(self, hooks: Sequence[HookConfig], problems: Sequence[str]) -> None:
+        """Switch to a new list of hooks. Removed hooks still process the events that they have queued.
+
+        :param problems: the result of :func:`check_programs` for ``hooks``.
+        """
+        self._problems = problems
         before = self._hooks
         same = {index for index, (hook, config) in enumerate(zip(before, hooks, strict=False)) if hook.config == config}
         self._hooks = [
@@ -68,7 +73,7 @@ class Hooks:
         self._warn()
 
     def _warn(self) -> None:
-        for flaw in hook_problems([hook.config for hook in self._hooks]):
+        for flaw in _describe(self._problems):
             log.warn("{flaw}; the hook will still be tried on each event", flaw=flaw)
 
     def _on_event(self, event: Event) -> None:
@@ -101,7 +106,9 @@ class Hooks:
 class Hook:
     """One configured hook, which runs its command for each matching event, one event at a time and in order."""
 
-    def __init__(self, index: int, config: HookConfig, variables: Mapping[str, str], reactor: Any) -> None:
+    def __init__(
+        self, index: int, config: HookConfig, variables: Mapping[str, str], reactor: Any, problem: str
+    ) -> None:
         self.config = config
         self._name = f"hooks[{index}] ({config.command[0]})"
         self._variables = variables
@@ -111,7 +118,7 @@ class Hook:
         self._idle: Deferred[None] | None = None
         self._done = self._failed = self._dropped = 0
         self._dropped_in_a_row = 0
-        self._problem = program_problem(config.command[0], config.folder)
+        self._problem = problem
         self._last_line = ""
         self._since_s = reactor.seconds()
 
@@ -216,8 +223,16 @@ class Hook:
 
 def hook_problems(hooks: Sequence[HookConfig]) -> list[str]:
     """Return the problems with the hooks' programs that can be detected without running them."""
-    found = [(index, program_problem(hook.command[0], hook.folder)) for index, hook in enumerate(hooks)]
-    return [f"hooks[{index}].command: {flaw}" for index, flaw in found if flaw]
+    return _describe(check_programs(hooks))
+
+
+def check_programs(hooks: Sequence[HookConfig]) -> list[str]:
+    """Return why each hook's program cannot be run, or an empty string. This may wait for a disk."""
+    return [program_problem(hook.command[0], hook.folder) for hook in hooks]
+
+
+def _describe(problems: Sequence[str]) -> list[str]:
+    return [f"hooks[{index}].command: {flaw}" for index, flaw in enumerate(problems) if flaw]
 
 
 def _event_variables(event: Mapping[str, object]) -> dict[str, str]:
