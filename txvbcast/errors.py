@@ -104,7 +104,17 @@ class ConfigError(VbcastError):
 
 
 class StoreError(VbcastError):
-    """The data directory cannot be opened, is in use, or belongs to another node."""
+    """The data directory cannot be opened, is in use, or belongs to another node.
+
+    :param remedy: the advice with which the message ends.
+    :ivar problem: the message without ``remedy``, for callers that have other advice.
+    """
+
+    def __init__(self, *args: object, remedy: str = "") -> None:
+        super().__init__(*args)
+        self.problem = super().__str__()
+        if remedy:
+            self.args = (f"{self.problem}; {remedy}",)
 
 
 class CorruptStore(StoreError):

@@ -193,7 +193,7 @@ if not os.path.exists(sys.argv[1]):
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
         self.assertEqual(
             sink.of("lost"),
-            [(f"the program {sys.executable}: exited with code 1: the disk is on fire",)],
+            [(f"the program {sys.executable}: exited with code 1; output: the disk is on fire",)],
         )
         yield self.wait_for_file(received, "\n")
         self.assertEqual(json.loads(received.read_text()), {"event": "under_way", "ids": ["job-1"]})

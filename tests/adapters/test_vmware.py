@@ -352,13 +352,13 @@ class FaultTests(VmwareCase):
         return self.check("outside", "printed nothing; exited with code 1; is this machine a VMware guest?")
 
     def test_error_output_is_reported(self) -> Deferred[Any]:
-        return self.check("complain", "exited with code 1: Unable to send command to VMware hypervisor.")
+        return self.check("complain", "exited with code 1; output: Unable to send command to VMware hypervisor.")
 
     def test_oversized_output_is_reported(self) -> Deferred[Any]:
         return self.check("flood", "printed more than 65536 bytes")
 
     def test_invalid_output_is_reported(self) -> Deferred[Any]:
-        return self.check("?!", "printed an invalid reply: b'?!\\n'; exited with code 0")
+        return self.check("?!", "printed an invalid reply; output: b'?!\\n'; exited with code 0")
 
     def test_truncated_json_is_reported(self) -> Deferred[Any]:
         return self.check('{"version": "1.0.0", "resu', "printed an invalid reply")

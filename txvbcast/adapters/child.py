@@ -16,6 +16,7 @@ from zope.interface import implementer
 
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.node.processes.command_group import ProcessGroup
+from txvbcast.runtime.text import quote_output
 
 #: Number of trailing bytes of stderr that are kept, so that a process's last error line can be reported.
 ERRORS_BYTES_MAX: Final = 4096
@@ -39,7 +40,7 @@ class ExitStatus:
     last_error_line: str
 
     def __str__(self) -> str:
-        return f"{self.description}: {self.last_error_line}" if self.last_error_line else self.description
+        return quote_output(self.description, self.last_error_line)
 
 
 class ChildProcess(ProcessGroup):

@@ -21,6 +21,7 @@ from txvbcast.adapters.polling import PlatformUnreachable, back_off_s
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.config.units import parse_duration
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
+from txvbcast.runtime.text import quote_output
 
 #: Maximum length of a line of the program's output.
 LINE_BYTES_MAX: Final = 64 * 1024
@@ -143,8 +144,7 @@ class CommandAdapter:
         try:
             self._apply(_events.decode(line))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            # txvbcast.api.http.redaction matches this wording, to keep the line out of support bundles.
-            self._report_invalid_line(f"printed an invalid line {line[:80]!r}: {error}", str(error))
+            self._report_invalid_line(quote_output("printed an invalid line", f"{line[:80]!r}: {error}"), str(error))
         else:
             self.on_started()
 

@@ -26,6 +26,7 @@ from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime.files import fixed_draft, replace_file
+from txvbcast.runtime.text import quote_output
 
 log = Logger()
 
@@ -204,7 +205,8 @@ class VmwareAdapter:
         if reply is None and not output and not ended.last_error_line:
             raise PlatformUnreachable(f"{program} printed nothing; {ended}; is this machine a VMware guest?")
         if reply is None:
-            raise PlatformUnreachable(f"{program} printed an invalid reply: {bytes(output[:80])!r}; {ended}")
+            printed = f"{bytes(output[:80])!r}; {ended}"
+            raise PlatformUnreachable(quote_output(f"{program} printed an invalid reply", printed))
         if not reply.result:
             raise HostRefused(
                 f"the request from {program} was rejected by the host: {reply.error_message or 'no reason given'}"

@@ -53,7 +53,7 @@ class LogReader:
         """Start recovering from a failed read of entries up to ``last``. ``token`` identifies a read by the core."""
         before, self._error = self._error, error
         if str(error) != str(before):
-            reason = f"{str(error).partition(';')[0]}; running on from memory until the entries are replaced"
+            reason = f"{error.problem}; running on from memory until the entries are replaced"
             log.warn("{reason}", reason=reason)
             self.emit_event("disk_corrupt", reason, {})
         self.step(EntriesCorrupt(token, last))

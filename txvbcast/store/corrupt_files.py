@@ -22,6 +22,7 @@ from txvbcast.store import progress, segments, snapshot_files
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, store_errors
 from txvbcast.store.directory import DirectoryLock, make_directory
 from txvbcast.store.quarantine import QUARANTINE_NAME
+from txvbcast.wire.status import SetAsideStatus
 
 DIRECTORY_NAME: Final = "damaged"
 #: The folder that files are being moved into.
@@ -65,7 +66,7 @@ class SetAside:
                     size += os.lstat(os.path.join(folder, name)).st_size
         return cls(path, reason, size)
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self) -> SetAsideStatus:
         """Return this folder as a JSON object for the node's status."""
         return {"path": str(self.path), "reason": self.reason, "size_bytes": self.size_bytes}
 

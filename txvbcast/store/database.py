@@ -141,7 +141,7 @@ def explain(path: Path, error: apsw.Error | OSError) -> StoreError:
     else:
         name = name_of(error)
         message, kind = f"{error} ({name})", name.removeprefix("SQLITE_").partition("_")[0]
-    return _ERROR_CLASSES.get(kind, StoreError)(f"{path}: {message}; {_ADVICE.get(kind, _ADVICE_OTHERWISE)}")
+    return _ERROR_CLASSES.get(kind, StoreError)(f"{path}: {message}", remedy=_ADVICE.get(kind, _ADVICE_OTHERWISE))
 
 
 @contextlib.contextmanager
@@ -163,7 +163,7 @@ def corruption_errors(path: Path) -> Iterator[None]:
         try:
             yield
         except (UnicodeDecodeError, apsw.SQLError) as error:
-            raise CorruptStore(f"{path}: its header or schema is corrupt: {error}; {REPAIR_HINT}") from error
+            raise CorruptStore(f"{path}: its header or schema is corrupt: {error}", remedy=REPAIR_HINT) from error
 
 
 def connect(path: Path, mode: str) -> apsw.Connection:
@@ -268,10 +268,10 @@ def _read_values(connection: apsw.Connection, path: Path) -> dict[str, Any]:
     try:
         rows: list[Any] = connection.execute("SELECT key, value, crc FROM meta").fetchall()
     except UnicodeDecodeError as error:
-        raise CorruptStore(f"{path}: a string in table meta is corrupt: {error}; {REPAIR_HINT}") from error
+        raise CorruptStore(f"{path}: a string in table meta is corrupt: {error}", remedy=REPAIR_HINT) from error
     for key, value, crc in rows:
         if crc != _meta_crc(key, value):
-            raise CorruptStore(f"{path}: the value of {key} is corrupt; {REPAIR_HINT}")
+            raise CorruptStore(f"{path}: the value of {key} is corrupt", remedy=REPAIR_HINT)
         values[key] = value
     if values.get("format", FORMAT) > FORMAT:
         raise StoreError(
@@ -281,10 +281,10 @@ def _read_values(connection: apsw.Connection, path: Path) -> dict[str, Any]:
     fields = attrs.fields(Meta)
     missing = [field.name for field in fields if field.default is attrs.NOTHING and field.name not in values]
     if missing:
-        raise CorruptStore(f"{path}: the value of {', '.join(missing)} is missing; {REPAIR_HINT}")
+        raise CorruptStore(f"{path}: the value of {', '.join(missing)} is missing", remedy=REPAIR_HINT)
     checksum = values.pop(_CHECKSUM_KEY, None)
     if values["format"] >= FORMAT_WITH_INTEGRITY_CHECKS and checksum != _table_checksum(values):
-        raise CorruptStore(f"{path}: a row of table meta is missing or outdated; {REPAIR_HINT}")
+        raise CorruptStore(f"{path}: a row of table meta is missing or outdated", remedy=REPAIR_HINT)
     return values
 
 

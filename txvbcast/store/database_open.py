@@ -148,14 +148,14 @@ def reject_incomplete(path: Path) -> None:
     # SQLite would treat the database as new and discard the write-ahead log, even when opening it read-only.
     wal = path.with_name(f"{path.name}-wal")
     if wal.exists() and wal.stat().st_size > 0:
-        raise CorruptStore(f"{path} is missing or empty, but {wal} exists: the log was lost; {REPAIR_HINT}")
+        raise CorruptStore(f"{path} is missing or empty, but {wal} exists: the log was lost", remedy=REPAIR_HINT)
     _reject_orphans(path, "is missing or empty")
 
 
 def _reject_orphans(path: Path, problem: str) -> None:
     for other in (path.with_name(segments.DIRECTORY_NAME), path.with_name(PROGRESS_NAME)):
         if other.exists():
-            raise CorruptStore(f"{path} {problem}, but {other} exists: the log was lost; {REPAIR_HINT}")
+            raise CorruptStore(f"{path} {problem}, but {other} exists: the log was lost", remedy=REPAIR_HINT)
 
 
 def has_tables(connection: apsw.Connection, path: Path) -> bool:

@@ -36,8 +36,8 @@ _GET_GENERATION = 0x80087601
 def _directory_error(problem: str, error: OSError) -> StoreError:
     message = f"data_dir {problem}: {error.strerror}: {error.filename}"
     if error.errno == errno.ENOSPC:
-        return DiskFull(f"{message}; free space on that disk and restart")
-    return StoreError(f"{message}; give this user permission to write there, or set another data_dir")
+        return DiskFull(message, remedy="free space on that disk and restart")
+    return StoreError(message, remedy="give this user permission to write there, or set another data_dir")
 
 
 def make_directory(directory: Path) -> None:
@@ -152,8 +152,8 @@ class DirectoryLock:
             except BlockingIOError as error:
                 holder = os.pread(descriptor, _PID_BYTES_MAX, 0).decode("ascii", "replace").strip()
                 raise StoreError(
-                    f"data_dir {directory} is in use by process {holder or 'unknown'}; "
-                    "stop that process, or set another data_dir"
+                    f"data_dir {directory} is in use by process {holder or 'unknown'}",
+                    remedy="stop that process, or set another data_dir",
                 ) from error
             except OSError as error:
                 error.filename = path  # errors from a descriptor have no file name

@@ -24,6 +24,7 @@ from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.corrupt_files import list_set_aside
 from txvbcast.store.space import DiskUsage, Space
+from txvbcast.wire.status import DiskStatus
 
 log = Logger()
 
@@ -84,7 +85,7 @@ class DiskMonitor:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
-    def to_json(self) -> dict[str, object]:
+    def to_json(self) -> DiskStatus:
         """Return the ``disk`` object of the node's status."""
         full_in_s = self._usage.full_in_s
         return {

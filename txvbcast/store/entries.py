@@ -89,9 +89,9 @@ def _limited(path: Path, found: Iterator[_RawEntry], first: int, last: int, byte
     bytes_read = 0
     for expected, (seq, epoch, body) in zip(range(first, last + 1), found, strict=False):
         if seq != expected:
-            raise CorruptStore(f"{path}: entry {expected} of the log is missing; {REPAIR_HINT}")
+            raise CorruptStore(f"{path}: entry {expected} of the log is missing", remedy=REPAIR_HINT)
         if not isinstance(body, bytes):
-            raise CorruptStore(f"{path}: entry {seq} of the log is corrupt: it is not a BLOB; {REPAIR_HINT}")
+            raise CorruptStore(f"{path}: entry {seq} of the log is corrupt: it is not a BLOB", remedy=REPAIR_HINT)
         bytes_read += len(body)
         if bytes_read <= bytes_max or seq == first:
             yield seq, epoch, body
@@ -103,10 +103,11 @@ def _decode(path: Path, seq: int, epoch: int | None, body: bytes) -> Entry:
     try:
         entry = decode_entry(body)
     except CorruptEntry as error:
-        raise CorruptStore(f"{path}: entry {seq} of the log: {error}; {REPAIR_HINT}") from error
+        raise CorruptStore(f"{path}: entry {seq} of the log: {error}", remedy=REPAIR_HINT) from error
     if epoch is not None and (entry.seq, entry.epoch) != (seq, epoch):
         raise CorruptStore(
             f"{path}: entry {seq} of the log is corrupt: expected epoch {epoch}, "
-            f"found entry {entry.seq} of epoch {entry.epoch}; {REPAIR_HINT}"
+            f"found entry {entry.seq} of epoch {entry.epoch}",
+            remedy=REPAIR_HINT,
         )
     return entry

@@ -190,7 +190,9 @@ def _last_write(data_dir: Path, segment: Segment) -> tuple[RecordHeader, RecordH
         if header.index + 1 == header.count:
             found = first, header
     if found is None:  # the first write was durable before the database listed the segment
-        raise CorruptStore(f"{segment.path(data_dir)}: the log is corrupt from entry {segment.first} on; {REPAIR_HINT}")
+        raise CorruptStore(
+            f"{segment.path(data_dir)}: the log is corrupt from entry {segment.first} on", remedy=REPAIR_HINT
+        )
     return found
 
 
@@ -253,7 +255,7 @@ class _SegmentReader:
         self.file.invalidate(offset)
         record = self._record(offset, seq)
         if record is None and was_complete:
-            raise CorruptStore(f"{self.path}: entry {seq} of the log is corrupt at byte {offset}; {REPAIR_HINT}")
+            raise CorruptStore(f"{self.path}: entry {seq} of the log is corrupt at byte {offset}", remedy=REPAIR_HINT)
         return record
 
     def _seek(self, wanted: int) -> tuple[int, int]:

@@ -107,7 +107,7 @@ def _check_files(
 def _check_database(connection: apsw.Connection, path: Path) -> None:
     _, header = connection.read("main", 0, 0, database.HEADER_BYTES)
     if header[_WRITE_VERSION_OFFSET] > 2:
-        raise CorruptStore(f"{path}: its header is corrupt; {REPAIR_HINT}")
+        raise CorruptStore(f"{path}: its header is corrupt", remedy=REPAIR_HINT)
     problem = _integrity_problem(connection)
     # A node can do without the records of absences.  SQLite checks the list of free pages before any table.
     if (
@@ -118,7 +118,7 @@ def _check_database(connection: apsw.Connection, path: Path) -> None:
     ):
         problem = _integrity_problem(connection, "meta") or _integrity_problem(connection, "log")
     if problem:
-        raise CorruptStore(f"{path}: {problem}; {REPAIR_HINT}")
+        raise CorruptStore(f"{path}: {problem}", remedy=REPAIR_HINT)
 
 
 def _integrity_problem(connection: apsw.Connection, table: str = "") -> str:
@@ -145,7 +145,7 @@ def _read_progress(connection: apsw.Connection, path: Path) -> Progress | None:
     is_required = database.read_meta(connection, path).transaction > 0  # it is created before the first one
     progress = read_progress(path.parent)
     if progress is None and is_required:
-        raise CorruptStore(f"{path.with_name(FILE_NAME)} is missing or corrupt; {REPAIR_HINT}")
+        raise CorruptStore(f"{path.with_name(FILE_NAME)} is missing or corrupt", remedy=REPAIR_HINT)
     return progress
 
 
@@ -154,25 +154,29 @@ def _check_log_end(connection: apsw.Connection, path: Path, meta: Meta, progress
     if progress is not None and progress.transaction > meta.transaction:
         raise CorruptStore(
             f"{path} ends at transaction {meta.transaction}, but transaction {progress.transaction} was committed: "
-            f"this file or {path.name}-wal was truncated, deleted or replaced by an older version; {REPAIR_HINT}"
+            f"this file or {path.name}-wal was truncated, deleted or replaced by an older version",
+            remedy=REPAIR_HINT,
         )
     if meta.transaction and meta.last_row != database.last_row_checksum(connection, meta):
-        raise CorruptStore(f"{path}: the last rows of the log are missing or outdated; {REPAIR_HINT}")
+        raise CorruptStore(f"{path}: the last rows of the log are missing or outdated", remedy=REPAIR_HINT)
     file = path
     for segment in segments.named(meta.segments):
         file = segment.path(path.parent)
         size = file.stat().st_size
         if segment.last is None and size < meta.segment_bytes:
-            raise CorruptStore(f"{file} was truncated to {size} bytes, from {meta.segment_bytes}; {REPAIR_HINT}")
+            raise CorruptStore(f"{file} was truncated to {size} bytes, from {meta.segment_bytes}", remedy=REPAIR_HINT)
     end = database.last_seq(connection, database.with_end(meta, path, segments.last_record))
     if end < seq:
-        raise CorruptStore(f"{path}: the log ends at entry {end}, but the snapshot is at entry {seq}; {REPAIR_HINT}")
+        raise CorruptStore(
+            f"{path}: the log ends at entry {end}, but the snapshot is at entry {seq}", remedy=REPAIR_HINT
+        )
     # A later transaction may have truncated the log on purpose.
     written = progress.seq if progress is not None and progress.transaction == meta.transaction else meta.log_end
     if end < written:
         raise CorruptStore(
             f"{file}: the log ends at entry {end}, but entry {written} was written: "
-            f"the file is corrupt or was replaced by an older version; {REPAIR_HINT}"
+            f"the file is corrupt or was replaced by an older version",
+            remedy=REPAIR_HINT,
         )
 
 
@@ -187,10 +191,11 @@ def _check_snapshot(connection: apsw.Connection, path: Path, thorough: bool) -> 
                 continue
             if not meta.begin and not thorough:
                 return meta, 0  # the node replays the whole log instead
-            raise type(error)(f"{error}; {REPAIR_HINT}") from error
+            raise type(error)(str(error), remedy=REPAIR_HINT) from error
         if meta.begin > seq and (meta.state or thorough):
             raise CorruptStore(
-                f"{path}: the log begins after entry {meta.begin}, but the snapshot is at entry {seq}; {REPAIR_HINT}"
+                f"{path}: the log begins after entry {meta.begin}, but the snapshot is at entry {seq}",
+                remedy=REPAIR_HINT,
             )
         return meta, seq
 

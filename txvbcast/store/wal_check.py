@@ -36,7 +36,7 @@ def check_wal(database: Path) -> None:
     if found is not None:
         time.sleep(_RECHECK_DELAY_S)
         if _first_corruption(path) == found:
-            raise CorruptStore(f"{path} is corrupt at byte {found[1]}: later transactions are lost; {REPAIR_HINT}")
+            raise CorruptStore(f"{path} is corrupt at byte {found[1]}: later transactions are lost", remedy=REPAIR_HINT)
 
 
 def _first_corruption(path: Path) -> tuple[tuple[int, int], int] | None:

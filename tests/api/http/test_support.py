@@ -8,11 +8,13 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
+from txvbcast.adapters.child import ExitStatus
 from txvbcast.api.http.redaction import Redactor
 from txvbcast.api.http.support import settings_of
 from txvbcast.config import Config, HookConfig, PluginConfig
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
+from txvbcast.runtime.text import quote_output
 
 SECRET = "unspeakable"
 
@@ -24,11 +26,10 @@ class RedactorTests(unittest.SynchronousTestCase):
         redactor = Redactor()
         for text, left in (
             (f"timed out after 2s; output: {SECRET}", "timed out after 2s; output: (redacted)"),
-            (f"vmtoolsd printed an invalid reply: b'{SECRET}'", "vmtoolsd printed an invalid reply: (redacted)"),
+            (quote_output("any problem", SECRET), "any problem; output: (redacted)"),
             (f"exited with code 3; output: '{SECRET}'", "exited with code 3; output: (redacted)"),
-            (f"exited with code 3: {SECRET}: more", "exited with code 3: (redacted)"),
-            (f"terminated by signal 9: {SECRET}", "terminated by signal 9: (redacted)"),
-            (f"printed an invalid line b'{SECRET}': not JSON", "printed an invalid line (redacted)"),
+            (str(ExitStatus(3, "exited with code 3", f"{SECRET}: more")), "exited with code 3; output: (redacted)"),
+            (str(ExitStatus(None, "terminated by signal 9", SECRET)), "terminated by signal 9; output: (redacted)"),
             (f"f:3: a.b: expected text, got '{SECRET}'", "f:3: a.b: expected text, got (redacted)"),
             (f"cannot reach https://ann:{SECRET}@host:1/x", "cannot reach https://(redacted)@host:1/x"),
             (f"Authorization: Bearer {SECRET}", "Authorization: Bearer (redacted)"),

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
+from txvbcast.runtime.text import OUTPUT_MARK
+
 #: The placeholder for redacted text.
 REDACTED: Final = "(redacted)"
 
@@ -15,9 +17,8 @@ _WORD_CHARS_MIN: Final = 5
 _PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.DOTALL)
     for pattern in (
-        # Output of the user's hooks and commands.
-        r"(printed an invalid (?:line|reply:) |; output: ).+",
-        r"(exited with code \d+: |terminated by signal \d+: ).+",
+        # Output of the user's programs, which adapters can report only as part of a string.
+        rf"({re.escape(OUTPUT_MARK)}).+",
         # Invalid configuration values quoted in error messages.
         r"(, got )[^;\n]+",
         # Credentials in URLs, HTTP headers, assignments, join tokens and PEM files.

@@ -42,7 +42,7 @@ def reset(yes: bool, home: Path | None, as_json: bool) -> None:
         try:
             DirectoryLock.take(config.data_dir).release()
         except StoreError as error:
-            raise ConfigError(f"stop node {config.node_id} first: {str(error).partition(';')[0]}") from error
+            raise ConfigError(f"stop node {config.node_id} first: {error.problem}") from error
     renamed = set_aside(paths)
     if as_json:
         click.echo(json.dumps({"node_id": config.node_id, "files": [str(path) for path in renamed]}))
