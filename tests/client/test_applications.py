@@ -19,14 +19,12 @@ from tests import ROOT
 from tests.client.forking_program import KEYS
 from tests.client.test_client import ClientCase, FakeNodeCase
 from tests.client.test_session import SessionCase
-from txvbcast.api.http import parsing
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
 from txvbcast.client.effects import DeliverFailed
 from txvbcast.client.session import Session
 from txvbcast.config import LimitsConfig
 from txvbcast.errors import Aborted, NoQuorum
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.arguments import REQUEST_ID_CHARS_MAX
 from txvbcast.wire.kv import decode_result, put_payload
 
 #: Invalid calls that apply to the clients and the service, each with the name of the invalid argument.
@@ -100,7 +98,6 @@ class ArgumentTests(ClientCase):
             self.assertRaises(ValueError, self.services[0].submit, "register", b"", timeout=timeout)
         self.assertRaises(ValueError, self.services[0].submit, "register", b"", request_id="i" * 10**6)
         await gatherResults([other, named])
-        self.assertEqual(REQUEST_ID_CHARS_MAX, parsing.REQUEST_ID_CHARS_MAX)
 
     async def test_connect_and_event_wait_validate_their_arguments(self) -> None:
         await self.start()

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import attrs
 from twisted.internet.defer import Deferred
 
+from txvbcast.config import LimitsConfig
 from txvbcast.errors import Committed
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
@@ -224,7 +225,7 @@ class HttpLimits:
     :ivar backup_quorum_s: how long a backup waits for a quorum to confirm that the node is up to date.
     """
 
-    payload_bytes_max: int = 1 << 20
+    payload_bytes_max: int = LimitsConfig().payload
     requests_max: int = 1024
     event_streams_max: int = 64
     watches_max: int = 256

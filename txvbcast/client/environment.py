@@ -8,12 +8,10 @@ from typing import Final
 
 from txvbcast.client.endpoints import is_plain
 from txvbcast.client.targets import endpoint
+from txvbcast.config.addresses import HTTP_PORT
 from txvbcast.errors import ConfigError
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
-
-#: The HTTP port of a node that ``$VBCAST_NODE`` names without a port.
-HTTP_PORT: Final = 8412
 
 _CREDENTIALS: Final = ("VBCAST_CA", "VBCAST_CERT", "VBCAST_KEY", "VBCAST_TOKEN")
 

@@ -24,9 +24,8 @@ from txvbcast.client.query import Query, QueryMessage
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.client_messages import FailureKind
+from txvbcast.wire.limits import QUERIES_MAX
 
-#: The maximum number of outstanding queries.
-QUERIES_MAX: Final = 1024
 #: The delay before a watch or subscription is sent again to a node that has no quorum.
 NO_QUORUM_RETRY_S: Final = 0.5
 #: The type numbers of queries that older nodes do not understand. Such a node would close the connection.

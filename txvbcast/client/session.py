@@ -24,8 +24,7 @@ from txvbcast.client.transactions import Transactions
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
-from txvbcast.wire.arguments import REQUEST_ID_CHARS_MAX
-from txvbcast.wire.limits import VERSION
+from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, VERSION
 from txvbcast.wire.messages import Mode
 
 #: The maximum number of transactions queued while no node is in use, and the maximum size of all unanswered payloads.

@@ -8,6 +8,9 @@ from typing import Final
 
 from txvbcast import config  # loads Address lazily, because most commands only split addresses
 
+#: The HTTP port of a node that ``--node`` or ``$VBCAST_NODE`` names without a port.
+HTTP_PORT: Final = 8412
+
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?", re.ASCII)
 _BRACKETED: Final = re.compile(r"\[(?P<host>[^\[\]]*)\]:(?P<port>.*)", re.ASCII)
 _INTERFACE: Final = re.compile(r"[A-Za-z0-9._-]{1,15}", re.ASCII)

@@ -15,7 +15,7 @@ from txvbcast.adapters import BUILT_IN as ADAPTERS
 from txvbcast.api.etcd import backend
 from txvbcast.api.etcd import server as etcd
 from txvbcast.api.etcd.drain import Connections
-from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.limits import Limits, request_bytes_max
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.fd_limits import share
 from txvbcast.api.http.app import HttpApi
@@ -300,7 +300,7 @@ def _etcd_port(
             config.etcd.strict_health,
         ),
         components.reactor,
-        limits=Limits(connections_max=connections_max),
+        limits=Limits(request_bytes_max(config.protocol.limits.payload), connections_max=connections_max),
         connections=connections,
         timeouts=components.timeouts,
         turn=components.turn,

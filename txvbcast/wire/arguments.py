@@ -16,8 +16,6 @@ import msgspec
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.wire.messages import INT64_MAX, Label, Mode
 
-#: The maximum length of a request ID from a client, in characters.
-REQUEST_ID_CHARS_MAX: Final = 128
 #: The maximum size of a request ID from an application that embeds the node, in bytes.
 SESSION_BYTES_MAX: Final = 1 << 16
 

@@ -23,5 +23,8 @@ DETAIL_CHARS_MAX: Final = 200
 #: The maximum length of a request ID, in characters.
 REQUEST_ID_CHARS_MAX: Final = 128
 
+#: The maximum number of outstanding queries on one client connection.
+QUERIES_MAX: Final = 1024
+
 #: The longest timeout that a client may set on a request.
 TIMEOUT_MS_MAX: Final = 600_000

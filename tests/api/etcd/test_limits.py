@@ -20,13 +20,15 @@ ENDLESS_BYTES: Final = TOO_LARGE_BYTES + (1 << 19)
 
 
 class LimitsTests(unittest.SynchronousTestCase):
-    """Three nodes, of which node 3 accepts at most 1 MiB from its own clients."""
+    """Three nodes, of which node 3 accepts at most 1 MiB from its own clients, and node 2 accepts 4 MiB."""
 
     def setUp(self) -> None:
         self.cluster = LocalCluster(Path(self.mktemp()).absolute())
         self.addCleanup(self.cluster.stop)
         earlier = self.cluster[3].config
         earlier.write_text(f"{earlier.read_text()}\nlimits: {{payload: 1MiB, flight_bytes: 1MiB}}\n")
+        raised = self.cluster[2].config
+        raised.write_text(f"{raised.read_text()}\nlimits: {{payload: 4MiB, flight_bytes: 4MiB}}\n")
         tolerate_stalls(self.cluster)
         self.cluster.start()
         wait_for_lowest_master(self.cluster)
@@ -52,8 +54,9 @@ class LimitsTests(unittest.SynchronousTestCase):
             self.assertEqual(self.put(1, way, LARGE_BYTES), (ok, ""))
             [found] = self.call(3, way, "kv/range", {"key": "YQ=="})[1]["kvs"]
             self.assertEqual(len(found["value"]), 4 * (LARGE_BYTES // 3 + 1))
-            for node_id, size_bytes in ((3, LARGE_BYTES), (1, TOO_LARGE_BYTES)):
+            for node_id, size_bytes in ((3, LARGE_BYTES), (1, TOO_LARGE_BYTES), (2, 4 << 20)):
                 self.assertEqual(self.put(node_id, way, size_bytes), (too_large, "etcdserver: request is too large"))
             status, message = self.put(1, way, ENDLESS_BYTES)
             self.assertEqual((status, message[:40]), (endless, "grpc: received message larger than max ("))
+            self.assertEqual(self.put(2, way, ENDLESS_BYTES), (ok, ""))
         self.assertTrue(self.cluster.settled())

@@ -13,6 +13,7 @@ from twisted.python import failure
 
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import NO_LEADER, TIMED_OUT, Backend
+from txvbcast.api.etcd.dbfile.buckets import TTL_S_MAX
 from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.permissions import denial
 from txvbcast.api.etcd.proto.messages import (
@@ -44,9 +45,8 @@ from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import CommandFailure, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
 
-#: The TTL limits, in seconds. A shorter TTL is raised to the minimum, and a longer one is rejected.
+#: The shortest TTL, in seconds. A shorter one is raised to it.
 TTL_MIN_S: Final = 2
-TTL_MAX_S: Final = 9_000_000_000
 #: The maximum number of outstanding keep-alive requests on one stream.
 WAITING_MAX: Final = 100_000
 TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many leases wait on one stream")
@@ -79,7 +79,7 @@ class LeaseService:
 
     async def grant(self, request: LeaseGrantRequest, caller: CallInfo) -> LeaseGrantResponse:
         """Grant a lease. If the request has no ID, generate one."""
-        if request.TTL > TTL_MAX_S:
+        if request.TTL > TTL_S_MAX:
             raise TOO_LONG
         full_s = max(TTL_MIN_S, request.TTL)
         while True:

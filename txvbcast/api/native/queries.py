@@ -28,11 +28,8 @@ from txvbcast.security.access import Access, AuthContext
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
-from txvbcast.wire.limits import TIMEOUT_MS_MAX
+from txvbcast.wire.limits import QUERIES_MAX, TIMEOUT_MS_MAX
 from txvbcast.wire.messages import LeaseTime, Mode
-
-#: Maximum number of outstanding queries per connection.
-QUERIES_MAX: Final = 1024
 
 #: Maximum number of event subscriptions per connection.
 SUBSCRIBERS_MAX: Final = 16

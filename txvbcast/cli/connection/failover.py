@@ -12,11 +12,9 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.local_node import only_node
 from txvbcast.cli.connection.credentials import given_credentials, given_login
-from txvbcast.config.addresses import split_address
+from txvbcast.config.addresses import HTTP_PORT, split_address
 
-#: The port of an address that has none.
-NODE_PORT = 8412
-DEFAULT_NODE = f"127.0.0.1:{NODE_PORT}"
+DEFAULT_NODE = f"127.0.0.1:{HTTP_PORT}"
 #: Time that a node gets to respond to a health check when there are other nodes to try.
 HEALTH_TIMEOUT_S = 1.0
 #: Delay before trying the nodes again.
@@ -147,7 +145,7 @@ def _url(scheme: str, address: str) -> str:
     if address.isdecimal():
         raise ValueError(f"expected HOST:PORT, got {address!r}")
     if ":" not in address or address.endswith("]"):
-        address = f"{address}:{NODE_PORT}"
+        address = f"{address}:{HTTP_PORT}"
     split_address(address)
     return f"{scheme}://{address}"
 
