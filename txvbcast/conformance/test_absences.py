@@ -15,11 +15,13 @@ from txvbcast.conformance.inbox import QUIET_S, AtLeast
 from txvbcast.conformance.steps import (
     SHORT_TIMEOUT,
     SHORT_TIMEOUT_S,
+    ask_lost,
     begin_absence,
     expect_commit,
     expect_log,
     expect_not_before,
     expect_standing,
+    fall_silent,
     leave_behind,
     next_reply,
     serve_fetches,
@@ -35,11 +37,13 @@ from txvbcast.wire.messages import (
     ForwardCommitted,
     ForwardFailed,
     ForwardRefused,
+    Handoff,
     HeartbeatReply,
     Inactive,
     Mode,
     Normal,
     Order,
+    Probe,
     Propose,
     Resumed,
     Standing,
@@ -371,6 +375,42 @@ class MasterTests(ConformanceCase):
         proxy.send(announcement)
         expect_standing(proxy, absent.id, Standing.INACTIVE, change_id=1, kind="freeze", expected_ms=_LONG_MS)
         cluster.client().put("key", b"value", Mode.TWO_PHASE)
+
+
+class StandInTests(ConformanceCase):
+    @checks("ABS-21", "HAND-1")
+    def test_inactive_master_coordinates_until_a_member_returns(self) -> None:
+        cluster = self.start_master(config={"quorum.planned_floor": 3})
+        client, (sender, successor) = cluster.client(), cluster.followers
+        for member in cluster.followers:
+            member.announce(expected_ms=_LONG_MS)
+            expect_standing(sender, member.id, Standing.INACTIVE)
+        cluster.adapter.begin(expected_s=600, holdable=False)
+        sender.expect(Inactive, member=cluster.node_id)
+
+        client.put("key", b"value", Mode.THREE_PHASE)
+        flight = sender.flight(put_payload("a", b"value"))
+        sender.send(Forward(flight.id, Mode.TWO_PHASE, REQUEST_TIMEOUT_MS, flight.items, flight.labels))
+        sender.expect(ForwardCommitted, id=flight.id)
+
+        successor.resume()
+        successor.expect(Handoff)
+
+    @checks("ABS-22", "ABS-23")
+    def test_inactive_voter_follows_a_stand_in_and_probes_when_that_falls_silent(self) -> None:
+        cluster = self.start_follower(config=SHORT_TIMEOUT)
+        master, other, client = cluster.master, cluster[2], cluster.client()
+        begin_absence(cluster)
+        for member in (other, master):
+            member.announce(expected_ms=_LONG_MS)
+            member.sync()
+
+        next_reply(master)
+        self.assertFalse(ask_lost(other, 1), "no normal voter can replace the master")
+        master.expect(Forward, items=client.submit().payloads)
+
+        fall_silent(master)
+        other.expect(Probe)
 
 
 class ForwardingTests(ConformanceCase):

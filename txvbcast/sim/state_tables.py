@@ -283,8 +283,8 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "Flight participant",
         "A node runs one of these machines for each proposal that it holds and has not yet applied, including its own "
         "(`txvbcast/core/flight_machines.py`). It holds the payload in every commit mode. It asks the resource "
-        "managers to vote only in 2pc and 3pc mode, and only while it is normal or leaving. Every prepared transaction "
-        "ends in exactly one commit or abort.",
+        "managers to vote only in 2pc and 3pc mode, and only while it is normal or leaving or if the flight is its "
+        "own. Every prepared transaction ends in exactly one commit or abort.",
         ParticipantMachine,
         ParticipantInputs,
         tuple(state.value for state in ParticipantPhase),

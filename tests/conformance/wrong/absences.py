@@ -8,7 +8,7 @@ WRONG = (
         case="test_coordinator_does_not_wait_for_a_member_between_its_announcement_and_its_return",
         module="txvbcast.core.coordinator",
         old="self.absent_s[peer] = self.context.now_s if announced else None",
-        new="if not announced:\n            self.absent_s[peer] = None",
+        new="if not announced:\n                self.absent_s[peer] = None",
     ),
     WrongNode(
         name="does_not_extend_the_heartbeat_timeout",
@@ -33,5 +33,12 @@ WRONG = (
         module="txvbcast.core.absence",
         old="if (heartbeat.epoch, heartbeat.beat) != self._answered:",
         new="if True:",
+    ),
+    WrongNode(
+        name="does_not_stand_in",
+        case="test_inactive_master_coordinates_until_a_member_returns",
+        module="txvbcast.core.election",
+        old="return self.journal.table.level >= SAFEGUARDS_LEVEL",
+        new="return False",
     ),
 )
