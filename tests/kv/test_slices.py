@@ -12,7 +12,7 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.kv.contents import evaluated
-from tests.tiers import exclusive, extended
+from tests.tiers import cpu_bound, extended, thorough
 from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
@@ -210,17 +210,22 @@ class SliceTests(unittest.SynchronousTestCase):
         self.assertEqual(commit(INTERNAL_PREFIX + "kv", limits), [APPLIED])
 
 
+@cpu_bound
 @extended
-@exclusive
 class MillionKeyTests(unittest.SynchronousTestCase):
-    """Measure the CPU time of the longest step. The default heartbeat timeout is 400 ms."""
+    """Compare the CPU time of the longest step with that of a put on the same machine."""
+
+    #: The limit on a step: 200 ms at 8 µs per put, which is half of the default heartbeat timeout.
+    PUTS_MAX = 25_000
 
     def setUp(self) -> None:
         self.node = Node()
         finish(self.node.apply([encode_command(GrantLease(1, 10))]))
+        began_s = thread_time()
         for first in range(1000):
             keys = (b"key/%07d" % (number * 7919 % 10**6) for number in range(first * 1000, first * 1000 + 1000))
             finish(self.node.apply([encode_command(PutOp(key, b"v" * 16, 1)) for key in keys]))
+        self.put_s = (thread_time() - began_s) / 10**6
         gc.collect()
 
     def check(self, what: str, steps: Iterator[None]) -> None:
@@ -229,7 +234,7 @@ class MillionKeyTests(unittest.SynchronousTestCase):
             began_s = thread_time()
             is_running = next(steps, False) is None
             times_s.append(thread_time() - began_s)
-        self.assertLess(max(times_s), 0.2, what)
+        self.assertLess(max(times_s) / self.put_s, self.PUTS_MAX, what)
 
     def puts(self) -> Iterator[None]:
         """Write enough keys to drop the million events from the key history, and free them."""
@@ -249,6 +254,7 @@ class MillionKeyTests(unittest.SynchronousTestCase):
         self.check("trim", self.puts())
         self.assertGreater(node.kv.store.history.begin, position + 10**6 - 1)
 
+    @thorough
     def test_revoke(self) -> None:
         self.check("revoke", self.node.apply([encode_command(RevokeLease(1))]))
         self.assertEqual(len(self.node.kv.store.values), 0)
