@@ -43,16 +43,19 @@ class VisibilityCase(UsersCase):
         self.node.submit("kv", encode_command(PutOp(b"k-own", b"", OWN)))
         self.node.submit("echo", SECRET.encode(), request_id="x")
         held = {"member": 3, "kind": "snapshot", "leases": 1, "keys": [SECRET]}
-        hook = {"program": "p", "problem": f"exited with code 1; output: {SECRET}"}
-        hook["counters"] = {"done": 0, "dropped": 0, "failed": 1}
-        status = {**real_status(), "leases": {"count": 3, "held": [held]}, "hooks": [hook]}
-        self.patch(self.node, "status", lambda: status)
+        hook = {"program": "p", "problem": "exited with code 1", "counters": {"done": 0, "dropped": 0, "failed": 1}}
+
+        def status(with_output: bool = True) -> dict[str, Any]:
+            shown = {**hook, "problem": f"exited with code 1; output: {SECRET}"} if with_output else hook
+            return {**real_status(), "leases": {"count": 3, "held": [held]}, "hooks": [shown]}
+
+        self.patch(self.node, "status", status)
         self.report_held()
         allow(self.node, "k")
         self.authenticate_as(EVE)
 
     def report_held(self) -> None:
-        self.node.events.add("lease_held", 1, f"leases are suspended while node 3 is absent (snapshot): {SECRET}")
+        self.node.events.add("lease_held", 1, f"{SECRET} outlives its lease: node 3 is absent", member=3, leases=1)
 
 
 class HttpTests(VisibilityCase):
@@ -135,7 +138,7 @@ class NativeTests(VisibilityCase):
         status, event = (json.loads(each.document) for each in self.responses(m.AskStatus(1), m.Follow(2)))
         self.assertEqual(status["leases"]["held"], [{"member": 3, "kind": "snapshot", "leases": 1, "keys": []}])
         self.assertEqual(status["hooks"][0]["problem"], "exited with code 1")
-        self.assertEqual(event["reason"], "leases are suspended while node 3 is absent (snapshot)")
+        self.assertEqual(event["reason"], "leases are suspended while node 3 is absent")
 
     def test_lease_errors_do_not_name_the_key(self) -> None:
         payloads = encode_command(RevokeLease(OTHERS)), encode_command(PutOp(b"k", b"", OTHERS))

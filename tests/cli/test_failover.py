@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet import reactor
@@ -64,8 +65,7 @@ class FailoverTests(CliCase):
 
     async def test_request_for_data_moves_on_from_a_witness(self) -> None:
         witness = FakeNode()
-        status = {**witness.status(), "witness": True}
-        self.patch(witness, "status", lambda: status)
+        witness.view.config = SimpleNamespace(witness=True)
         http = HttpApi(witness, 1, reactor, None)
         self.addCleanup(http.close)
         await self.text("kv", "put", "k", "v", node=self.urls[1])

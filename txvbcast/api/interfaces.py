@@ -9,11 +9,13 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.config import LimitsConfig
+from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Committed
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.messages import ChangeMember, Mode
+from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
 
 #: An event as subscribers receive it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and further details.
 Event = dict[str, Any]
@@ -142,7 +144,7 @@ class ApiHost(Protocol):
     def move_master(self, to: int) -> Deferred[None]:
         """Hand mastership over to node ``to``."""
 
-    def check_corruption(self, timeout_s: float, /) -> Deferred[dict[str, Any]]:
+    def check_corruption(self, timeout_s: float, /) -> Deferred[CorruptionCheckStatus]:
         """Run a corruption check now, which compares the checksums of all members' data."""
 
     def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
@@ -151,7 +153,11 @@ class ApiHost(Protocol):
     def change_member(self, change: ChangeMember) -> Deferred[None]:
         """Add, remove or promote a member, or change its address."""
 
-    def status(self) -> dict[str, Any]:
+    @property
+    def view(self) -> ReplicaView:
+        """The replica's state."""
+
+    def status(self, with_output: bool = True) -> NodeStatus:
         """Return the node's status, the body of ``GET /v1/status``."""
 
 

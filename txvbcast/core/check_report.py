@@ -5,12 +5,12 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import Any
 
 import attrs
 from msgspec import UNSET, UnsetType
 
 from txvbcast.wire.messages import SnapshotChecksum
+from txvbcast.wire.status import CheckedNode, CorruptionCheckStatus
 
 
 class Verdict(enum.Enum):
@@ -104,9 +104,9 @@ class CheckReport:
             why = "it is confined to tables that do not provide IScannableRows"
         return nodes and f"{found} different data on {nodes}; {why}, so all keep running"
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> CorruptionCheckStatus:
         """Return the report as the HTTP API shows it."""
-        nodes = [
+        nodes: list[CheckedNode] = [
             {
                 "node_id": member.node_id,
                 "checksum": member.checksum,

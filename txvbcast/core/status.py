@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from txvbcast.core import epochs
 from txvbcast.core.addresses import member_addresses
 from txvbcast.core.membership_table import needed
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Addresses, MemberLine, Standing
+from txvbcast.wire.status import MemberStatus, QueueStatus, ReplicaStatus
 
 
-def status(replica: Replica) -> dict[str, Any]:
+def status(replica: Replica) -> ReplicaStatus:
     """Return the replica's status as a JSON object, with times in milliseconds and sizes in bytes.
 
     Only the master knows ``stored``, ``applied`` and the queue size of other members; elsewhere they are null.
@@ -63,7 +62,7 @@ def absence_of(replica: Replica, member: int) -> str:
     return f"{member}.{incarnation}.{number}" if number else ""
 
 
-def _member(replica: Replica, line: MemberLine, addresses: Addresses) -> dict[str, object]:
+def _member(replica: Replica, line: MemberLine, addresses: Addresses) -> MemberStatus:
     node_id = line.id
     core = replica.peers[node_id].core
     member = replica.journal.table[node_id]
@@ -102,7 +101,7 @@ def _member(replica: Replica, line: MemberLine, addresses: Addresses) -> dict[st
     }
 
 
-def _queue(replica: Replica, node_id: int) -> dict[str, object]:
+def _queue(replica: Replica, node_id: int) -> QueueStatus:
     journal, term = replica.journal, replica.term
     if node_id == replica.context.me:
         return {"stored": max(0, journal.stored), "applied": journal.applied, "queue_entries": 0, "queue_bytes": 0}

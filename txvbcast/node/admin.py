@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
@@ -26,6 +26,7 @@ from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.wire.messages import (
     ChangeMember,
 )
+from txvbcast.wire.status import NodeDetails, NodeStatus
 
 
 class AbsenceHistory:
@@ -46,6 +47,16 @@ class AbsenceHistory:
             self.completed.append(record)
             self.counters.count(record)
         self._persist(record)
+
+
+def no_details(with_output: bool) -> NodeDetails:
+    """Return the status details of a driver that runs without a service, as in the simulator."""
+    return NodeDetails(
+        name="", cluster="", cluster_id="", generation=0, version="", vms=[], leases=None, kv_stores=[],
+        memory_bytes=None, programs=[], adapters=[], hooks=[], actions=[], disk=None, configuration_differs=None,
+        settings=None, missing_managers=[], stopped=[], objections=[], http=[], plain_programs=[], security=None,
+        clients={},
+    )  # fmt: skip
 
 
 class AdminHost(Protocol):
@@ -70,7 +81,7 @@ class Admin:
 
     :param step: passes an input to the replica.
     :param wall_s: returns the wall-clock time in seconds.
-    :param node_facts: returns details about this node (name, VMs) for :meth:`status`.
+    :param node_facts: returns details about this node (name, VMs) for :meth:`status`, given its ``with_output``.
     :param tickets: an iterator of unique IDs that match the core's responses to requests, shared across the node.
     """
 
@@ -79,7 +90,7 @@ class Admin:
         host: AdminHost,
         step: Callable[[Input], None],
         wall_s: Callable[[], float],
-        node_facts: Callable[[], Mapping[str, object]],
+        node_facts: Callable[[bool], NodeDetails],
         tickets: Iterator[int],
     ) -> None:
         self._host = host
@@ -159,22 +170,26 @@ class Admin:
 
     # --- status --------------------------------------------------------------------------
 
-    def status(self) -> dict[str, Any]:
-        """Return the JSON object for ``GET /v1/status``."""
-        facts = self._node_facts()
+    def status(self, with_output: bool = True) -> NodeStatus:
+        """Return the JSON object for ``GET /v1/status``. It is a report: base decisions on the replica's view.
+
+        :param with_output: whether to quote the output of failed hooks, which may contain keys and secrets.
+        """
+        facts = self._node_facts(with_output)
         checked = self._host.view.last_check
-        known = {
+        document: NodeStatus = {
+            **facts,
+            **report.status(self._host.replica),
             "applied": self._host.applied,
             "corruption_check": None if checked is None else checked.to_json(),
             "state_on_disk": self._host.snapshotter.to_json(),
             "absences": self._host.absence_history.counters.documents(),
             "performed": self._host.node_metrics.performed,
         }
-        document = {**facts, **report.status(self._host.replica), **known}
         for member in document["members"]:
             if member["node_id"] == self._host.config.node_id:
-                member["vms"] = facts.get("vms", [])
-                member["version"] = facts.get("version")
+                member["vms"] = facts["vms"]
+                member["version"] = facts["version"] or None
         return document
 
     def missing_level_reason(self, level: int) -> str:

@@ -6,7 +6,7 @@ The checksums are exchanged and compared in :mod:`txvbcast.core.checksums`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
@@ -19,6 +19,7 @@ from txvbcast.errors import Aborted, Committed, SubmissionError
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import CHECK_MARKER
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, SnapshotChecksum
+from txvbcast.wire.status import CorruptionCheckStatus
 
 log = Logger()
 
@@ -67,7 +68,7 @@ class CorruptionCheck:
         self._schedule: Timer | None = None
         self._hashing: Timer | None = None
         self._polling: Timer | None = None
-        self._waiters: dict[Deferred[dict[str, Any]], tuple[int, float]] = {}  # the marker's seq, and a deadline
+        self._waiters: dict[Deferred[CorruptionCheckStatus], tuple[int, float]] = {}  # the marker's seq, and a deadline
         self._last_s = clock.seconds()
         self._took_s = 0.0
         self._stopped = False
@@ -114,7 +115,7 @@ class CorruptionCheck:
     def _submit(self, timeout_s: float) -> Deferred[Committed]:
         return self._host.submit(CHECK_MARKER, b"", Mode.BROADCAST, timeout_s)
 
-    def run(self, timeout_s: float) -> Deferred[dict[str, Any]]:
+    def run(self, timeout_s: float) -> Deferred[CorruptionCheckStatus]:
         """Run a check now.
 
         :return: fires with the results once every normal member has reported, or with those so far after
@@ -124,19 +125,19 @@ class CorruptionCheck:
             return self._host.read_barrier(min(timeout_s, SUBMIT_S)).addCallback(lambda _: self._run(timeout_s))
         return self._run(timeout_s)
 
-    def _run(self, timeout_s: float) -> Deferred[dict[str, Any]]:
+    def _run(self, timeout_s: float) -> Deferred[CorruptionCheckStatus]:
         if obstacle := self._obstacle():
             return fail(Aborted(f"cannot run a corruption check: {obstacle}"))
         deadline_s = self._clock.seconds() + timeout_s
         return self._submit(min(timeout_s, SUBMIT_S)).addCallback(lambda marker: self._wait(marker.seq, deadline_s))
 
-    def _wait(self, seq: int, deadline_s: float) -> Deferred[dict[str, Any]]:
-        waiter: Deferred[dict[str, Any]] = Deferred(self._forget)
+    def _wait(self, seq: int, deadline_s: float) -> Deferred[CorruptionCheckStatus]:
+        waiter: Deferred[CorruptionCheckStatus] = Deferred(self._forget)
         self._waiters[waiter] = seq, deadline_s
         self._poll()
         return waiter
 
-    def _forget(self, waiter: Deferred[dict[str, Any]]) -> None:
+    def _forget(self, waiter: Deferred[CorruptionCheckStatus]) -> None:
         del self._waiters[waiter]
 
     def _poll(self) -> None:

@@ -21,7 +21,7 @@ from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absences import Absences
-from txvbcast.node.admin import AbsenceHistory, Admin
+from txvbcast.node.admin import AbsenceHistory, Admin, no_details
 from txvbcast.node.apply_backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_lines import EventLevels, describe
@@ -48,6 +48,7 @@ from txvbcast.wire.messages import (
     Message,
     Refusal,
 )
+from txvbcast.wire.status import NodeDetails
 
 log = Logger()
 
@@ -133,7 +134,7 @@ class Driver:
         clock: Clock,
         wall_s: Callable[[], float],
         on_halt: Callable[[BaseException], None],
-        node_facts: Callable[[], Mapping[str, object]] = dict,
+        node_facts: Callable[[bool], NodeDetails] = no_details,
         on_step: Callable[[Input, Sequence[effects.Effect]], None] | None = None,
         turn: EndOfTurnQueue | None = None,
         events: EventLog | None = None,

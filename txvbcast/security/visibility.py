@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 
 from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.security.requirements import key_range_of, may_all
+from txvbcast.wire.status import LeasesStatus, NodeStatus
+
+
+class StatusSource(Protocol):
+    """A node that reports its status."""
+
+    def status(self, with_output: bool = True) -> NodeStatus:
+        """Return the node's status, with or without the output of failed hooks."""
 
 
 @attrs.frozen
@@ -38,26 +46,20 @@ class Visibility:
         actions = Action.READ, Action.WRITE
         return any(self.access.may(self.auth, action, key_range_of(name)) for name in names for action in actions)
 
-    def status(self, status: dict[str, Any]) -> dict[str, Any]:
-        """Return the part of a node's status that the caller may see."""
-        return status if self.sees_all_keys else without_keys(status)
+    def status(self, node: StatusSource) -> NodeStatus:
+        """Return the part of a node's status that the caller may see. The output of hooks may quote keys."""
+        if self.sees_all_keys:
+            return node.status()
+        status = node.status(with_output=False)
+        return {**status, "leases": without_keys(status["leases"])}
 
     def event(self, event: dict[str, Any]) -> dict[str, Any]:
-        """Return the part of an event that the caller may see. Only ``lease_held`` names keys, after a colon."""
+        """Return the part of an event that the caller may see. Only the reason of ``lease_held`` names keys."""
         if event["kind"] != "lease_held" or self.sees_all_keys:
             return event
-        return {**event, "reason": event["reason"].partition(": ")[0]}
+        return {**event, "reason": f"leases are suspended while node {event['member']} is absent"}
 
 
-def without_keys(status: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of a status without the keys of suspended leases, and without hook output, which may quote keys."""
-    shown = dict(status)
-    if leases := status.get("leases"):
-        shown["leases"] = {**leases, "held": [{**each, "keys": []} for each in leases["held"]]}
-    if hooks := status.get("hooks"):
-        shown["hooks"] = [{**hook, "problem": _without_output(hook["problem"])} for hook in hooks]
-    return shown
-
-
-def _without_output(problem: str | None) -> str | None:
-    return problem and problem.partition("; output: ")[0]
+def without_keys(leases: LeasesStatus | None) -> LeasesStatus | None:
+    """Return a copy of the ``leases`` of a status, without the keys of suspended leases."""
+    return None if leases is None else {**leases, "held": [{**each, "keys": []} for each in leases["held"]]}

@@ -91,7 +91,7 @@ class Service(service.Service):
             halted=self._halted,
             store_failed=self._store_failed,
             members_changed=self._members_changed,
-            status_details=lambda: status_details(self._components, self._started()),
+            status_details=lambda with_output: status_details(self._components, self._started(), with_output),
         )
         self._running: Started | None = None
         self.corruption: errors.CorruptStore | None = None
@@ -310,7 +310,7 @@ class Service(service.Service):
 
     def status(self) -> dict[str, object]:
         """Return the status of this node and its view of the cluster, as the JSON object of ``GET /v1/status``."""
-        return self.driver.status()
+        return dict(self.driver.status())
 
     def check_removal(self) -> Deferred[None]:
         """Ask the other members whether this node was removed while it was down. Call this once it is listening.

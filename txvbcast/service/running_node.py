@@ -29,6 +29,7 @@ from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
 from txvbcast.store.disk_monitor import DiskMonitor
 from txvbcast.store.sqlite import SqliteStore
+from txvbcast.wire.status import NodeDetails
 
 log = Logger()
 
@@ -43,13 +44,13 @@ class NodeCallbacks:
     :ivar halted: called with the error that stopped the driver.
     :ivar store_failed: called with the error that made the store unusable.
     :ivar members_changed: called when the members or their addresses may have changed.
-    :ivar status_details: returns the fields to add to the driver's status.
+    :ivar status_details: returns the fields to add to the driver's status, with or without the output of hooks.
     """
 
     halted: Callable[[BaseException], None]
     store_failed: Callable[[Exception], None]
     members_changed: Callable[[], None]
-    status_details: Callable[[], Mapping[str, object]]
+    status_details: Callable[[bool], NodeDetails]
 
 
 @attrs.frozen(kw_only=True)

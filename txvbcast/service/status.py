@@ -7,10 +7,14 @@ from txvbcast.runtime.version import VERSION
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started
 from txvbcast.service.running_node import RunningNode, dashboards
+from txvbcast.wire.status import NodeDetails, SecurityStatus
 
 
-def status_details(components: Components, started: Started) -> dict[str, object]:
-    """Return the status fields for the configuration, plugins, disk, network and client-facing ports."""
+def status_details(components: Components, started: Started, with_output: bool) -> NodeDetails:
+    """Return the status fields for the configuration, plugins, disk, network and client-facing ports.
+
+    :param with_output: whether to quote the output of failed hooks.
+    """
     config, node, api = components.config, started.node, started.api
     network, pages = node.network, dashboards(node.network, node.driver)
     leases, disk = (node.leases, node.disk_monitor) if isinstance(node, RunningNode) else (None, None)
@@ -26,7 +30,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "memory_bytes": components.memory_bytes,
         "programs": [manager.to_json() for manager in components.external_managers],
         "adapters": components.adapters.documents(),
-        "hooks": components.hooks.documents(),
+        "hooks": components.hooks.documents(with_output),
         "actions": node.actions.to_json() if isinstance(node, RunningNode) else [],
         "disk": None if disk is None else disk.to_json(),
         "configuration_differs": network.difference,
@@ -41,7 +45,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
     }
 
 
-def _security(components: Components, network: Network) -> dict[str, object]:
+def _security(components: Components, network: Network) -> SecurityStatus:
     if components.expiry_monitor is None:
         return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
     mode = "both" if components.config.insecure else "tls"

@@ -32,6 +32,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.http_channel import BESIDE_MAX, REQUEST_S
 from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
 from txvbcast.api.listeners.receive_budget import STALL_S, ReceiveBudget
+from txvbcast.core.states import OwnState
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.kv import sorted_keys
 from txvbcast.security.access import OPEN, Open
@@ -150,14 +151,12 @@ class NodeTests(HttpCase):
 
     async def test_readyz_fails_from_the_announcement_until_the_node_is_normal(self) -> None:
         """Load balancers must stop using the node before it pauses."""
-        status = self.node.status()
-        self.patch(self.node, "status", lambda: status)
-        for status["state"] in ("leaving", "inactive", "returning", "catching_up"):
+        for self.node.view.state in set(OwnState) - {OwnState.NORMAL}:
             code, document, _ = await self.ask("GET", "/readyz")
             self.assertEqual((code, document["ready"]), (503, False))
             self.assertIn("use another node", document["reason"])
             self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
-        status["state"] = "normal"
+        self.node.view.state = OwnState.NORMAL
         self.assertEqual((await self.ask("GET", "/readyz"))[0], 200)
 
     async def test_readyz_fails_during_shutdown(self) -> None:

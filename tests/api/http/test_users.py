@@ -131,7 +131,7 @@ class RoutePermissionTests(UsersCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(self.node, "status", real_status)
+        self.patch(self.node, "status", lambda with_output=True: real_status())
 
     def test_every_route_has_a_requirement_and_a_sample_request(self) -> None:
         declared = {

@@ -34,6 +34,7 @@ from txvbcast.api.native.protocol import (
 )
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, PortInfo
+from txvbcast.core.states import OwnState
 from txvbcast.kv import sorted_keys
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import READ_BYTES
@@ -204,9 +205,7 @@ class HandshakeTests(ClientCase):
         self.assertEqual((answer.serving, answer.passes_on), (False, False))
 
     async def test_absent_or_returning_node_offers_to_forward(self) -> None:
-        status = self.node.status()
-        self.patch(self.node, "status", lambda: status)
-        for status["state"] in ("leaving", "inactive", "catching_up"):
+        for self.node.view.state in (OwnState.LEAVING, OwnState.INACTIVE, OwnState.CATCHING_UP):
             client = await self.dial()
             answer = await self.ask(client, HELLO)
             self.assertEqual((answer.serving, answer.passes_on), (False, True))

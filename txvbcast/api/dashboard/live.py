@@ -17,6 +17,7 @@ from txvbcast.api.interfaces import ApiHost, Event
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.runtime.version import VERSION
 from txvbcast.security.visibility import without_keys
+from txvbcast.wire.status import MemberStatus, NodeStatus
 
 #: The number of sampling intervals between updates while the dashboard has viewers (UPDATE_SAMPLES), and between checks
 #: of the members' standings while it has none (QUIET_SAMPLES).
@@ -43,7 +44,7 @@ def frame(kind: str, document: object) -> bytes:
 
 
 def _frame_for(kind: str, view: dict[str, Any], with_keys: bool) -> bytes:
-    return frame(kind, view if with_keys else without_keys(view))
+    return frame(kind, view if with_keys else {**view, "leases": without_keys(view["leases"])})
 
 
 class LiveFeed:
@@ -151,7 +152,7 @@ class LiveFeed:
         return {"absences": latest, "changes": self._node.absences.in_progress()}
 
 
-def _view(status: dict[str, Any]) -> dict[str, Any]:
+def _view(status: NodeStatus) -> dict[str, Any]:
     """Extract the fields that the dashboard shows from a node's status."""
     quorum = status["quorum"]
     return {
@@ -162,24 +163,24 @@ def _view(status: dict[str, Any]) -> dict[str, Any]:
         "hindrance": quorum["hindrance"],
         "needed": quorum["needed"],
         "voters": len(quorum["voters"]),
-        "members": [_member(member, state_of(member, status.get("stopped", ()))) for member in status["members"]],
-        "leases": status.get("leases"),
+        "members": [_member(member, state_of(member, status["stopped"])) for member in status["members"]],
+        "leases": status["leases"],
         "adapters": status["adapters"],
         "actions": status["actions"],
-        "disk": status.get("disk"),
+        "disk": status["disk"],
         "versions": {**_VERSIONS, "level": status["level"]},
     }
 
 
-def _member(member: dict[str, Any], state: str) -> dict[str, Any]:
+def _member(member: MemberStatus, state: str) -> dict[str, Any]:
     return {
         "node_id": member["node_id"],
         "name": member["name"],
         "state": state,
         "role": member["role"],
         "peer": member["peer"],
-        "version": member.get("version"),
-        "lag": member.get("lag"),
+        "version": member["version"],
+        "lag": member["lag"],
         "kind": member["kind"],
         "expected_ms": member["expected_ms"],
         "remaining_ms": member["remaining_ms"],

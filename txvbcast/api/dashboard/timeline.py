@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
+from txvbcast.wire.status import MemberStatus, NodeStatus
 
 #: The sampling interval, and how long samples are retained.
 SAMPLE_S: Final = 0.25
@@ -96,7 +97,7 @@ class StandingPeriod(msgspec.Struct):
     until_ms: int | None = None
 
 
-def state_of(member: dict[str, Any], stopped: Container[int] = ()) -> str:
+def state_of(member: MemberStatus, stopped: Container[int] = ()) -> str:
     """Return the state that the dashboard displays for a member.
 
     This is the member's standing, unless the member has not joined yet, runs on a disk that the cluster has not
@@ -104,18 +105,18 @@ def state_of(member: dict[str, Any], stopped: Container[int] = ()) -> str:
 
     :param stopped: the IDs of the members that shut down cleanly.
     """
-    if member.get("has_joined") is False:
+    if not member["has_joined"]:
         return "joining"
-    if member.get("has_named_disk") is False:
+    if not member["has_named_disk"]:
         return "other_disk"
-    if member["standing"] == "normal" and member.get("linked") is False:
+    if member["standing"] == "normal" and not member["linked"]:
         return "unlinked"
     if member["standing"] == "failed" and member["node_id"] in stopped:
         return "stopped"
-    return str(member["standing"])
+    return member["standing"]
 
 
-def master_of(status: dict[str, Any]) -> int | None:
+def master_of(status: NodeStatus) -> int | None:
     """Return the master's ID, or None if there is no master that can commit."""
     quorum = status["quorum"]
     return status["master"] if quorum["ok"] and not quorum["hindrance"] else None
@@ -131,19 +132,19 @@ class StandingTimeline:
         self._away: dict[int, dict[str, Any]] = {}
         self.absences: deque[dict[str, Any]] = deque(maxlen=ABSENCES_MAX)
 
-    def observe(self, status: dict[str, Any], now_ms: int, unix_s: float) -> None:
+    def observe(self, status: NodeStatus, now_ms: int, unix_s: float) -> None:
         """Compare the node's ``status`` with the previous one, and record each change of a member's standing."""
         master = master_of(status)
         for member in status["members"]:
-            self._note(member, state_of(member, status.get("stopped", ())), member["node_id"] == master, now_ms)
+            self._note(member, state_of(member, status["stopped"]), member["node_id"] == master, now_ms)
             self._note_absence(member, now_ms, unix_s)
         for gone in self._now.keys() - {member["node_id"] for member in status["members"]}:
             self._end(gone, now_ms)
             self._away.pop(gone, None)
 
-    def _note(self, member: dict[str, Any], state: str, is_master: bool, now_ms: int) -> None:
+    def _note(self, member: MemberStatus, state: str, is_master: bool, now_ms: int) -> None:
         node_id, kind = member["node_id"], member["kind"] or ""
-        due_ms = now_ms + member["remaining_ms"] if member["kind"] and member["expected_ms"] else None
+        due_ms = now_ms + (member["remaining_ms"] or 0) if member["kind"] and member["expected_ms"] else None
         period = self._now.get(node_id)
         is_late = due_ms == now_ms  # the status reports 0 ms remaining however overdue the absence is
         if period is None or (period.state, period.is_master, period.kind) != (state, is_master, kind):
@@ -161,13 +162,13 @@ class StandingTimeline:
             period.until_ms = now_ms
             self._changed[id(period)] = period
 
-    def _note_absence(self, member: dict[str, Any], now_ms: int, unix_s: float) -> None:
+    def _note_absence(self, member: MemberStatus, now_ms: int, unix_s: float) -> None:
         node_id, is_away = member["node_id"], member["standing"] == "inactive"
         if is_away and node_id not in self._away:
             self._away[node_id] = {
                 "member": node_id,
                 "kind": member["kind"] or "",
-                "source": member.get("source") or "",
+                "source": member["source"] or "",
                 "began": unix_s,
                 "announced_ms": member["expected_ms"] or 0,
                 "actual_ms": now_ms,

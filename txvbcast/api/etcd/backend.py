@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -66,9 +66,6 @@ class BackendHost(Protocol):
 
     def move_master(self, to: int, /) -> Deferred[None]:
         """Hand mastership over to node ``to``."""
-
-    def status(self) -> dict[str, Any]:
-        """Return the node's status as a JSON object."""
 
 
 @attrs.frozen(kw_only=True)

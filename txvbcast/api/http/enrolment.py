@@ -138,8 +138,8 @@ class EnrolmentRequests:
     def _own_address(self) -> str:
         """Return this node's HTTP address as other hosts reach it, after checking that this node can sign."""
         self._enrolment.issuer()
-        status = self._node.status()
-        return next(str(each["http"]) for each in status["members"] if each["node_id"] == status["node_id"])
+        view = self._node.view
+        return view.addresses()[view.node_id].http
 
     @route("DELETE", "/v1/invitations/<int:member>", ADMIN)
     async def revoke(self, request: Request, member: int) -> bytes:
@@ -151,7 +151,7 @@ class EnrolmentRequests:
         except KeyError:
             detail = f"there is no invitation for node {member}; see 'vbcast members invitations'"
             raise Problem("not-found", detail, {"node_id": member}) from None
-        is_member = any(each["node_id"] == member for each in self._node.status()["members"])
+        is_member = member in self._node.view.member_ids
         return respond(request, {"node_id": member, "is_member": is_member})
 
     @route("POST", "/v1/join", INVITED)
@@ -211,7 +211,7 @@ class EnrolmentRequests:
         if not isinstance(caller, NodeIdentity):
             raise Problem("aborted", "only a node can renew its certificate here: connect with that certificate")
         await self._node.read_barrier(MASTER_S)  # the node may have been removed since it connected
-        if all(each["node_id"] != caller.node_id for each in self._node.status()["members"]):
+        if caller.node_id not in self._node.view.member_ids:
             raise Problem("forbidden", f"node {caller.node_id} is not a member")
         with _as_problems():
             return respond(request, self._issued(self._enrolment.certify(caller.node_id, public_key, body.hosts)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from twisted.web.server import Request
 
@@ -13,16 +12,18 @@ from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, respond, respond_text
 from txvbcast.api.interfaces import ApiHost
+from txvbcast.core.states import OwnState
+from txvbcast.core.view import ReplicaView
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import ANY, NOTHING
 from txvbcast.security.visibility import Visibility
 
 #: The reason that ``/readyz`` gives for each state other than normal.
 _NOT_NORMAL = {
-    "leaving": "this node is announcing an absence; use another node until it returns",
-    "inactive": "this node is inactive for an announced absence; use another node until it returns",
-    "returning": "this node is returning from an absence and checking for missed entries; use another node",
-    "catching_up": "this node is catching up after an absence; use another node",
+    OwnState.LEAVING: "this node is announcing an absence; use another node until it returns",
+    OwnState.INACTIVE: "this node is inactive for an announced absence; use another node until it returns",
+    OwnState.RETURNING: "this node is returning from an absence and checking for missed entries; use another node",
+    OwnState.CATCHING_UP: "this node is catching up after an absence; use another node",
 }
 
 
@@ -44,7 +45,7 @@ class HealthRequests:
     def status(self, request: Request) -> bytes:
         """Return this node's view of the cluster."""
         read_query(request.uri)
-        return respond(request, Visibility(self._access, auth_of(request)).status(self._node.status()))
+        return respond(request, Visibility(self._access, auth_of(request)).status(self._node))
 
     @route("GET", "/metrics", ANY)
     async def metrics(self, request: Request) -> bytes:
@@ -65,17 +66,17 @@ class HealthRequests:
         If it is not ready, respond with 503 and the reason.
         """
         read_query(request.uri)
-        reason = self.leaving or self._stalled() or _why_not_ready(self._node.status())
+        reason = self.leaving or self._stalled() or _why_not_ready(self._node.view)
         return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
 
 
-def _why_not_ready(status: dict[str, Any]) -> str:
-    if status["witness"]:
+def _why_not_ready(view: ReplicaView) -> str:
+    if view.config.witness:
         return WITNESS
-    if status["quorum"]["hindrance"]:
-        return str(status["quorum"]["hindrance"])
-    if status["master"] is None:
+    if view.election_blocked_reason:
+        return view.election_blocked_reason
+    if not view.master:
         return "this node knows of no master"
-    if not status["quorum"]["ok"]:
+    if not view.has_quorum:
         return "no quorum: cannot reach a majority of the voters"
-    return _NOT_NORMAL.get(status["state"], "")
+    return _NOT_NORMAL.get(view.state, "")

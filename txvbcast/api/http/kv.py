@@ -78,7 +78,7 @@ class KeyRequests:
         :raises Problem: if this node has none.
         """
         if self._kv is None:
-            is_witness = self._node.status().get("witness")
+            is_witness = self._node.view.config.witness
             detail = WITNESS if is_witness else "this node has no key-value store in its resource_managers"
             raise Problem("not-found", detail, {"witness": True} if is_witness else None)
         return self._kv

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from twisted.web.server import Request
@@ -19,6 +19,7 @@ from txvbcast.errors import Unsafe
 from txvbcast.security.requirements import ADMIN, ANY, OPERATE
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role
+from txvbcast.wire.status import NodeStatus
 
 MemberId = Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
 
@@ -161,11 +162,10 @@ def reachable_address(text: str, field: str) -> Address:
     return address
 
 
-def listed(status: dict[str, Any]) -> dict[str, Any]:
+def listed(status: NodeStatus) -> dict[str, Any]:
     """Extract the member list and the settings for joining the cluster from a node's status."""
-    facts = ("node_id", "name", "peer", "role", "has_joined", "client", "http", "etcd", "version", "lag")
+    facts: Final = ("node_id", "name", "peer", "role", "has_joined", "client", "http", "etcd", "version", "lag")
     members = [{name: member[name] for name in facts} for member in status["members"]]
-    return {"cluster": status["cluster"], "cluster_id": status["cluster_id"], "members": members} | {
-        name: status[name]
-        for name in ("generation", "removed", "level", "heartbeat_interval_ms", "heartbeat_timeout_ms")
-    }
+    settings: Final = ("generation", "removed", "level", "heartbeat_interval_ms", "heartbeat_timeout_ms")
+    identity = {"cluster": status["cluster"], "cluster_id": status["cluster_id"]}
+    return {**identity, "members": members, **{name: status[name] for name in settings}}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import accumulate, chain
 from typing import Any, Final, Protocol
 
@@ -19,6 +19,15 @@ from txvbcast.core import epochs
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 from txvbcast.wire.kv_limits import AlarmKind
 from txvbcast.wire.messages import Standing
+from txvbcast.wire.status import (
+    AbsenceCounters,
+    ActionHostStatus,
+    DiskStatus,
+    KvStoreStatus,
+    LeasesStatus,
+    MemberStatus,
+    NodeStatus,
+)
 
 #: Number of samples to encode per reactor turn, which takes less than half a millisecond.
 SAMPLES: Final = 100
@@ -38,7 +47,7 @@ class MetricsSource(Protocol):
     def node_metrics(self) -> NodeMetrics:
         """The node's counters and latency histograms."""
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """Return the node's status, the body of ``GET /v1/status``."""
 
 
@@ -46,7 +55,7 @@ class MetricsSource(Protocol):
 class MetricsSample:
     """A node's status and counters at the time of one scrape."""
 
-    status: Mapping[str, Any]
+    status: NodeStatus
     node_metrics: NodeMetrics
 
 
@@ -105,43 +114,45 @@ class LatencyMetric:
 # --- metric definitions ---
 
 
-def _status(name: str, help: str, *path: str, per: float = 1) -> MetricSpec:
-    """Define a metric for the status field at ``path``, divided by ``per`` to convert it to base units."""
+def _status(name: str, help: str, read: Callable[[NodeStatus], float | None], per: float = 1) -> MetricSpec:
+    """Define a metric for a status field, divided by ``per`` to convert it to base units."""
+    return _one(name, help, lambda sample: _scaled(read(sample.status), per))
 
-    def read(sample: MetricsSample) -> Iterator[Sample]:
-        value: Any = sample.status
-        for key in path:
-            value = None if value is None else value[key]
-        yield (None if value is None else value / per,)
 
-    return MetricSpec(name, help, (), read)
+def _of_disk(name: str, help: str, read: Callable[[DiskStatus], float | None], per: float = 1) -> MetricSpec:
+    return _status(name, help, lambda status: None if status["disk"] is None else read(status["disk"]), per)
+
+
+def _scaled(value: float | None, per: float) -> float | None:
+    return None if value is None else value / per
 
 
 def _one(name: str, help: str, read: Callable[[MetricsSample], Any]) -> MetricSpec:
     return MetricSpec(name, help, (), lambda sample: [(read(sample),)])
 
 
-def _of_members(name: str, help: str, key: str, per: float = 1) -> MetricSpec:
-    """Define a per-member metric from the status field ``key``. Members without a value are omitted."""
+def _of_members(
+    name: str, help: str, read_member: Callable[[MemberStatus], float | None], per: float = 1
+) -> MetricSpec:
+    """Define a per-member metric. Members without a value are omitted."""
 
     def read(sample: MetricsSample) -> Iterator[Sample]:
         for member in sample.status["members"]:
-            value = member[key]
-            yield member["node_id"], member["name"], None if value is None else value / per
+            yield member["node_id"], member["name"], _scaled(read_member(member), per)
 
     return MetricSpec(name, help, ("member", "name"), read)
 
 
-def _of_absences(name: str, help: str, key: str) -> MetricSpec:
+def _of_absences(name: str, help: str, read_counter: Callable[[AbsenceCounters], float]) -> MetricSpec:
     def read(sample: MetricsSample) -> Iterator[Sample]:
-        return ((each["kind"], each["source"], each[key]) for each in sample.status["absences"])
+        return ((each["kind"], each["source"], read_counter(each)) for each in sample.status["absences"])
 
     return MetricSpec(name, help, ("kind", "source"), read)
 
 
-def _of_stores(name: str, help: str, key: str) -> MetricSpec:
+def _of_stores(name: str, help: str, read_store: Callable[[KvStoreStatus], int | None]) -> MetricSpec:
     def read(sample: MetricsSample) -> Iterator[Sample]:
-        return ((store["name"], store[key]) for store in sample.status["kv_stores"])
+        return ((store["name"], read_store(store)) for store in sample.status["kv_stores"])
 
     return MetricSpec(name, help, ("rm",), read)
 
@@ -152,7 +163,7 @@ def _alarms(sample: MetricsSample) -> Iterator[Sample]:
         yield from ((store["name"], kind.value, int(kind.value in raised)) for kind in AlarmKind)
 
 
-def _of_actions(name: str, help: str, read_host: Callable[[Mapping[str, Any]], int]) -> MetricSpec:
+def _of_actions(name: str, help: str, read_host: Callable[[ActionHostStatus], int]) -> MetricSpec:
     """Define a metric for each action and each host."""
 
     def read(sample: MetricsSample) -> Iterator[Sample]:
@@ -174,7 +185,12 @@ def _standings(sample: MetricsSample) -> Iterator[Sample]:
 
 def _hook_runs(sample: MetricsSample) -> Iterator[Sample]:
     counters = [hook["counters"] for hook in sample.status["hooks"]]
-    return ((outcome, sum(each[outcome] for each in counters)) for outcome in ("done", "failed", "dropped"))
+    outcomes: Final = ("done", "failed", "dropped")
+    return ((outcome, sum(each[outcome] for each in counters)) for outcome in outcomes)
+
+
+def _held_leases(leases: LeasesStatus | None) -> int:
+    return 0 if leases is None else sum(each["leases"] for each in leases["held"])
 
 
 _INFO: Final = ("cluster", "cluster_id", "node_id", "name")
@@ -231,25 +247,28 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
     ),
     _one("txvbcast_transactions_performed_total", "Transactions applied by this node, wherever they were submitted",
          lambda sample: sample.node_metrics.performed),
-    _status("txvbcast_transactions_pending", "Transactions pending on this node", "pending"),
+    _status("txvbcast_transactions_pending", "Transactions pending on this node", lambda status: status["pending"]),
     # the log
     _status("txvbcast_log_committed_entries_total", "Log entries that this node knows to be committed",
-            "committed"),
-    _status("txvbcast_log_applied_entries_total", "Log entries applied by this node", "applied"),
-    _status("txvbcast_log_everywhere_entries_total", "Log entries fully replicated to all members", "everywhere"),
+            lambda status: status["committed"]),
+    _status("txvbcast_log_applied_entries_total", "Log entries applied by this node", lambda status: status["applied"]),
+    _status("txvbcast_log_everywhere_entries_total", "Log entries fully replicated to all members",
+            lambda status: status["everywhere"]),
     _one("txvbcast_log_entries", "Log entries retained by this node",
          lambda sample: sample.status["committed"] - sample.status["log_begin"]),
-    _status("txvbcast_log_bytes", "Payload size of the log entries retained by this node", "log_bytes"),
+    _status("txvbcast_log_bytes", "Payload size of the log entries retained by this node",
+            lambda status: status["log_bytes"]),
     _status("txvbcast_state_cuts_total", "Snapshots taken by this node",
-            "state_on_disk", "made"),
-    _status("txvbcast_state_bytes", "Size of the snapshot on disk", "state_on_disk", "size_bytes"),
+            lambda status: status["state_on_disk"]["made"]),
+    _status("txvbcast_state_bytes", "Size of the snapshot on disk",
+            lambda status: status["state_on_disk"]["size_bytes"]),
     _status("txvbcast_state_longest_step_seconds",
             "Longest CPU time for which one step of snapshot work has blocked this node",
-            "state_on_disk", "longest_step_ms", per=1000),
+            lambda status: status["state_on_disk"]["longest_step_ms"], per=1000),
     _one("txvbcast_corruption_check_seq", "Log entry of the latest corruption check; 0 if there was none",
-         lambda sample: (sample.status["corruption_check"] or {}).get("seq", 0)),
+         lambda sample: check["seq"] if (check := sample.status["corruption_check"]) else 0),
     _one("txvbcast_corruption_detected", "1 if the latest corruption check found diverged data, otherwise 0",
-         lambda sample: int(bool((sample.status["corruption_check"] or {}).get("reason")))),
+         lambda sample: int(bool((check := sample.status["corruption_check"]) and check["reason"]))),
     # members
     MetricSpec(
         "txvbcast_member_standing",
@@ -257,25 +276,30 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         ("member", "name", "standing"),
         _standings,
     ),
-    _of_members("txvbcast_member_voter", "1 if the member is a voter, otherwise 0", "voter"),
-    _of_members("txvbcast_member_linked", "1 if the member is connected or is this node, otherwise 0", "linked"),
-    _of_members("txvbcast_member_expected_seconds", "Announced duration of the member's current absence", "expected_ms",
-                per=1000),
+    _of_members("txvbcast_member_voter", "1 if the member is a voter, otherwise 0", lambda member: member["voter"]),
+    _of_members("txvbcast_member_linked", "1 if the member is connected or is this node, otherwise 0",
+                lambda member: member["linked"]),
+    _of_members("txvbcast_member_expected_seconds", "Announced duration of the member's current absence",
+                lambda member: member["expected_ms"], per=1000),
     _of_members("txvbcast_member_remaining_seconds",
-                "Remaining time of the member's announced absence; 0 if it is overdue", "remaining_ms",
-                per=1000),
+                "Remaining time of the member's announced absence; 0 if it is overdue",
+                lambda member: member["remaining_ms"], per=1000),
     _of_members("txvbcast_member_queue_entries", "Log entries that the member is missing; known only to the master",
-                "queue_entries"),
-    _of_members("txvbcast_member_queue_bytes", "Payload size of the member's missing entries", "queue_bytes"),
+                lambda member: member["queue_entries"]),
+    _of_members("txvbcast_member_queue_bytes", "Payload size of the member's missing entries",
+                lambda member: member["queue_bytes"]),
     # absences
-    _of_absences("txvbcast_absences_total", "Announced absences that have ended", "ended"),
-    _of_absences("txvbcast_absences_confirmed_total", "Announced absences that the cluster confirmed", "confirmed"),
-    _of_absences("txvbcast_absences_unsafe_total", "Announced absences that were considered unsafe", "unsafe"),
-    _of_absences("txvbcast_absences_overdue_total", "Announced absences that were not ended in time", "overdue"),
+    _of_absences("txvbcast_absences_total", "Announced absences that have ended", lambda counters: counters["ended"]),
+    _of_absences("txvbcast_absences_confirmed_total", "Announced absences that the cluster confirmed",
+                 lambda counters: counters["confirmed"]),
+    _of_absences("txvbcast_absences_unsafe_total", "Announced absences that were considered unsafe",
+                 lambda counters: counters["unsafe"]),
+    _of_absences("txvbcast_absences_overdue_total", "Announced absences that were not ended in time",
+                 lambda counters: counters["overdue"]),
     _of_absences("txvbcast_absences_announced_seconds_total", "Total announced duration of absences",
-                 "announced_s_total"),
+                 lambda counters: counters["announced_s_total"]),
     _of_absences("txvbcast_absences_actual_seconds_total", "Total actual duration of announced absences",
-                 "actual_s_total"),
+                 lambda counters: counters["actual_s_total"]),
     # clients
     MetricSpec(
         "txvbcast_clients",
@@ -283,9 +307,10 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         ("port",),
         lambda sample: sample.status["clients"].items(),
     ),
-    _status("txvbcast_leases", "Number of leases", "leases", "count"),
+    _status("txvbcast_leases", "Number of leases",
+            lambda status: status["leases"]["count"] if status["leases"] else None),
     _one("txvbcast_leases_held", "Leases suspended during a member's absence; known only to the master",
-         lambda sample: sum(each["leases"] for each in (sample.status["leases"] or {"held": ()})["held"])),
+         lambda sample: _held_leases(sample.status["leases"])),
     MetricSpec(
         "txvbcast_programs_connected",
         "Applications connected to this node as an external resource manager",
@@ -293,10 +318,12 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         lambda sample: ((each["name"], each["connected"]) for each in sample.status["programs"]),
     ),
     # key-value stores
-    _of_stores("txvbcast_kv_keys", "Number of keys in the key-value store", "keys"),
-    _of_stores("txvbcast_kv_size_bytes", "Total size of the key-value store's current keys and values", "size_bytes"),
-    _of_stores("txvbcast_kv_quota_bytes", "Quota of the key-value store; absent if it has none", "quota_bytes"),
-    _of_stores("txvbcast_kv_history_size_bytes", "Size of the key history", "history_size_bytes"),
+    _of_stores("txvbcast_kv_keys", "Number of keys in the key-value store", lambda store: store["keys"]),
+    _of_stores("txvbcast_kv_size_bytes", "Total size of the key-value store's current keys and values",
+               lambda store: store["size_bytes"]),
+    _of_stores("txvbcast_kv_quota_bytes", "Quota of the key-value store; absent if it has none",
+               lambda store: store["quota_bytes"]),
+    _of_stores("txvbcast_kv_history_size_bytes", "Size of the key history", lambda store: store["history_size_bytes"]),
     MetricSpec("txvbcast_kv_alarm", "1 if the key-value store has this alarm, otherwise 0", ("rm", "alarm"), _alarms),
     # actions
     _of_actions("txvbcast_action_failed", "1 if the member has failed to apply a run of the action, otherwise 0",
@@ -306,13 +333,13 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
     _of_actions("txvbcast_action_dropped_runs", "Missed runs that were dropped before the member could apply them",
                 lambda host: host["dropped"]),
     # disk, adapters, hooks and certificate
-    _status("txvbcast_disk_free_bytes", "Free space on the data directory's disk", "disk", "free_bytes"),
-    _status("txvbcast_disk_size_bytes", "Size of the data directory's disk", "disk", "size_bytes"),
-    _status("txvbcast_disk_full_in_seconds",
-            "Estimated time until the data directory's disk is full, at the current rate", "disk", "full_in_ms",
-            per=1000),
-    _status("txvbcast_disk_standing_seconds", "How long the data directory's disk has been stalled", "disk",
-            "standing_ms", per=1000),
+    _of_disk("txvbcast_disk_free_bytes", "Free space on the data directory's disk", lambda disk: disk["free_bytes"]),
+    _of_disk("txvbcast_disk_size_bytes", "Size of the data directory's disk", lambda disk: disk["size_bytes"]),
+    _of_disk("txvbcast_disk_full_in_seconds",
+             "Estimated time until the data directory's disk is full, at the current rate",
+             lambda disk: disk["full_in_ms"], per=1000),
+    _of_disk("txvbcast_disk_standing_seconds", "How long the data directory's disk has been stalled",
+             lambda disk: disk["standing_ms"], per=1000),
     MetricSpec(
         "txvbcast_adapter_connected",
         "1 if the adapter is connected to its platform, otherwise 0",
@@ -320,8 +347,8 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         lambda sample: ((each["adapter"], int(each["state"] == "connected")) for each in sample.status["adapters"]),
     ),
     MetricSpec("txvbcast_hook_runs_total", "Hook runs and dropped hook events, by outcome", ("outcome",), _hook_runs),
-    _status("txvbcast_certificate_valid_seconds", "Time until this node's certificate expires", "security",
-            "valid_ms", per=1000),
+    _status("txvbcast_certificate_valid_seconds", "Time until this node's certificate expires",
+            lambda status: status["security"]["valid_ms"] if status["security"] else None, per=1000),
 )  # fmt: skip
 
 

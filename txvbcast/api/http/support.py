@@ -61,7 +61,7 @@ class Support:
         found = {
             "versions": _versions(),
             "settings": settings,
-            "status": self._node.status(),
+            "status": self._node.status(with_output=False),
             "events": events.since(max(events.newest_id - EVENTS_MAX, 0)),
             "changes": self._node.absences.documents(),
             "history": self._node.history(),

@@ -22,6 +22,7 @@ from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalM
 from txvbcast.api.native.kv import KeyQueries, read_spans
 from txvbcast.api.native.large_responses import LargeResponses
 from txvbcast.api.native.permissions import check_query, held_permission
+from txvbcast.core.view import ReplicaView
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
 from txvbcast.security.access import Access, AuthContext
@@ -29,7 +30,8 @@ from txvbcast.security.visibility import Visibility
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.limits import QUERIES_MAX, TIMEOUT_MS_MAX
-from txvbcast.wire.messages import LeaseTime, Mode
+from txvbcast.wire.messages import LeaseTime, Mode, Standing
+from txvbcast.wire.status import NodeStatus
 
 #: Maximum number of event subscriptions per connection.
 SUBSCRIBERS_MAX: Final = 16
@@ -96,7 +98,11 @@ class QueryNode(Protocol):
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Return a Deferred that fires when a read on this node is linearizable."""
 
-    def status(self) -> dict[str, Any]:
+    @property
+    def view(self) -> ReplicaView:
+        """The replica's state."""
+
+    def status(self, with_output: bool = True) -> NodeStatus:
         """Return the node's status, the body of ``GET /v1/status``."""
 
 
@@ -449,7 +455,7 @@ class QueryHandler:
         return m.Outcome(query.query, found.seq, found.index, found.result)
 
     def _ask_status(self, query: m.AskStatus) -> ToClient:
-        return m.Status(query.query, msgspec.json.encode(self._visibility.status(self._node.status())))
+        return m.Status(query.query, msgspec.json.encode(self._visibility.status(self._node)))
 
     # --- events ----------------------------------------------------------------------------
 
@@ -484,8 +490,8 @@ class QueryHandler:
     def _newest_position(self) -> m.Place:
         """Return the event stream position for a subscription that starts now and receives only future events."""
         epochs = (e["epoch"] + 1 for e in reversed(self._node.events.since(0)) if e["kind"] == "master_changed")
-        members = self._node.status()["members"]
-        inactive = tuple(member["node_id"] for member in members if member["standing"] == "inactive")
+        view = self._node.view
+        inactive = tuple(member for member in view.member_ids if view.standing_of(member) is Standing.INACTIVE)
         return m.Place(seq=self._node.applied + 1, epoch=next(epochs, 0), inactive=inactive)
 
     def _lacks_revisions(self, name: str) -> bool:

@@ -126,10 +126,9 @@ class ClientConnections:
         Both flags are sent in the Welcome message. A node forwards transactions while it is absent or catching up. Both
         flags are false if it has no master or no quorum.
         """
-        status = self.node.status()
-        has_master = status["master"] is not None and status["quorum"]["ok"]
-        is_normal = status["state"] == "normal"
-        return has_master and is_normal, has_master and not is_normal
+        view = self.node.view
+        has_master = bool(view.master) and view.has_quorum
+        return has_master and view.is_normal, has_master and not view.is_normal
 
     def _on_event(self, event: Event) -> None:
         """Deliver an event to its subscribers.  If the node begins an absence, notify all clients first."""
