@@ -14,6 +14,7 @@ from txvbcast.config import CHANGE_KINDS, ProtocolConfig
 from txvbcast.core.absence_stats import predictions
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.core.states import OwnState
+from txvbcast.data_node import OutcomeSink
 from txvbcast.errors import Committed, SubmissionError, Unsafe
 from txvbcast.interfaces import Clearance, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
@@ -22,7 +23,6 @@ from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence.absence_records import past_absence_to_json
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
-from txvbcast.node.submissions import OutcomeSink
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
 from txvbcast.wire.kv import put_payload

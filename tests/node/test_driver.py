@@ -312,7 +312,7 @@ class SubmissionTests(ScriptedCase):
             self.driver.submit(*args, **more)
         self.assertIn(text, str(caught.exception))
         self.assertEqual(
-            (self.take_inputs(), self.driver._submissions._pending), ([], {}), "no submission is left pending"
+            (self.take_inputs(), self.driver.submissions._pending), ([], {}), "no submission is left pending"
         )
 
     def test_unknown_manager_error_lists_the_managers(self) -> None:
@@ -365,11 +365,11 @@ class SubmissionTests(ScriptedCase):
         self.apply_own(4, 15, b"a", incarnation=2)
         self.execute(effects.Apply(entry(16, flight_with(1, item(b"a"), origin=2, incarnation=3))))
         self.execute(effects.Apply(entry(17, standing(2, Standing.FAILED))))
-        self.assertEqual(list(self.driver._submissions._results), [mine, forgotten])
+        self.assertEqual(list(self.driver.submissions._results), [mine, forgotten])
         self.execute(effects.ForgetResults(forgotten))
         self.execute(effects.ForgetResults(FlightId(1, 3, 99)))
         self.execute(effects.ReplyCommitted((), (), mine, 12))
-        self.assertEqual(self.driver._submissions._results, {})
+        self.assertEqual(self.driver.submissions._results, {})
 
     def test_each_failure_reaches_its_clients_with_reason_and_nodes(self) -> None:
         answers: list[tuple[Callable[[tuple[SubmissionSlice, ...]], Effect], type[Exception], str]] = [

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.config import ProtocolConfig
+from txvbcast.data_node import DataNode
 from txvbcast.errors import SubmissionError
 from txvbcast.wire.messages import Label, Mode
 
@@ -17,7 +16,7 @@ from txvbcast.wire.messages import Label, Mode
 class BatchSink:
     """Receives the outcomes of a batch of commands, and fires each command's Deferred.
 
-    Implements :class:`txvbcast.node.submissions.OutcomeSink`.
+    Implements :class:`txvbcast.data_node.OutcomeSink`.
     """
 
     waiting: Sequence[Deferred[bytes]]
@@ -33,19 +32,6 @@ class BatchSink:
             self.waiting[offset].errback(error)
 
 
-class BatchSubmitter(Protocol):
-    """The part of the driver that accepts transactions."""
-
-    @property
-    def config(self) -> ProtocolConfig:
-        """The protocol configuration, including the size limits."""
-
-    def submit_validated(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: BatchSink, /
-    ) -> int:
-        """Submit a batch of validated transactions, and report their outcomes to ``sink``."""
-
-
 class CommandBatcher:
     """A buffer that collects commands in order and submits them together.
 
@@ -54,7 +40,7 @@ class CommandBatcher:
     """
 
     def __init__(
-        self, driver: BatchSubmitter, rm: str, timeout_s: float, later: Callable[[Callable[[], None]], None]
+        self, driver: DataNode, rm: str, timeout_s: float, later: Callable[[Callable[[], None]], None]
     ) -> None:
         self._driver = driver
         self._rm = rm

@@ -30,7 +30,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from heapq import nsmallest
 from itertools import chain, islice
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -38,7 +38,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.core.epochs import master_of
-from txvbcast.core.view import ReplicaView
+from txvbcast.data_node import DataNode
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.kv.lease_term import BATCH_MAX, LeaseTerm
 from txvbcast.kv.manager import KeyValueManager
@@ -64,24 +64,6 @@ KEYS_NAMED: Final = 10
 TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
 #: The events that cannot wait for the next check: a master that has handed over may be paused or stopped at once.
 _URGENT_EVENTS: Final = frozenset({"mastership", "master_changed", "node_inactive"})
-
-
-class LeaseHost(Protocol):
-    """The parts of the driver that :class:`Lessor` uses."""
-
-    view: ReplicaView
-    events: Any
-
-    def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
-        """Return a Deferred that fires once a quorum has confirmed that this node is up to date."""
-
-    def submit(
-        self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0, *, origin: int = ...
-    ) -> Deferred[Committed]:
-        """Submit a transaction that the node ``origin`` has created."""
-
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        """Emit an event about this node."""
 
 
 @attrs.define(eq=False)
@@ -125,7 +107,7 @@ class Lessor:
 
     def __init__(
         self,
-        node: LeaseHost,
+        node: DataNode,
         kv: KeyValueManager,
         clock: Clock,
         send: Callable[[int, LeaseMessage], None],

@@ -6,14 +6,14 @@ The master also writes the first revision of a store on which the nodes may disa
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.config import KvConfig
-from txvbcast.core.view import ReplicaView
+from txvbcast.data_node import DataNode
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.runtime.clock import Clock
@@ -27,24 +27,10 @@ log = Logger()
 RETRY_S: Final = 1.0
 
 
-class PublisherHost(Protocol):
-    """The parts of the driver that :class:`LimitsPublisher` uses."""
-
-    view: ReplicaView
-    events: Any
-
-    @property
-    def applied(self) -> int:
-        """The seq of the last entry that this node has applied."""
-
-    def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0) -> Deferred[Committed]:
-        """Submit a transaction."""
-
-
 class LimitsPublisher:
     """Submits this node's configured limits whenever it is the master and a store's limits differ from them."""
 
-    def __init__(self, node: PublisherHost, kv: KeyValueManager, clock: Clock) -> None:
+    def __init__(self, node: DataNode, kv: KeyValueManager, clock: Clock) -> None:
         self._node = node
         self._kv = kv
         self._clock = clock

@@ -8,8 +8,9 @@ from typing import Any, Final, Protocol, TypeVar
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults, succeed
 from twisted.internet.task import deferLater
 
+from txvbcast.data_node import DataNode
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
-from txvbcast.kv.batcher import BatchSubmitter, CommandBatcher
+from txvbcast.kv.batcher import CommandBatcher
 from txvbcast.kv.executor import compares_many_ranges
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.reader import CommandFailed, KvReader, OpResult
@@ -45,26 +46,6 @@ class RequestIdReused(ValueError):
     """The request ID belongs to an earlier transaction of a different kind, so its result cannot be decoded."""
 
 
-class ServiceHost(BatchSubmitter, Protocol):
-    """The part of the node's driver that the key-value service uses. See the driver for the full contracts."""
-
-    @property
-    def has_caught_up(self) -> bool:
-        """Whether this node's disk has held the cluster's data at some time."""
-
-    @property
-    def serves_local_reads(self) -> bool:
-        """Whether this node may serve reads from its own data without first confirming that it is up to date."""
-
-    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
-        """Return a Deferred that fires when a read on this node is linearizable."""
-
-    def submit(
-        self, rm: str, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, user: str = ..., /
-    ) -> Deferred[Committed]:
-        """Submit a transaction. The Deferred fires once it is committed."""
-
-
 class LeaseControl(Protocol):
     """The lessor, which tracks the remaining time of leases. See :class:`txvbcast.kv.lessor.Lessor`."""
 
@@ -89,7 +70,7 @@ class KeyValueService:
 
     def __init__(
         self,
-        node: ServiceHost,
+        node: DataNode,
         kv: KeyValueManager,
         clock: Any,
         lessor: LeaseControl | None = None,

@@ -120,7 +120,7 @@ class LinkManager:
 
     :ivar is_running: whether connections are accepted, which is from :meth:`start` until :meth:`stop`.
     :ivar on_new_members: called with the extended member list when a peer with a newer log knows more members; by
-        default :meth:`know`.
+        default :meth:`set_members`.
     :ivar page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
     :ivar book: the addresses of the other members.
     :ivar settings: the cluster-wide settings of this node and of the linked members.

@@ -6,15 +6,14 @@ The checksums are exchanged and compared in :mod:`txvbcast.core.checksums`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from typing import Final
 
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.config import ProtocolConfig
 from txvbcast.core.inputs import Checksummed, Input
-from txvbcast.core.view import ReplicaView
+from txvbcast.data_node import DataNode
 from txvbcast.errors import Aborted, Committed, SubmissionError
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import CHECK_MARKER
@@ -35,22 +34,6 @@ RETRY_S: Final = 10.0
 SUBMIT_S: Final = 5.0
 
 
-class CheckHost(Protocol):
-    """The parts of the driver that corruption checks use."""
-
-    config: ProtocolConfig
-    view: ReplicaView
-
-    def submit(self, rm: str, payload: bytes, mode: Mode, timeout_s: float, /) -> Deferred[Committed]:
-        """Submit a transaction."""
-
-    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
-        """Wait until this node has applied everything that was committed at the time of the call."""
-
-    def missing_level_reason(self, level: int, /) -> str:
-        """Return why the cluster has not reached a feature level, or an empty string if it has."""
-
-
 class CorruptionCheck:
     """Schedules and runs one node's corruption checks, in which all members compare checksums of their data.
 
@@ -59,7 +42,7 @@ class CorruptionCheck:
     """
 
     def __init__(
-        self, host: CheckHost, clock: Clock, step: Callable[[Input], None], failed: Callable[[BaseException], None]
+        self, host: DataNode, clock: Clock, step: Callable[[Input], None], failed: Callable[[BaseException], None]
     ) -> None:
         self._host = host
         self._clock = clock

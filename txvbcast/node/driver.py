@@ -106,8 +106,7 @@ class Transport(Protocol):
 class Driver:
     """One node: a replica connected to its store, network, clock and resource managers.
 
-    The methods for clients are those of :class:`~txvbcast.node.submissions.Submissions`, and the methods for
-    operators are those of :class:`~txvbcast.node.admin.Admin`.
+    It implements :class:`~txvbcast.data_node.DataNode` and :class:`~txvbcast.node.interfaces.AdminNode`.
 
     :param clock: provides monotonic time and timers.
     :param wall_s: returns the wall-clock time in seconds; never used for timeouts.
@@ -118,6 +117,8 @@ class Driver:
     :param events: the event log to continue, or None to start a new one.
     :param cpu_s: returns the CPU time of the reactor thread, to tell the node's own work from a pause.
     :ivar view: the replica's state, for the node's other components.
+    :ivar submissions: serves clients' transactions and read barriers.
+    :ivar admin: serves operators' requests and status reports.
     :ivar snapshotter: takes, loads and transfers snapshots.
     :ivar backlog: the log entry that is being applied in slices, and the effects that wait for it.
     :ivar slice_pause_s: the time between two slices.
@@ -184,8 +185,8 @@ class Driver:
             self.view, self._step, self.replica.learn, clock, wall_s, self.events, self.absence_history.add
         )
         tickets = itertools.count(1)
-        self._submissions = Submissions(self, clock, self._step, network.send, tickets)
-        self._admin = Admin(self, self._step, wall_s, node_facts, tickets)
+        self.submissions = Submissions(self, clock, self._step, network.send, tickets)
+        self.admin = Admin(self, self._step, wall_s, node_facts, tickets)
         self._effects = self._direct_effects = self._effect_handlers()
         self.backlog = ApplyBacklog(self._direct_effects)
         self.slice_pause_s = PAUSE_S
@@ -199,20 +200,20 @@ class Driver:
 
         They are bound directly rather than wrapped, to save a function call per transaction.
         """
-        self.submit = self._submissions.submit
-        self.submit_many = self._submissions.submit_many
-        self.submit_validated = self._submissions.submit_validated
-        self.commit_mode = self._submissions.commit_mode
-        self.forget = self._submissions.forget
-        self.outcome = self._submissions.outcome
-        self.read_barrier = self._submissions.read_barrier
-        self.move_master = self._admin.move_master
-        self.replace_member = self._admin.replace_member
-        self.change_member = self._admin.change_member
-        self.status = self._admin.status
-        self.behind = self.missing_level_reason = self._admin.missing_level_reason
-        self.history = self._admin.history
-        self.latest_absences = self._admin.latest_absences
+        self.submit = self.submissions.submit
+        self.submit_many = self.submissions.submit_many
+        self.submit_validated = self.submissions.submit_validated
+        self.commit_mode = self.submissions.commit_mode
+        self.forget = self.submissions.forget
+        self.outcome = self.submissions.outcome
+        self.read_barrier = self.submissions.read_barrier
+        self.move_master = self.admin.move_master
+        self.replace_member = self.admin.replace_member
+        self.change_member = self.admin.change_member
+        self.status = self.admin.status
+        self.behind = self.missing_level_reason = self.admin.missing_level_reason
+        self.history = self.admin.history
+        self.latest_absences = self.admin.latest_absences
         self.check_corruption = self._check.run
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], None]]:
@@ -240,10 +241,10 @@ class Driver:
             effects.ChangeEstimated: self.absences.on_estimated,
             effects.ChangeAnswered: self.absences.on_answered,
             effects.ChangeClosed: self.absences.on_closed,
-            effects.MoveAnswered: self._admin.on_answered,
+            effects.MoveAnswered: self.admin.on_answered,
             effects.StopAllowed: self._stop_allowed,
             effects.Notify: self._notify,
-            **self._submissions.effect_handlers(),
+            **self.submissions.effect_handlers(),
         }
 
     def reconfigure(self, config: ProtocolConfig) -> None:
@@ -331,8 +332,8 @@ class Driver:
                 timer.cancel()
         self._timers.clear()
         self.backlog.abandon()
-        self._submissions.halt()
-        self._admin.halt()
+        self.submissions.halt()
+        self.admin.halt()
         self.absences.halt()
         self.snapshotter.stop()
         self._check.stop()
@@ -572,7 +573,7 @@ class Driver:
 
     def _run_slice(self) -> None:
         self.backlog.run_slice()
-        self._submissions.expire_overdue()
+        self.submissions.expire_overdue()
         if self._held_fetch is not None and not self.halted:
             self._send_during_backlog(self._held_fetch)
         if not self.backlog.is_active:
@@ -601,7 +602,7 @@ class Driver:
         if result.starts_check:
             self._check.begin(self.resource_managers.checksum(effect.entry.seq))
         if self.view.is_own(flight.id):
-            self._submissions.keep_results(flight.id, result)
+            self.submissions.keep_results(flight.id, result)
 
     # --- absence -------------------------------------------------------------------------
 

@@ -11,16 +11,15 @@ import secrets
 import time
 from collections.abc import Callable, Iterable
 from hashlib import sha256
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
-from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from txvbcast.config import Address
-from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Unsafe
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.ca import CertificateAuthority, format_time
 from txvbcast.security.credentials import Credentials
@@ -48,23 +47,6 @@ class OtherNodeJoining(Exception):
     """A host cannot join until another new member has caught up."""
 
 
-class EnrolmentHost(Protocol):
-    """The parts of the driver that :class:`Enrolment` uses."""
-
-    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
-        """Wait until a read on this node is linearizable."""
-
-    def missing_level_reason(self, level: int, /) -> str:
-        """Return why the cluster has not reached a feature level, or an empty string if it has."""
-
-    def change_member(self, change: ChangeMember, /) -> Deferred[None]:
-        """Change the membership."""
-
-    @property
-    def view(self) -> ReplicaView:
-        """The replica's state."""
-
-
 class Enrolment:
     """The operations behind ``vbcast members invite``, ``vbcast join`` and ``vbcast cert renew``.
 
@@ -77,7 +59,7 @@ class Enrolment:
 
     def __init__(
         self,
-        node: EnrolmentHost,
+        node: AdminNode,
         admin: UserAdmin,
         credentials: Callable[[], Credentials | None],
         wall_s: Callable[[], float] = time.time,

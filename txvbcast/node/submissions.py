@@ -20,6 +20,7 @@ from txvbcast.core import effects, inputs
 from txvbcast.core.effects import SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.view import ReplicaView
+from txvbcast.data_node import OutcomeSink
 from txvbcast.node.apply_backlog import ApplyBacklog
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
@@ -39,24 +40,6 @@ from txvbcast.wire.messages import (
 
 #: Maximum total size of the results in one message to a peer.
 RESULTS_BYTES_MAX: Final = 16 * 1024 * 1024
-
-
-class OutcomeSink(Protocol):
-    """An object that is notified of the outcome of each submitted transaction.
-
-    Each transaction is reported exactly once, in any number of calls.  Neither method may raise.
-    """
-
-    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """Report that consecutive transactions of the submission were committed, with one result each.
-
-        :param place: the offset of the first of them in the submission.
-        :param seq: the log entry that contains them.
-        :param index: the offset of the first of them in that entry.
-        """
-
-    def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
-        """Report that the transactions at offsets ``places`` failed, or that their outcome is unknown."""
 
 
 class _Submission(msgspec.Struct):

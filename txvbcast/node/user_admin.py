@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import secrets
 from hashlib import sha256
-from typing import Protocol
 
-from twisted.internet.defer import Deferred
-
-from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
+from txvbcast.data_node import DataNode
+from txvbcast.errors import NoQuorum, OutcomeUnknown
 from txvbcast.security.passwords import is_bcrypt
 from txvbcast.security.users import Token, Users
 from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL, Mode
@@ -41,23 +39,6 @@ class NotChanged(Exception):
         self.failure = failure
 
 
-class UserAdminHost(Protocol):
-    """The parts of the driver that :class:`UserAdmin` uses."""
-
-    @property
-    def applied(self) -> int:
-        """The seq of the last log entry that this node has applied."""
-
-    def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = ..., /) -> Deferred[Committed]:
-        """Submit a transaction."""
-
-    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
-        """Wait until this node has applied everything that was committed at the time of the call."""
-
-    def missing_level_reason(self, level: int, /) -> str:
-        """Return why the cluster has not reached a feature level, or an empty string if it has."""
-
-
 class UserAdmin:
     """Submits changes to users and roles to the log. Passwords and tokens are hashed first.
 
@@ -65,7 +46,7 @@ class UserAdmin:
     :ivar users: this node's copy of the replicated users and roles.
     """
 
-    def __init__(self, node: UserAdminHost, users: Users, is_witness: bool = False) -> None:
+    def __init__(self, node: DataNode, users: Users, is_witness: bool = False) -> None:
         self.users = users
         self._node = node
         self._is_witness = is_witness

@@ -13,7 +13,8 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
-from txvbcast.api.interfaces import ApiHost, Event
+from txvbcast.data_node import Event
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.runtime.version import VERSION
 from txvbcast.security.visibility import without_keys
@@ -54,7 +55,7 @@ class LiveFeed:
     """
 
     def __init__(
-        self, node: ApiHost, node_id: int, clock: IReactorTime, wall_s: Callable[[], float] = time.time
+        self, node: AdminNode, node_id: int, clock: IReactorTime, wall_s: Callable[[], float] = time.time
     ) -> None:
         self._node = node
         self._node_id = node_id

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from txvbcast.api.interfaces import Event
 from txvbcast.core.effects import Notify
+from txvbcast.data_node import Event
 from txvbcast.node.event_lines import describe
 
 EVENTS_MAX: Final = 20

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, Protocol
+from typing import Final
 
 import attrs
-from twisted.internet.defer import Deferred
 
 from txvbcast.api.etcd.proto.messages import ResponseHeader
 from txvbcast.api.failures import report_of
 from txvbcast.api.grpc.calls import CallError, Code, invalid
 from txvbcast.core import epochs
-from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.kv.reader import CommandFailed, KvReader
 from txvbcast.kv.service import REQUEST_S, KeyValueService
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, AuthContext, Open
 from txvbcast.wire.kv_operations import Command, CommandResult
@@ -44,30 +43,6 @@ def etcd_errors() -> Iterator[None]:
         raise call_error(error) from error
 
 
-class BackendHost(Protocol):
-    """The part of the node's driver that the etcd services use."""
-
-    @property
-    def view(self) -> ReplicaView:
-        """The node's view of the cluster."""
-
-    @property
-    def has_caught_up(self) -> bool:
-        """Whether this node's disk has held the cluster's data at some time."""
-
-    @property
-    def lacks_master(self) -> bool:
-        """Whether this node has had no master yet, or none for longer than a handover or an election takes."""
-
-    def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
-        """Return a Deferred that fires once this node has applied everything that was committed at the time of the
-        call.
-        """
-
-    def move_master(self, to: int, /) -> Deferred[None]:
-        """Hand mastership over to node ``to``."""
-
-
 @attrs.frozen(kw_only=True)
 class Backend:
     """Gives the etcd services access to their node and its key-value store.
@@ -83,7 +58,7 @@ class Backend:
     :ivar stalled: returns why the node makes no progress, or an empty string.
     """
 
-    driver: BackendHost
+    driver: AdminNode
     kv: KeyValueService
     cluster_id: int
     node_id: int

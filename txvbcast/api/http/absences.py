@@ -11,16 +11,16 @@ from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import ANY, OPERATE
 
 
 class AbsenceRequests:
     """The handlers that announce, update, end and list absences."""
 
-    def __init__(self, node: ApiHost) -> None:
+    def __init__(self, node: AdminNode) -> None:
         self._node = node
 
     @route("GET", "/v1/inactive", ANY)

@@ -15,9 +15,9 @@ from txvbcast.api.http.parsing import TIMEOUT_MS_DEFAULT, TimeoutMs, either, rea
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.errors import SubmissionError
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import ANY, RUN, SEE_RUNS
 from txvbcast.wire.actions import INPUT_BYTES_MAX, RunRecord, RunRequest
@@ -57,7 +57,7 @@ class ActionRequests:
     :param actions: None if this node has no actions service.
     """
 
-    def __init__(self, node: ApiHost, actions: ActionService | None, access: Access) -> None:
+    def __init__(self, node: AdminNode, actions: ActionService | None, access: Access) -> None:
         self._node = node
         self._optional_actions = actions
         self._access = access

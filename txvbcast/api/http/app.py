@@ -37,11 +37,12 @@ from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.transactions import TransactionRequests
 from txvbcast.api.http.users import UserRequests
-from txvbcast.api.interfaces import ApiHost, BackupProvider, HttpLimits
+from txvbcast.api.interfaces import BackupProvider, HttpLimits
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.config.reloading import Reloaded
 from txvbcast.errors import Forbidden, SubmissionError
 from txvbcast.kv.service import KeyValueService
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, Open
 
@@ -77,7 +78,7 @@ class HttpApi:
 
     def __init__(
         self,
-        node: ApiHost,
+        node: AdminNode,
         node_id: int,
         clock: IReactorTime,
         kv: KeyValueService | None = None,

@@ -15,8 +15,9 @@ from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import abort_connection
-from txvbcast.api.interfaces import ApiHost, BackupProvider, BackupStreamSource, HttpLimits
+from txvbcast.api.interfaces import BackupProvider, BackupStreamSource, HttpLimits
 from txvbcast.errors import NoQuorum
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import OPERATE
 
 _log = Logger()
@@ -116,7 +117,9 @@ class BackupRequests:
     :param backups: None if this node has no data directory.
     """
 
-    def __init__(self, node: ApiHost, backups: BackupProvider | None, limits: HttpLimits, clock: IReactorTime) -> None:
+    def __init__(
+        self, node: AdminNode, backups: BackupProvider | None, limits: HttpLimits, clock: IReactorTime
+    ) -> None:
         self._node = node
         self._backups = backups
         self._limits = limits

@@ -16,7 +16,8 @@ from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of
 from txvbcast.api.http.sse import CONTENT_TYPE
-from txvbcast.api.interfaces import ApiHost, HttpLimits
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, Unauthenticated
 from txvbcast.security.requirements import NOTHING, WATCH
 from txvbcast.security.visibility import Visibility
@@ -41,7 +42,13 @@ class DashboardRequests:
     """The handlers that serve a node's dashboard."""
 
     def __init__(
-        self, node: ApiHost, node_id: int, limits: HttpLimits, clock: IReactorTime, access: Access, tokens: ViewerTokens
+        self,
+        node: AdminNode,
+        node_id: int,
+        limits: HttpLimits,
+        clock: IReactorTime,
+        access: Access,
+        tokens: ViewerTokens,
     ) -> None:
         self.live = LiveFeed(node, node_id, clock)
         self._limits = limits

@@ -21,13 +21,13 @@ from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.api.listeners.authentication import Attempts, Paused
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host, is_wildcard
 from txvbcast.config.shared import shared_settings
 from txvbcast.errors import ConfigError
 from txvbcast.node.enrolment import MASTER_S, Enrolment, InvalidToken, OtherNodeJoining
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import NotChanged
 from txvbcast.security.contexts import peer_of
 from txvbcast.security.files import encode_certificates
@@ -89,7 +89,9 @@ class EnrolmentRequests:
     :param config: returns the node's current configuration.
     """
 
-    def __init__(self, node: ApiHost, enrolment: Enrolment, config: Callable[[], Config], clock: IReactorTime) -> None:
+    def __init__(
+        self, node: AdminNode, enrolment: Enrolment, config: Callable[[], Config], clock: IReactorTime
+    ) -> None:
         self._node = node
         self._enrolment = enrolment
         self._config = config

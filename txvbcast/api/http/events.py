@@ -15,7 +15,9 @@ from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import abort_connection, auth_of
 from txvbcast.api.http.sse import CONTENT_TYPE, ServerSentEvents, gap, last_event_id
-from txvbcast.api.interfaces import ApiHost, Event, EventSource, HttpLimits
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.data_node import Event, EventSource
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import ANY
 from txvbcast.security.visibility import Visibility
@@ -100,7 +102,7 @@ class EventStream(ServerSentEvents):
 class EventRequests:
     """The handler of ``GET /v1/events``."""
 
-    def __init__(self, node: ApiHost, limits: HttpLimits, clock: IReactorTime, access: Access) -> None:
+    def __init__(self, node: AdminNode, limits: HttpLimits, clock: IReactorTime, access: Access) -> None:
         self._node = node
         self._limits = limits
         self._clock = clock

@@ -11,9 +11,9 @@ from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, respond, respond_text
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import ANY, NOTHING
 from txvbcast.security.visibility import Visibility
@@ -34,7 +34,7 @@ class HealthRequests:
     :ivar leaving: the reason why the node is shutting down, or an empty string.
     """
 
-    def __init__(self, node: ApiHost, metrics: Metrics, access: Access, stalled: Callable[[], str]) -> None:
+    def __init__(self, node: AdminNode, metrics: Metrics, access: Access, stalled: Callable[[], str]) -> None:
         self._node = node
         self._metrics = metrics
         self._access = access

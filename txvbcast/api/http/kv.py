@@ -20,10 +20,11 @@ from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond, respond_bytes
 from txvbcast.api.http.sse import CONTENT_TYPE, last_event_id
 from txvbcast.api.http.submit import PARAMETERS, Submitter
-from txvbcast.api.interfaces import ApiHost, HttpLimits
+from txvbcast.api.interfaces import HttpLimits
 from txvbcast.errors import Committed, NoQuorum
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService, checked
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import KEYS, READ_KEYS, WRITE_KEYS, check_lease, check_operation
 from txvbcast.wire.key_names import range_of
@@ -52,7 +53,7 @@ class KeyRequests:
 
     def __init__(
         self,
-        node: ApiHost,
+        node: AdminNode,
         kv: KeyValueService | None,
         submitter: Submitter,
         limits: HttpLimits,

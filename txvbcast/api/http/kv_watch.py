@@ -16,12 +16,13 @@ from txvbcast.api.http.kv_json import key_event_json
 from txvbcast.api.http.problems import problem_from
 from txvbcast.api.http.site import abort_connection
 from txvbcast.api.http.sse import ServerSentEvents, gap
-from txvbcast.api.interfaces import ApiHost, Event
 from txvbcast.api.listeners.response_budget import ResponseBudget, UnreadMessages
 from txvbcast.api.listeners.watch_memory import MemoryGate
+from txvbcast.data_node import Event
 from txvbcast.errors import NoQuorum, SubmissionError
 from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
 from txvbcast.kv.watches import Watch, Watches
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
 
@@ -55,7 +56,7 @@ class KeyWatch(ServerSentEvents):
     def __init__(
         self,
         request: Request,
-        node: ApiHost,
+        node: AdminNode,
         watches: Watches,
         key_range: KeyRange,
         first: int | None,

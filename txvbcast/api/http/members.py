@@ -11,11 +11,11 @@ from txvbcast.api.http.parsing import MasterBody, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Address
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.names import check_name
 from txvbcast.errors import Unsafe
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import ADMIN, ANY, OPERATE
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import ChangeMember, MemberChange, Role
@@ -52,7 +52,7 @@ class NoBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MemberRequests:
     """The handlers that list and change the members, and hand over mastership."""
 
-    def __init__(self, node: ApiHost) -> None:
+    def __init__(self, node: AdminNode) -> None:
         self._node = node
 
     @route("GET", "/v1/members", ANY)

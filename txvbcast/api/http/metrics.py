@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import accumulate, chain
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import attrs
 from prometheus_client import CollectorRegistry, GCCollector, Metric, ProcessCollector
@@ -16,6 +16,7 @@ from twisted.internet.task import deferLater
 
 from txvbcast.config import EVENT_KINDS
 from txvbcast.core import epochs
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 from txvbcast.wire.kv_limits import AlarmKind
 from txvbcast.wire.messages import Standing
@@ -38,17 +39,6 @@ _END: Final = b"# EOF\n"
 _STATES: Final = ("normal", "leaving", "inactive", "returning", "catching_up")
 _STANDINGS: Final = tuple(standing.value for standing in Standing)
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
-
-
-class MetricsSource(Protocol):
-    """The part of the driver that metrics are read from."""
-
-    @property
-    def node_metrics(self) -> NodeMetrics:
-        """The node's counters and latency histograms."""
-
-    def status(self) -> NodeStatus:
-        """Return the node's status, the body of ``GET /v1/status``."""
 
 
 @attrs.frozen
@@ -371,7 +361,7 @@ class Metrics:
     :param clock: used to yield to the reactor between chunks of a response.
     """
 
-    def __init__(self, node: MetricsSource, clock: IReactorTime) -> None:
+    def __init__(self, node: AdminNode, clock: IReactorTime) -> None:
         self._node = node
         self._clock = clock
         self._process = CollectorRegistry()

@@ -11,9 +11,9 @@ from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.reloading import Reloaded
 from txvbcast.errors import ConfigError
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import OPERATE
 
 #: Default time to wait for the checksums of a corruption check.
@@ -26,7 +26,7 @@ class OperationRequests:
     :param reload: reloads the configuration file, or None if the node has none.
     """
 
-    def __init__(self, node: ApiHost, reload: Callable[[], Reloaded] | None) -> None:
+    def __init__(self, node: AdminNode, reload: Callable[[], Reloaded] | None) -> None:
         self._node = node
         self._reload = reload
 

@@ -12,9 +12,9 @@ from twisted.web.server import Request
 from txvbcast.api.http import parsing
 from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.site import auth_of
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.kv.service import RequestIdReused, check_limits
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire.messages import Mode
@@ -29,7 +29,7 @@ T = TypeVar("T")
 class Submitter:
     """Wraps a node's ``submit`` method to limit the payload size and report failures as HTTP errors."""
 
-    node: ApiHost
+    node: AdminNode
     payload_bytes_max: int
     access: Access
 

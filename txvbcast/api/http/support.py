@@ -16,8 +16,8 @@ from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.redaction import REDACTED, Redactor
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Config
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import ADMIN
 
 #: Maximum number of recent events to include.
@@ -38,7 +38,7 @@ class Support:
 
     def __init__(
         self,
-        node: ApiHost,
+        node: AdminNode,
         config: Callable[[], Config],
         recent_log: Callable[[], str],
         built_in: Collection[str],

@@ -13,9 +13,9 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed
 from txvbcast.kv.service import KeyValueService
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import OUTCOME, TRANSACTION, check_manager, check_transaction
 from txvbcast.security.visibility import Visibility
@@ -24,7 +24,7 @@ from txvbcast.security.visibility import Visibility
 class TransactionRequests:
     """The handlers that submit transactions and look up their outcomes."""
 
-    def __init__(self, node: ApiHost, kv: KeyValueService | None, submitter: Submitter, access: Access) -> None:
+    def __init__(self, node: AdminNode, kv: KeyValueService | None, submitter: Submitter, access: Access) -> None:
         self._node = node
         self._kv = kv
         self._submitter = submitter

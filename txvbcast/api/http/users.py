@@ -14,9 +14,9 @@ from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
-from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED
 from txvbcast.config.names import check_name
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Action
 from txvbcast.security.identity import check_user
@@ -145,7 +145,7 @@ class UserRequests:
     :param admin: submits the changes; None if this node stores no users.
     """
 
-    def __init__(self, node: ApiHost, admin: UserAdmin | None) -> None:
+    def __init__(self, node: AdminNode, admin: UserAdmin | None) -> None:
         self._node = node
         self._optional_admin = admin
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import attrs
 import msgspec
@@ -17,21 +17,20 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from txvbcast import errors
-from txvbcast.api import interfaces
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
 from txvbcast.api.native.kv import KeyQueries, read_spans
 from txvbcast.api.native.large_responses import LargeResponses
 from txvbcast.api.native.permissions import check_query, held_permission
-from txvbcast.core.view import ReplicaView
+from txvbcast.data_node import Event, EventSource
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, AuthContext
 from txvbcast.security.visibility import Visibility
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.limits import QUERIES_MAX, TIMEOUT_MS_MAX
 from txvbcast.wire.messages import LeaseTime, Mode, Standing
-from txvbcast.wire.status import NodeStatus
 
 #: Maximum number of event subscriptions per connection.
 SUBSCRIBERS_MAX: Final = 16
@@ -62,50 +61,6 @@ def kind_of(error: errors.SubmissionError) -> FailureKind:
     return _KINDS[type(error)]
 
 
-class QueryNode(Protocol):
-    """The methods of the node's driver that queries use. See the driver for their full contracts and errors."""
-
-    @property
-    def applied(self) -> int:
-        """The last seq that this node has applied."""
-
-    @property
-    def events(self) -> interfaces.EventSource:
-        """The cluster's events, as this node observed them."""
-
-    @property
-    def absences(self) -> interfaces.AbsenceControl:
-        """The absences announced on this node."""
-
-    def commit_mode(self, rm: str, mode: Mode, /) -> Mode:
-        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
-
-    def outcome(self, request_id: str, user: str = "") -> errors.Committed | None:
-        """Return the result of the committed transaction with this request ID, or None if it is unknown."""
-
-    @property
-    def has_caught_up(self) -> bool:
-        """Whether this node's disk has held the cluster's data at some time."""
-
-    @property
-    def serves_local_reads(self) -> bool:
-        """Whether this node may serve reads from its own data without first confirming that it is up to date."""
-
-    @property
-    def no_quorum_reason(self) -> str:
-        """The reason why this node has given up waiting for a master, or an empty string if it has not."""
-
-    def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
-        """Return a Deferred that fires when a read on this node is linearizable."""
-
-    @property
-    def view(self) -> ReplicaView:
-        """The replica's state."""
-
-    def status(self, with_output: bool = True) -> NodeStatus:
-        """Return the node's status, the body of ``GET /v1/status``."""
-
-
 #: The queries that have a timeout.
 _TIMED: Final = (m.GetKeys, m.ListKeys, m.ReadSpans, m.AskLease)
 #: The queries that read keys.
@@ -125,7 +80,7 @@ class _Subscriber:
     """
 
     last_sent: int
-    due: deque[interfaces.Event] = attrs.field(factory=deque)
+    due: deque[Event] = attrs.field(factory=deque)
 
 
 class QueryHandler:
@@ -140,7 +95,7 @@ class QueryHandler:
 
     def __init__(
         self,
-        node: QueryNode,
+        node: AdminNode,
         key_values: Mapping[str, KeyValueService],
         served: Mapping[str, ExternalManagerHost],
         send: Callable[[ToClient], None],
@@ -216,7 +171,7 @@ class QueryHandler:
         """End the external resource managers' registrations, because the client has moved to another node."""
         self._external.leave()
 
-    def on_event(self, event: interfaces.Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Deliver a new event to this connection's subscribers. On ``quorum_lost``, fail the waiting queries."""
         for query in tuple(self._subscribers):
             self._send_events(query, event)
@@ -520,7 +475,7 @@ class QueryHandler:
         if query in self._barriers:
             self._barriers[query][1].cancel()
 
-    def _send_events(self, query: int, latest: interfaces.Event | None = None) -> None:
+    def _send_events(self, query: int, latest: Event | None = None) -> None:
         """Send a subscriber the events that it has not received yet.
 
         :param latest: the newest event, if known. Passing it can avoid a search of the event log.
@@ -544,7 +499,7 @@ class QueryHandler:
             self._send_event(query, event, missed)
             missed = 0
 
-    def _send_event(self, query: int, event: interfaces.Event, missed: int = 0) -> None:
+    def _send_event(self, query: int, event: Event, missed: int = 0) -> None:
         self._send_message(m.Event(query, msgspec.json.encode(self._visibility.event(event)), missed))
 
     def _can_receive(self, query: int) -> bool:
@@ -556,7 +511,7 @@ def _nothing() -> None:
     pass
 
 
-def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interfaces.Event]:
+def _events_after(log: EventSource, position: m.Place) -> list[Event]:
     """Return the retained cluster-wide events that come after a subscriber's ``position``.
 
     An absence can be announced before the log records it. The announcement event then has no seq to compare. It is
@@ -579,7 +534,7 @@ def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interf
     return _without_duplicates(reversed(found), set(position.inactive))
 
 
-def _without_duplicates(events: Iterable[interfaces.Event], inactive: set[int]) -> list[interfaces.Event]:
+def _without_duplicates(events: Iterable[Event], inactive: set[int]) -> list[Event]:
     """Drop the ``inactive`` events for members that the subscriber already knows to be inactive."""
     found = []
     for event in events:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterable, Mapping
 
-from txvbcast.api.interfaces import Event, ExternalManagerView
+from txvbcast.api.interfaces import ExternalManagerView
 from txvbcast.api.native.external_managers import served
-from txvbcast.api.native.session import ClientConnection, ClientNode, PortInfo
+from txvbcast.api.native.session import ClientConnection, PortInfo
+from txvbcast.data_node import Event
 from txvbcast.kv.service import KeyValueService
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import OPEN, Access, AuthContext, Open
 from txvbcast.wire.client_messages import Leaving, ToClient
 
@@ -28,7 +30,7 @@ class ClientConnections:
 
     def __init__(
         self,
-        node: ClientNode,
+        node: AdminNode,
         key_values: Iterable[KeyValueService],
         facts: PortInfo,
         later: Callable[[Callable[[], None]], None] = lambda call: call(),

@@ -14,11 +14,11 @@ from typing import Final, Protocol
 import attrs
 import msgspec
 
-from txvbcast.api.interfaces import EventSource
 from txvbcast.api.native.external_managers import ExternalManagerHost
-from txvbcast.api.native.queries import QueryHandler, QueryNode, kind_of
+from txvbcast.api.native.queries import QueryHandler, kind_of
 from txvbcast.errors import Aborted, Forbidden, NoQuorum, SubmissionError
 from txvbcast.kv.service import KeyValueService
+from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, AuthContext, Unauthenticated
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
 from txvbcast.wire.client_messages import (
@@ -42,7 +42,7 @@ from txvbcast.wire.client_messages import (
 from txvbcast.wire.kv_operations import LIMIT_FAILURES, why
 from txvbcast.wire.labels import label_of_one, neighbours
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX, VERSION
-from txvbcast.wire.messages import Label, Mode
+from txvbcast.wire.messages import Label
 
 #: Upper limit on outstanding transactions per connection: twice the number that saturates a node.  More would only
 #: queue between client and node, where no timeout applies.
@@ -62,25 +62,6 @@ _QUOTED_CHARS_MAX: Final = 80
 
 #: Maximum length of the reason for a bad request, which may quote the request.
 _REASON_CHARS_MAX: Final = 400
-
-
-class ClientNode(QueryNode, Protocol):
-    """The methods of the node's driver that the native port uses.
-
-    See the driver for their full contracts and errors.
-    """
-
-    @property
-    def events(self) -> EventSource:
-        """The cluster's events, as this node observed them."""
-
-    def submit_validated(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: SubmitSink
-    ) -> int:
-        """Submit transactions, and report the outcome of each to ``sink``. Return a ticket for :meth:`forget`."""
-
-    def forget(self, ticket: int) -> None:
-        """Stop reporting the outcomes of the submission that ``ticket`` identifies."""
 
 
 @attrs.frozen
@@ -110,7 +91,7 @@ class PortInfo:
 class ConnectionRegistry(Protocol):
     """The part of :class:`txvbcast.api.native.registry.ClientConnections` that a session uses."""
 
-    node: ClientNode
+    node: AdminNode
     access: Access
     by_token: Callable[[str, str], AuthContext]
     key_values: Mapping[str, KeyValueService]

@@ -1,0 +1,127 @@
+"""The interface through which the ports and services of a node submit transactions and read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from twisted.internet.defer import Deferred
+
+from txvbcast.config import ProtocolConfig
+from txvbcast.core.view import ReplicaView
+from txvbcast.errors import Committed, SubmissionError
+from txvbcast.wire.messages import Label, Mode
+
+#: An event as subscribers receive it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and further details.
+Event = dict[str, Any]
+
+
+class EventSource(Protocol):
+    """A node's event log: its recent events, and a subscription to new ones."""
+
+    @property
+    def oldest_id(self) -> int:
+        """The ID of the oldest retained event."""
+
+    @property
+    def newest_id(self) -> int:
+        """The ID of the newest event, or 0 if there has been none."""
+
+    def since(self, event_id: int, /) -> list[Event]:
+        """Return the retained events with an ID above ``event_id``."""
+
+    def subscribe(self, callback: Callable[[Event], None], /) -> Callable[[], None]:
+        """Call ``callback`` with each new event.  Return a function that unsubscribes."""
+
+
+class OutcomeSink(Protocol):
+    """An object that is notified of the outcome of each submitted transaction.
+
+    Each transaction is reported exactly once, in any number of calls.  Neither method may raise.
+    """
+
+    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes], /) -> None:
+        """Report that consecutive transactions of the submission were committed, with one result each.
+
+        :param place: the offset of the first of them in the submission.
+        :param seq: the log entry that contains them.
+        :param index: the offset of the first of them in that entry.
+        """
+
+    def failed(self, places: Sequence[int], error: SubmissionError, /) -> None:
+        """Report that the transactions at offsets ``places`` failed, or that their outcome is unknown."""
+
+
+class DataNode(Protocol):
+    """The part of :class:`txvbcast.node.driver.Driver` that submits transactions and prepares reads.
+
+    :class:`txvbcast.node.submissions.Submissions` has the full contracts and errors.
+    """
+
+    @property
+    def config(self) -> ProtocolConfig:
+        """The protocol configuration, including the size limits."""
+
+    @property
+    def view(self) -> ReplicaView:
+        """The node's view of the cluster."""
+
+    @property
+    def applied(self) -> int:
+        """The last seq that this node has applied."""
+
+    @property
+    def events(self) -> EventSource:
+        """The cluster's events, as this node observed them."""
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether this node's disk has held the cluster's data at some time."""
+
+    @property
+    def serves_local_reads(self) -> bool:
+        """Whether this node may serve reads from its own data without first confirming that it is up to date."""
+
+    @property
+    def no_quorum_reason(self) -> str:
+        """The reason why this node has given up waiting for a master, or an empty string if it has not."""
+
+    @property
+    def lacks_master(self) -> bool:
+        """Whether this node has had no master yet, or none for longer than a handover or an election takes."""
+
+    def submit(
+        self,
+        rm: str,
+        payload: bytes,
+        mode: Mode = Mode.BROADCAST,
+        timeout_s: float = 5.0,
+        request_id: str | None = None,
+        user: str = "",
+        *,
+        origin: int = 0,
+    ) -> Deferred[Committed]:
+        """Submit a transaction.  The Deferred fires once it is committed."""
+
+    def submit_validated(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
+    ) -> int:
+        """Submit transactions, and report the outcome of each to ``sink``. Return a ticket for :meth:`forget`."""
+
+    def forget(self, ticket: int) -> None:
+        """Stop reporting the outcomes of the submission that ``ticket`` identifies."""
+
+    def commit_mode(self, rm: str, mode: Mode, /) -> Mode:
+        """Return the mode in which a transaction commits: ``mode``, or a stronger one that ``rm`` requires."""
+
+    def outcome(self, request_id: str, user: str = "") -> Committed | None:
+        """Return the result of the committed transaction with this request ID, or None if it is unknown."""
+
+    def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
+        """Return a Deferred that fires when a read on this node is linearizable."""
+
+    def missing_level_reason(self, level: int, /) -> str:
+        """Return why the cluster has not reached a feature level, or an empty string if it has."""
+
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+        """Emit an event about this node."""

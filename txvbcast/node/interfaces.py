@@ -1,0 +1,94 @@
+"""The interface through which the ports of a node report on it and administer it."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from twisted.internet.defer import Deferred
+
+from txvbcast.data_node import DataNode
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.metrics import NodeMetrics
+from txvbcast.wire.messages import ChangeMember
+from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
+
+
+class ChangeHandle(Protocol):
+    """A queued or announced absence.  See :class:`txvbcast.node.absence.deferrable_changes.DeferrableChange`."""
+
+    @property
+    def change_id(self) -> int | None:
+        """The absence's ID on this node, or None until it is announced."""
+
+    @property
+    def member(self) -> int:
+        """The ID of the member that will be absent."""
+
+    @property
+    def announced_s(self) -> float:
+        """The announced duration of the absence, in seconds."""
+
+    @property
+    def go(self) -> Deferred[Any]:
+        """A Deferred that fires when the node may be paused.
+
+        Its result is a :class:`txvbcast.interfaces.Clearance`.
+        """
+
+
+class AbsenceControl(Protocol):
+    """The absences announced on this node.  See :class:`txvbcast.node.absence.absences.Absences`."""
+
+    def hold(self, notice: Notice, /) -> ChangeHandle:
+        """Queue an absence, and announce it once the limit on concurrent absences allows."""
+
+    def update(self, change_id: int, expected_s: float | None, /) -> None:
+        """Set the expected remaining time of an absence."""
+
+    def end(self, change_id: int, outcome: str = "done", /) -> None:
+        """End an absence with the given outcome."""
+
+    def refusal(self, member: int | None = None, expected_s: float | None = None, /) -> str:
+        """Return the reason why ``member`` cannot safely be absent now, or an empty string if it can."""
+
+    def documents(self) -> list[dict[str, Any]]:
+        """Return all absences as JSON objects, newest last."""
+
+    def in_progress(self) -> list[dict[str, Any]]:
+        """Return the absences in progress as JSON objects."""
+
+
+class AdminNode(DataNode, Protocol):
+    """The part of :class:`txvbcast.node.driver.Driver` that also serves status reports and operators' requests.
+
+    :class:`txvbcast.node.admin.Admin` has the full contracts and errors.
+    """
+
+    @property
+    def node_metrics(self) -> NodeMetrics:
+        """The node's counters and latency histograms."""
+
+    @property
+    def absences(self) -> AbsenceControl:
+        """The absences announced on this node."""
+
+    def status(self, with_output: bool = True) -> NodeStatus:
+        """Return the node's status, the body of ``GET /v1/status``."""
+
+    def history(self) -> dict[str, Any]:
+        """Return the absence history, the body of ``GET /v1/inactive/history``."""
+
+    def latest_absences(self, count: int, /) -> list[dict[str, Any]]:
+        """Return the last ``count`` completed absences, newest first."""
+
+    def move_master(self, to: int) -> Deferred[None]:
+        """Hand mastership over to node ``to``."""
+
+    def check_corruption(self, timeout_s: float, /) -> Deferred[CorruptionCheckStatus]:
+        """Run a corruption check now, which compares the checksums of all members' data."""
+
+    def replace_member(self, member: int, small_jump: bool | None = None) -> Deferred[None]:
+        """Declare a member's disk lost, so that the member can rejoin with a new one."""
+
+    def change_member(self, change: ChangeMember) -> Deferred[None]:
+        """Add, remove or promote a member, or change its address."""
