@@ -127,7 +127,7 @@ class DriverCase(unittest.TestCase):
             self.clock,
             lambda: 5000.0,
             self.halts.append,
-            lambda: {"name": "one", "vms": ["web"]},
+            lambda with_output: {"name": "one", "vms": ["web"]},
         )
 
 
