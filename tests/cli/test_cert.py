@@ -134,6 +134,14 @@ class CertTests(unittest.TestCase):
         self.assertIn(f"  {files.certificate}\n  {files.key}\n  {files.ca}\n", output)
         self.assertIn("already exists", self.run_command("add-client", "eve", code=ExitCode.REFUSED).stderr)
 
+    def test_certificate_without_a_common_name_names_its_user_and_stays_so_when_renewed(self) -> None:
+        files = self.certs.files("proxy")
+        for words in (("add-client", "proxy", "--no-common-name"), ("renew", "proxy")):
+            self.run_command(*words)
+            credentials = load(files, self.now)
+            self.assertEqual(credentials.principal, UserIdentity(CLUSTER, "proxy"))
+            self.assertEqual(credentials.chain[0].subject.rfc4514_string(), "UID=proxy")
+
     def test_rotate_finishes_only_after_renewal(self) -> None:
         self.run_command("rotate")
         self.assertEqual([each["file"] for each in self.documents()][:2], ["ca.pem", "ca.pem"])

@@ -77,7 +77,8 @@ class CertificateAuthority:
         """
         names = [x509.UniformResourceIdentifier(uri_of(node)), *_host_names((*hosts, *LOCAL_HOSTS))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        return self._certify(_builder(f"node{node.node_id}", public_key, now, self._end(now, lifetime)), names, uses)
+        builder = _builder(_name(f"node{node.node_id}"), public_key, now, self._end(now, lifetime))
+        return self._certify(builder, names, uses)
 
     def certify_user(
         self,
@@ -85,13 +86,17 @@ class CertificateAuthority:
         public_key: CertificatePublicKeyTypes,
         now: datetime.datetime,
         lifetime: datetime.timedelta = USER_LIFETIME,
+        has_common_name: bool = True,
     ) -> x509.Certificate:
         """Issue a client certificate that binds ``public_key`` to ``user``.
 
         ``now`` and ``lifetime`` have the same meaning as in :meth:`certify_node`.
+
+        :param has_common_name: if False, the subject holds the name as a user ID. Nodes identify users by the URI.
         """
         names = [x509.UniformResourceIdentifier(uri_of(user))]
-        builder = _builder(user.name, public_key, now, self._end(now, lifetime))
+        subject = _name(user.name, NameOID.COMMON_NAME if has_common_name else NameOID.USER_ID)
+        builder = _builder(subject, public_key, now, self._end(now, lifetime))
         return self._certify(builder, names, [ExtendedKeyUsageOID.CLIENT_AUTH])
 
     def _end(self, now: datetime.datetime, lifetime: datetime.timedelta) -> datetime.datetime:
@@ -122,7 +127,7 @@ def new_authority(
     """
     key = new_key()
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(cluster_uri(cluster_id))])
-    builder = _builder(cluster_name, key.public_key(), now, now + lifetime)
+    builder = _builder(_name(cluster_name), key.public_key(), now, now + lifetime)
     certificate = (
         builder.issuer_name(_name(cluster_name))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -163,11 +168,11 @@ def format_time(time: datetime.datetime) -> str:
 
 
 def _builder(
-    name: str, public_key: CertificatePublicKeyTypes, now: datetime.datetime, until: datetime.datetime
+    subject: x509.Name, public_key: CertificatePublicKeyTypes, now: datetime.datetime, until: datetime.datetime
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
-        .subject_name(_name(name))
+        .subject_name(subject)
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - BACKDATED)
@@ -176,9 +181,9 @@ def _builder(
     )
 
 
-def _name(name: str) -> x509.Name:
+def _name(name: str, attribute: x509.ObjectIdentifier = NameOID.COMMON_NAME) -> x509.Name:
     cut = name.encode()[:_COMMON_NAME_BYTES_MAX].decode(errors="ignore")
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, cut)])
+    return x509.Name([x509.NameAttribute(attribute, cut)])
 
 
 def _host_names(hosts: Iterable[str]) -> list[x509.GeneralName]:

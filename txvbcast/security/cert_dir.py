@@ -169,7 +169,11 @@ class CertDirectory:
         return self._add(_file_name(node), node, now, hosts, None)
 
     def add_user(
-        self, name: str, now: datetime.datetime, lifetime: datetime.timedelta | None = None
+        self,
+        name: str,
+        now: datetime.datetime,
+        lifetime: datetime.timedelta | None = None,
+        has_common_name: bool = True,
     ) -> CredentialFiles:
         """Issue a certificate and a new key for an operator or an application.
 
@@ -183,7 +187,7 @@ class CertDirectory:
         if _RESERVED.fullmatch(name):
             raise ConfigError(f"invalid user name {name!r}: it is reserved or cannot be used as a file name")
         user = UserIdentity(self._cluster_id(authority.certificate), name)
-        return self._add(name, user, now, (), lifetime)
+        return self._add(name, user, now, (), lifetime, has_common_name)
 
     def renew(
         self,
@@ -206,7 +210,8 @@ class CertDirectory:
             raise ConfigError(f"{files.certificate}: {error}") from error
         authority = self.authority()
         key = new_key() if with_new_key else read_key(files.key)
-        certificate = _certify(authority, principal, key, now, tuple(hosts) or hosts_of(before), lifetime)
+        hosts, has_common_name = tuple(hosts) or hosts_of(before), bool(_name_of(before))
+        certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
         if with_new_key:
             replace_key(files.certificate, files.key, certificate, key)
         else:
@@ -220,12 +225,13 @@ class CertDirectory:
         now: datetime.datetime,
         hosts: Iterable[str],
         lifetime: datetime.timedelta | None,
+        has_common_name: bool = True,
     ) -> CredentialFiles:
         authority, files, key = self.authority(), self.files(name), new_key()
         for path in (files.certificate, files.key):
             if path.exists():
                 raise ConfigError(f"{path}: already exists; renew it or choose another name")
-        certificate = _certify(authority, principal, key, now, hosts, lifetime)
+        certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
         write_key(files.key, key)
         write_certificates(files.certificate, [certificate])
         return files
@@ -238,10 +244,11 @@ def _certify(
     now: datetime.datetime,
     hosts: Iterable[str],
     lifetime: datetime.timedelta | None,
+    has_common_name: bool,
 ) -> x509.Certificate:
     if isinstance(principal, NodeIdentity):
         return authority.certify_node(principal, key.public_key(), now, hosts, lifetime or NODE_LIFETIME)
-    return authority.certify_user(principal, key.public_key(), now, lifetime or USER_LIFETIME)
+    return authority.certify_user(principal, key.public_key(), now, lifetime or USER_LIFETIME, has_common_name)
 
 
 def _file_name(node: NodeIdentity) -> str:

@@ -164,15 +164,16 @@ def _renew_own(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
 @_DIRECTORY
 @click.argument("name", metavar="NAME")
 @_DAYS
+@click.option("--no-common-name", is_flag=True, help="Omit the common name, as etcd grpc-proxy requires.")
 @json_command
 @refusing()
-def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> None:
+def add_client(directory: Path, name: str, days: int | None, no_common_name: bool, as_json: bool) -> None:
     """Issue a certificate for the user NAME, an operator or an application.
 
     Writes NAME.pem and NAME-key.pem to DIR, which must contain the CA's key.
     """
     certs = CertDirectory(directory)
-    files = certs.add_user(text_argument(name, "name"), _now(), _lifetime(days))
+    files = certs.add_user(text_argument(name, "name"), _now(), _lifetime(days), has_common_name=not no_common_name)
     _warn_if_shortened(certs, [files.certificate])
     _print_files(
         [files.certificate, files.key, files.ca], "Give these files to the user, and keep the key secret:", as_json
