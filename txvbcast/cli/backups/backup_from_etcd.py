@@ -88,6 +88,8 @@ class EtcdImport:
             )
         if self._accounts.passwords and not snapshot.has_auth:
             found.append("authentication was disabled in etcd, but its users' passwords are valid in the new cluster")
+        if snapshot.has_corrupt_meta:
+            found.append("one of the database's two meta pages is corrupt, so etcd's last writes may be missing")
         if snapshot.has_alarms:
             found.append("etcd had raised an alarm, which is not carried over")
         if snapshot.has_lease_0:

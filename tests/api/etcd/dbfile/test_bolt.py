@@ -57,6 +57,13 @@ class RoundTripTests(SynchronousTestCase):
         self.assertEqual(read(data), items(1))
         self.assertRaises(StoreError, read, with_meta(data, 0, transaction=2))
 
+    def test_other_meta_page_is_used_if_one_is_corrupt(self) -> None:
+        data = database({b"b": items(8)})
+        self.assertFalse(BoltReader(io.BytesIO(data)).has_corrupt_meta)
+        for offset in (25, 40, PAGE + 16, PAGE + 40):
+            damaged = patched(data, offset, b"\1")
+            self.assertEqual((read(damaged), BoltReader(io.BytesIO(damaged)).has_corrupt_meta), (items(8), True))
+
 
 class CorruptionTests(SynchronousTestCase):
     def test_each_inconsistency_is_rejected_with_its_reason(self) -> None:
@@ -66,8 +73,7 @@ class CorruptionTests(SynchronousTestCase):
         cases = [
             (data[:40], "the file is truncated"),
             (data[:-1], f"truncated: it has {len(data) - 1} of {len(data)} bytes"),
-            (patched(data, 40, b"\1"), "at byte 0: the checksum of a meta page"),
-            (patched(data, PAGE + 40, b"\1"), "at byte 512: the checksum of a meta page"),
+            (patched(patched(data, 40, b"\1"), PAGE + 40, b"\1"), "neither meta page has a valid checksum"),
             (with_meta(data, 0, version=3), "bbolt format 3"),
             (with_meta(data, 0, page_bytes=0), "invalid page size"),
             (patched(data, child, struct.pack("<Q", 999)), "page 999 does not exist"),

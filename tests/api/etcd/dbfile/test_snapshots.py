@@ -78,6 +78,11 @@ class RecordedFileTests(SynchronousTestCase):
         self.assertIn("each lease gets a TTL of 60 s", found.report["warnings"][0])
         self.assertEqual(restored(sealed(b"")).keys, [])
 
+    def test_corrupt_meta_page_causes_a_warning(self) -> None:
+        data = recorded("etcd-3.5-checkpoint.db")[: -buckets.DIGEST_BYTES]
+        found = restored(sealed(data[:72] + bytes([data[72] ^ 1]) + data[73:]))
+        self.assertIn("meta pages is corrupt", " ".join(found.report["warnings"]))
+
     def test_truncated_or_changed_file_is_rejected(self) -> None:
         for name in ("etcd-3.4.db", "txvbcast-0.1.db"):
             data = recorded(name)

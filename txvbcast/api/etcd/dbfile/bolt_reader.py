@@ -49,12 +49,16 @@ class BoltReader:
     """The top-level buckets of a bbolt database. All methods raise StoreError if the database is corrupt.
 
     :ivar size_bytes: the size of the database. The file may be longer.
+    :ivar has_corrupt_meta: whether one of the two meta pages is corrupt. As in bbolt, the other one is then used.
     """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        first = self._read_meta(0)
-        self._meta = max(first, self._read_meta(first.page_bytes), key=lambda meta: meta.transaction)
+        metas = self._valid_metas()
+        if not metas:
+            raise corrupt(0, "neither meta page has a valid checksum")
+        self.has_corrupt_meta = len(metas) == 1
+        self._meta = max(metas, key=lambda meta: meta.transaction)
         self.size_bytes = self._meta.pages * self._meta.page_bytes
         found = file.seek(0, os.SEEK_END)
         if found < self.size_bytes:
@@ -72,11 +76,23 @@ class BoltReader:
                 raise corrupt(value.offset, "unexpected nested bucket")
             yield key, value
 
-    def _read_meta(self, offset: int) -> bolt.Meta:
+    def _valid_metas(self) -> list[bolt.Meta]:
+        first = self._read_meta(0)
+        if first is not None:
+            return [meta for meta in (first, self._read_meta(first.page_bytes)) if meta is not None]
+        size = self._file.seek(0, os.SEEK_END)
+        for offset in PAGE_SIZES:  # only a meta page tells the page size, and thus where the second one is
+            second = self._read_meta(offset) if 2 * offset <= size else None
+            if second is not None and second.page_bytes == offset:
+                return [second]
+        return []
+
+    def _read_meta(self, offset: int) -> bolt.Meta | None:
+        """Return the meta page at ``offset``, or None if its checksum does not match."""
         data = read_extent(self._file, Extent(offset + bolt.PAGE.size, bolt.META.size + bolt.CHECKSUM_BYTES))
         meta = bolt.Meta(*bolt.META.unpack_from(data))
         if meta.magic != bolt.MAGIC or meta.pack() != data:
-            raise corrupt(offset, "the checksum of a meta page does not match")
+            return None
         if meta.version != bolt.VERSION:
             raise StoreError(f"the etcd snapshot has bbolt format {meta.version}, but this txvbcast reads only 2")
         if meta.page_bytes not in PAGE_SIZES:

@@ -67,6 +67,7 @@ class EtcdSnapshot:
     :ivar is_key_list: whether txvbcast 0.1 wrote the file, which then has only keys.
     :ivar has_auth: whether authentication was enabled.
     :ivar has_alarms: whether an alarm was raised.
+    :ivar has_corrupt_meta: whether one of the database's two meta pages is corrupt.
     :ivar has_lease_0: whether a lease with the invalid ID 0 was skipped. txvbcast 0.2 could write one.
     """
 
@@ -78,6 +79,7 @@ class EtcdSnapshot:
         file.seek(0)
         self.is_key_list = _is_key_list(file.read(HEAD_BYTES))
         self._database = None if self.is_key_list else BoltReader(file)
+        self.has_corrupt_meta = self._database is not None and self._database.has_corrupt_meta
         size = file.seek(0, os.SEEK_END)
         if checks_hash:
             self._check_hash(size)
