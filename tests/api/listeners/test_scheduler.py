@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import selectors
 import socket
 from collections import Counter
 from functools import partial
@@ -87,6 +88,16 @@ class PortTests(unittest.TestCase):
         for _ in range(count):
             with socket.create_connection(("127.0.0.1", self.port.getHost().port)) as connection:
                 connection.sendall(data)
+
+    def test_accepted_connection_is_probed_after_30_idle_seconds(self) -> None:
+        self.connect(1, b"x")
+        with selectors.DefaultSelector() as selector:
+            selector.register(self.port.socket, selectors.EVENT_READ)
+            selector.select(60)
+        with self.port.socket.accept()[0] as accepted:
+            self.assertTrue(accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+                self.assertEqual(accepted.getsockopt(socket.IPPROTO_TCP, option), 30)
 
     async def test_burst_is_spread_over_reactor_turns(self) -> None:
         self.connect(100, b"x")

@@ -8,6 +8,7 @@ New connections have queues of their own, so that a burst of them does not hold 
 from __future__ import annotations
 
 import enum
+import socket
 import time
 from collections.abc import Callable
 from functools import partial
@@ -27,6 +28,9 @@ log = Logger()
 SLICES_S: Final = (0.005, 0.005, 0.025)
 #: The number of connections that a port accepts per reactor turn.
 ACCEPTS_MAX: Final = 16
+#: The idle time before a connection's first TCP keepalive probe, and the time between probes, as in etcd. The kernel's
+#: default of two hours is too long to keep a quiet watch alive in a NAT, or to free the slot of a dead client.
+KEEPALIVE_S: Final = 30
 
 
 class Stage(enum.IntEnum):
@@ -182,6 +186,15 @@ class ScheduledPort(tcp.Port):
     ) -> None:
         super().__init__(port, factory, backlog, interface, reactor)
         self.scheduler = scheduler
+
+    def createInternetSocket(self) -> socket.socket:
+        """Create the listening socket, with TCP keepalive options that accepted connections inherit."""
+        listener: socket.socket = super().createInternetSocket()  # type: ignore[no-untyped-call]
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL"):
+            if hasattr(socket, name):  # not on every platform
+                listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), KEEPALIVE_S)
+        return listener
 
     def doRead(self) -> None:
         if self.scheduler.may_run(Stage.NEW):
