@@ -30,11 +30,13 @@ class DescriptorBudget:
     """The connection limits that fit within the open file limit.
 
     :ivar clients: the maximum number of native client connections.
-    :ivar requests: the maximum number of outstanding client requests on each HTTP port.
+    :ivar requests: the maximum number of outstanding client requests on the HTTP port.
+    :ivar etcd: the maximum number of busy connections to the etcd port.
     """
 
     clients: int
     requests: int
+    etcd: int
 
 
 def allow_open_files(needed: int) -> int:
@@ -50,24 +52,26 @@ def allow_open_files(needed: int) -> int:
     return allowed
 
 
-def share(clients_max: int, members: int, http_ports: int = 1) -> DescriptorBudget:
+def share(clients_max: int, members: int, etcd_max: int = 0) -> DescriptorBudget:
     """Compute client limits that leave enough descriptors for members and operators to connect.
 
     The open file limit is raised as far as necessary and permitted.  If it is still too low, a warning is logged.
 
     :param clients_max: the configured maximum of native client connections (``limits.clients``).
     :param members: the number of members of the cluster.
-    :param http_ports: the number of HTTP ports; two if the etcd API is enabled.
+    :param etcd_max: the configured maximum of etcd connections (``etcd.connections``), or 0 if that API is disabled.
+        The etcd port gets as many as the HTTP port, and more only from what the other ports do not need.
     """
-    requests_max = HttpLimits().requests_max
+    requests_max, http_ports = HttpLimits().requests_max, 2 if etcd_max else 1
     reserved = OWN_FILES + LINKS_PER_MEMBER * members + EXTRA_CONNECTIONS + http_ports * http_channel.BESIDE_MAX
     needed = reserved + clients_max + http_ports * requests_max
     allowed = allow_open_files(needed)
     if allowed == needed:
-        return DescriptorBudget(clients_max, requests_max)
+        return DescriptorBudget(clients_max, requests_max, _etcd_connections(etcd_max, needed - requests_max))
     free = max(allowed - reserved, (1 + http_ports) * CLIENTS_MIN)
     clients = min(clients_max, free - http_ports * min(free // (1 + http_ports), protocol.BESIDE_MAX))
-    budget = DescriptorBudget(clients, (free - clients) // http_ports)
+    requests = (free - clients) // http_ports
+    budget = DescriptorBudget(clients, requests, min(etcd_max, requests))
     log.warn(
         "the open file limit is {allowed}, but limits.clients ({clients_max}) and HTTP need {needed}; accepting only "
         "{clients} clients and {requests} concurrent HTTP requests; raise the limit (LimitNOFILE= in a systemd unit, "
@@ -75,3 +79,18 @@ def share(clients_max: int, members: int, http_ports: int = 1) -> DescriptorBudg
         allowed=allowed, needed=needed, clients_max=clients_max, clients=budget.clients, requests=budget.requests,
     )  # fmt: skip
     return budget
+
+
+def _etcd_connections(wanted: int, other_files: int) -> int:
+    """Return how many of the ``wanted`` etcd connections fit beside ``other_files`` descriptors."""
+    try:
+        allowed = allow_open_files(other_files + wanted)
+    except (ValueError, OSError):  # the kernel has a limit of its own
+        allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if allowed < other_files + wanted:
+        log.info(
+            "the open file limit is {allowed}, so the etcd port accepts only {fitting} of {wanted} connections "
+            "(etcd.connections); for more, raise the limit (LimitNOFILE= in a systemd unit, ulimit -n in a shell)",
+            allowed=allowed, fitting=allowed - other_files, wanted=wanted,
+        )  # fmt: skip
+    return allowed - other_files

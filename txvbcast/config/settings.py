@@ -338,6 +338,14 @@ class EtcdConfig:
         "With `false`, [`/health`](../development/etcd-compatibility.md#health-and-metrics) fails only while the node "
         "has no master.",
     )
+    connections: int = setting(
+        "connections",
+        WHOLE,
+        16_384,
+        "Maximum number of [connections](../development/etcd-compatibility.md#limits) with watches or other calls in "
+        "progress. The node raises its open file limit to fit them; if it cannot, it logs how many fit.",
+        minimum=1,
+    )
 
 
 @attrs.frozen

@@ -111,8 +111,8 @@ class ApiServers:
 
     def __init__(self, context: ApiContext) -> None:
         components, config = context.components, context.components.config
-        http_ports = 1 if config.listen.etcd is None else 2
-        shares = share(config.protocol.limits.clients, len(config.members), http_ports=http_ports)
+        etcd_max = 0 if config.listen.etcd is None else config.etcd.connections
+        shares = share(config.protocol.limits.clients, len(config.members), etcd_max)
         self.listeners = context.listeners
         self.connections = _native_connections(context, shares.clients)
         self._scheduler = ClientScheduler(components.timeouts)
@@ -126,7 +126,7 @@ class ApiServers:
         self._http = _http_api(context, shares.requests)
         self._http.site.native_address = self.connections.facts.own_address
         etcd_connections = Connections()
-        self._etcd = _etcd_port(context, shares.requests, etcd_connections, lambda: self.connections.leaving)
+        self._etcd = _etcd_port(context, shares.etcd, etcd_connections, lambda: self.connections.leaving)
         self._drain = _drain(context, etcd_connections)
         votes = [manager.votes for manager in components.external_managers]
         self._grace = ReturnGrace(votes, components.events, components.timeouts, context.node.driver.view.state)

@@ -56,6 +56,10 @@ class ClusterTests(ServicesCase):
         self.assertTrue((3, 5, 24) <= tuple(map(int, status.version.split("."))) < (3, 6), status.version)
         self.assertEqual((status.storageVersion, status.HasField("downgradeInfo")), ("3.5.0", True))
 
+    def test_hash_of_an_empty_store_is_not_0(self) -> None:
+        for method in ("Hash", "HashKV"):
+            self.assertNotEqual(self.ask(f"/etcdserverpb.Maintenance/{method}").hash, 0)
+
     def test_every_method_is_served_or_says_why_not(self) -> None:
         self.assertEqual({method.path for method in self.side.methods()}, UNARY.keys() | STREAMING.keys())
         for path, remedy in (("Cluster/MemberAdd", "'vbcast members'"), ("Maintenance/Downgrade", "upgrading.md")):

@@ -6,18 +6,25 @@ from typing import Any
 
 from h2.events import ConnectionTerminated
 from h2.settings import SettingCodes
+from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import TestCase
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import Request
 
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import Client, Side, deleted, put, read
 from tests.api.grpc.test_gateway import request
+from txvbcast.api.etcd import admission, rpcs
 from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.etcd.proto.messages import (
     DeleteRangeRequest,
+    HealthCheckRequest,
+    HealthCheckResponse,
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
     RangeResponse,
 )
+from txvbcast.api.grpc.calls import Method
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import writer
 from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S
@@ -64,6 +71,78 @@ class ConnectionLimitTests(TestCase):
         self.assertEqual((silent.disconnected, silent.disconnecting), (False, True))
         self.side.clock.advance(CLOSE_TIMEOUT_S)
         self.assertTrue(silent.disconnected)
+
+
+class ProbedSide(Side):
+    """A port that also has a gRPC health check."""
+
+    def methods(self) -> list[Method]:
+        return [*super().methods(), rpcs.HEALTH_CHECK.bind(lambda request, caller: HealthCheckResponse())]
+
+
+class AdmissionTests(TestCase):
+    """A port whose only slot is taken by a client with a watch."""
+
+    REFUSAL = (
+        "etcdserver: this node has reached its limit of 1 connections; use another node, or raise etcd.connections"
+    )
+
+    def setUp(self) -> None:
+        self.logged: list[str] = []
+        self.patch(admission, "log", Logger(observer=lambda event: self.logged.append(formatEvent(event))))
+        self.side = ProbedSide(Limits(connections_max=1))
+        self.first = Client(self.side)
+        self.first.begin(in_memory_port.WATCH)
+        self.first_connection = self.side.protocol, self.side.transport
+
+    def client(self) -> Client:
+        self.side.connect()
+        return Client(self.side)
+
+    def http_1(self, path: str, verb: str = "POST") -> bytes:
+        self.side.connect()
+        return self.side.feed(request(path, b"{}" if verb == "POST" else b"", verb))
+
+    def test_watch_is_refused_with_a_reason_on_every_protocol_and_logged_once(self) -> None:
+        client = self.client()
+        self.assertEqual(client.status(client.begin(in_memory_port.WATCH)), (8, self.REFUSAL))
+        stream = client.begin("/v3/watch", kind="application/json")
+        client.send(stream, b"{}")
+        self.assertEqual(client.fields(stream)[":status"], "429")
+        responses = [self.http_1("/v3/watch")]
+        self.side.connect()
+        responses.append(self.side.feed(WSConnection(ConnectionType.CLIENT).send(Request("node", "/v3/watch"))))
+        for response in responses:
+            self.assertTrue(response.startswith(b"HTTP/1.1 429 ") and self.REFUSAL.encode() in response, response)
+        (line,) = self.logged
+        self.assertIn("limit of 1 connections and is refusing calls on new connections; raise etcd.connections", line)
+
+    def test_short_calls_use_half_of_the_reserve_and_probes_the_rest(self) -> None:
+        statuses = []
+        for _ in range(2 * BESIDE_MAX):
+            client = self.client()
+            stream = client.begin(in_memory_port.DELETE)
+            statuses.append(client.status(stream))
+        short = admission.SHORT_CALLS_MAX
+        self.assertEqual(statuses, [None] * short + [(8, self.REFUSAL)] * (2 * BESIDE_MAX - short))
+        self.assertTrue(self.http_1("/version", "GET").startswith(b"HTTP/1.1 200 "))
+        client = self.client()
+        self.assertEqual(client.status(client.call(rpcs.HEALTH_CHECK.path, HealthCheckRequest())), (0, ""))
+        self.assertIn("closing idle connections", self.logged[1])
+
+    def test_connection_within_the_limit_is_served_while_the_reserve_is_in_use(self) -> None:
+        self.client().call(in_memory_port.DELETE, DeleteRangeRequest())
+        self.side.protocol, self.side.transport = self.first_connection
+        self.assertIsNone(self.first.status(self.first.begin(in_memory_port.WATCH)))
+
+    def test_connection_in_the_reserve_can_watch_only_when_a_slot_is_free(self) -> None:
+        client = self.client()
+        client.call(in_memory_port.DELETE, DeleteRangeRequest())
+        self.assertEqual(client.status(client.begin(in_memory_port.WATCH)), (8, self.REFUSAL))
+        self.first_connection[0].connectionLost()
+        self.assertIsNone(client.status(client.begin(in_memory_port.WATCH)))
+        late = self.client()
+        self.assertEqual(late.status(late.begin(in_memory_port.WATCH)), (8, self.REFUSAL))
 
 
 class SlowClientTests(TestCase):

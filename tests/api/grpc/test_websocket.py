@@ -1,8 +1,9 @@
-"""Tests of the JSON gateway's streaming calls over WebSocket."""
+"""Tests of the JSON gateway's calls over WebSocket."""
 
 from __future__ import annotations
 
 import json
+from itertools import chain
 from typing import Any
 
 from twisted.internet.error import ConnectionDone
@@ -10,10 +11,12 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from wsproto import ConnectionType, WSConnection, events
 
-from tests.api.grpc.in_memory_port import Side
+from tests.api.grpc.in_memory_port import Side, deleted
 from tests.api.grpc.test_gateway import request
-from txvbcast.api.etcd.proto.messages import WatchResponse
+from txvbcast.api.etcd.proto.messages import DeleteRangeResponse, KeyValue, WatchResponse
+from txvbcast.api.grpc.calls import ChunkedResponse
 from txvbcast.api.grpc.gateway_websocket import MESSAGE_BYTES_MAX
+from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.security.access import WITHOUT_TLS
 
 
@@ -92,8 +95,38 @@ class WebSocketTests(SynchronousTestCase):
         self.side.protocol.set_auth(WITHOUT_TLS)
         self.assertEqual((self.open().status_code, self.side.services.streams), (400, []))
 
-    def test_unary_method_is_not_upgraded(self) -> None:
-        self.assertEqual(self.open("/v3/kv/put").status_code, 405)
+    def test_unary_call_takes_one_message_and_ends_with_its_response(self) -> None:
+        self.open("/v3/lease/grant")
+        response, close = self.exchange(events.TextMessage("{}"), events.TextMessage("{}"))
+        self.assertEqual((json.loads(response.data), close.code), ({"ID": str(1 << 40)}, 1000))
+
+    def test_failed_unary_call_sends_its_error(self) -> None:
+        self.open("/v3/kv/compaction")
+        error, close = self.exchange(events.TextMessage('{"revision": -1}'))
+        self.assertEqual((json.loads(error.data)["message"], close.code), ("too low", 1000))
+
+    def test_large_unary_response_is_one_message(self) -> None:
+        self.open("/v3/kv/deleterange")
+        self.exchange(events.TextMessage("{}"))
+        chunks = (DeleteRangeResponse(prev_kvs=[KeyValue(value=bytes(1 << 18))]) for _ in range(12))
+        response = ChunkedResponse(chain(chunks, [deleted(12)]), self.side.clock, ResponseBudget(self.side.clock))
+        self.side.services.pending[0].callback(response)
+        self.side.clock.pump([0.01] * 100)
+        *parts, close = self.exchange()
+        self.assertEqual([each.message_finished for each in parts[-2:]], [False, True])
+        self.assertEqual((len(json.loads("".join(each.data for each in parts))["prev_kvs"]), close.code), (12, 1000))
+
+    def test_lost_connection_cancels_a_unary_call(self) -> None:
+        self.open("/v3/kv/deleterange")
+        self.exchange(events.TextMessage("{}"))
+        self.side.protocol.connectionLost(Failure(ConnectionDone()))
+        self.assertEqual(len(self.side.services.given_up), 1)
+
+    def test_stopping_node_ends_a_unary_call_that_has_no_request_yet(self) -> None:
+        self.open("/v3/kv/put")
+        self.side.port.close()
+        error, _ = self.exchange()
+        self.assertEqual(json.loads(error.data)["message"], "etcdserver: server stopped")
 
     def test_incomplete_handshake_is_rejected(self) -> None:
         response = self.side.feed(request("/v3/watch", b"", "GET", upgrade="websocket"))

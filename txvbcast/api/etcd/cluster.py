@@ -195,7 +195,7 @@ class ClusterService:
             for name, value in batch:
                 checksum = crc32(key_value(name, value).SerializeToString(deterministic=True), checksum)
             await deferLater(self._clock, 0.0)
-        return header, checksum
+        return header, checksum or 1  # protobuf and JSON would omit 0, the checksum of an empty store
 
     async def move_leader(self, request: MoveLeaderRequest, caller: CallInfo) -> MoveLeaderResponse:
         """Hand mastership over to another member. Only the master accepts this request."""

@@ -22,8 +22,8 @@ class Limits:
 
     :ivar message_bytes_max: the maximum size of a request.
     :ivar streams_max: the maximum number of concurrent calls on one connection.
-    :ivar connections_max: the maximum number of connections with calls in progress. A few idle connections are allowed
-        in addition.
+    :ivar connections_max: the maximum number of connections with calls in progress. A few more are allowed for probes
+        and short calls.
     """
 
     message_bytes_max: int = request_bytes_max(LimitsConfig().payload)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -10,6 +11,7 @@ from twisted.internet.interfaces import IAddress, IDelayedCall
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from txvbcast.api.etcd.admission import Admission
 from txvbcast.api.etcd.drain import Connections, fingerprint
 from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.grpc.callers import ByToken
@@ -23,7 +25,7 @@ from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S, Http2Connection, Http
 from txvbcast.api.http2.frames import PREFACE
 from txvbcast.api.http2.headers import RequestHeaders
 from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
-from txvbcast.api.listeners.http_channel import ConnectionLimiter
+from txvbcast.api.listeners.http_channel import LimitedConnection
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare
@@ -120,14 +122,21 @@ class EtcdPort(Factory):
         self.connections = connections or Connections()
         limits = limits or Limits()
         self._reactor = timeouts
-        self._limiter = ConnectionLimiter(limits.connections_max)
+        admission = Admission(limits.connections_max, reactor.seconds)
+        self._limiter, self._admit = admission.limiter, admission.check
         self._body_bytes_max = limits.message_bytes_max * BODY_BYTES_PER_BYTE
         self._deadlines = Deadlines(reactor)
         self._grpc = GrpcServer(methods, limits.message_bytes_max, self._deadlines, by_token)
         self._gateway = Gateway(methods, documents, limits.message_bytes_max, self._deadlines, by_token)
         budget = ReceiveBudget(timeouts, small_bytes=CREDIT_BYTES)
         self._site = JsonSite(
-            self._gateway, self._body_bytes_max, self._limiter, budget, timeouts, lambda: self.connections.is_leaving
+            self._gateway,
+            self._body_bytes_max,
+            self._limiter,
+            self._admit,
+            budget,
+            timeouts,
+            lambda: self.connections.is_leaving,
         )
         self._http2_context = Http2Context(
             timeouts, turn or EndOfTurnQueue(reactor), self._limiter, budget, limits.streams_max, self._open_handler
@@ -192,8 +201,11 @@ class EtcdPort(Factory):
             self._abort_timer.cancel()
         self._closed.callback(None)
 
-    def _open_handler(self, headers: RequestHeaders, stream: Http2Stream) -> RequestHandler:
+    def _open_handler(
+        self, connection: LimitedConnection, headers: RequestHeaders, stream: Http2Stream
+    ) -> RequestHandler:
         """Choose the handler for an HTTP/2 request by its content type: gRPC or the JSON gateway."""
+        admit = partial(self._admit, connection)
         if headers.verb == "POST" and headers.fields.get("content-type", "").startswith(_GRPC):
-            return self._grpc.open(headers, stream)
-        return WebStream(headers, stream, self._gateway, self._body_bytes_max)
+            return self._grpc.open(headers, stream, admit)
+        return WebStream(headers, stream, self._gateway, self._body_bytes_max, admit)

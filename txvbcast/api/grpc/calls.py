@@ -156,3 +156,7 @@ class Method:
     requirement: Requirement
     call: UnaryHandler | None = None
     open: StreamHandler | None = None
+
+
+#: Admits a call to a method on one connection, or raises :class:`CallError` because the port is at its limit.
+Admit = Callable[[Method], None]

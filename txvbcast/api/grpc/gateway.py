@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.callers import TLS_REQUIRED, ByToken, authenticate
-from txvbcast.api.grpc.calls import CallError, Code, Method
+from txvbcast.api.grpc.calls import Admit, CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
 from txvbcast.api.grpc.framing import too_large
@@ -63,6 +63,7 @@ class WebRequest:
     :ivar timeout: the ``grpc-timeout`` value, or empty if there is no deadline.
     :ivar auth: the identity established by the connection.
     :ivar query: the query string.
+    :ivar admit: applies the port's connection limit to a call.
     """
 
     verb: str
@@ -74,6 +75,7 @@ class WebRequest:
     body: bytes
     auth: AuthContext = OPEN
     query: str = ""
+    admit: Admit = lambda method: None
 
     @property
     def arguments(self) -> Mapping[str, Sequence[str]]:
@@ -127,6 +129,13 @@ class PendingResponse(Protocol):
         """End the call if it would never end by itself, because its client has to move to another node."""
 
 
+class OpenCall(PendingResponse, Protocol):
+    """A call whose request messages arrive after it has been opened."""
+
+    def received(self, body: bytes, /) -> None:
+        """Handle JSON data from the client."""
+
+
 class Gateway:
     """Handles all non-gRPC requests on the etcd API port.
 
@@ -174,13 +183,12 @@ class Gateway:
             return self._call(method, request, to)
         return None
 
-    def is_streaming(self, path: str) -> bool:
-        """Return whether ``path`` belongs to a streaming method."""
-        method = self._methods.get(_canonical(path))
-        return method is not None and method.call is None
+    def has_method(self, path: str) -> bool:
+        """Return whether ``path`` belongs to a gRPC method."""
+        return _canonical(path) in self._methods
 
-    def admit_stream(self, request: WebRequest, to: WebResponse) -> Callable[[WebResponse], StreamResponse] | None:
-        """Check a request for a streaming call whose messages will follow later.
+    def admit_call(self, request: WebRequest, to: WebResponse) -> Callable[[WebResponse], OpenCall] | None:
+        """Check a request for a call whose messages will follow later.
 
         :return: a function that opens the call, or None if an error response was written to ``to``.
         """
@@ -191,9 +199,12 @@ class Gateway:
         except CallError as error:
             to.respond(*_failure(error))
             return None
-        return partial(StreamResponse, method, caller, self._deadlines)
+        if method.call is None:
+            return partial(StreamResponse, method, caller, self._deadlines)
+        return partial(_AwaitedRequest, lambda body, to: self._call(method, attrs.evolve(request, body=body), to))
 
     def _authenticate(self, method: Method, request: WebRequest) -> CallInfo:
+        request.admit(method)
         return authenticate(method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token)
 
     def _call(self, method: Method, request: WebRequest, to: WebResponse) -> PendingResponse | None:
@@ -289,6 +300,38 @@ class _PendingPage:
 
     def stop(self) -> None:
         self._pending.cancel()
+
+
+class _AwaitedRequest:
+    """A unary call that starts with the client's first message, and ignores others. Implements :class:`OpenCall`."""
+
+    def __init__(self, start: Callable[[bytes, WebResponse], PendingResponse | None], to: WebResponse) -> None:
+        self._start = start
+        self._to = to
+        self._has_started = False
+        self._pending: PendingResponse | None = None
+
+    def received(self, body: bytes) -> None:
+        if not self._has_started:
+            self._has_started = True
+            self._pending = self._start(body, self._to)
+
+    def ready(self) -> None:
+        if self._pending is not None:
+            self._pending.ready()
+
+    def drain(self) -> None:
+        pass
+
+    def lost(self) -> None:
+        if self._pending is not None:
+            self._pending.lost()
+
+    def stop(self) -> None:
+        if self._pending is not None:
+            self._pending.stop()
+        elif not self._has_started:
+            self._to.respond(*_failure(STOPPED))
 
 
 class UnaryResponse:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
 from typing import Any
 
@@ -12,9 +13,10 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 from zope.interface import implementer
 
+from txvbcast.api.grpc.calls import Method
 from txvbcast.api.grpc.gateway import Gateway, PendingResponse, WebRequest, too_long
 from txvbcast.api.grpc.gateway_websocket import WebSocket, is_upgrade
-from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter
+from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter, LimitedConnection
 from txvbcast.api.listeners.http_request import BoundedRequest
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
@@ -82,8 +84,9 @@ class Http1Response:
             body=request.content.read(),
             auth=request.channel.auth,
             query=request.uri.partition(b"?")[2].decode("latin-1"),
+            admit=partial(request.channel.site.admit, request.channel),
         )
-        if is_upgrade(received) and gateway.is_streaming(received.path):
+        if is_upgrade(received) and gateway.has_method(received.path):
             websocket = WebSocket(self, request.channel)
             if websocket.accept(received, gateway):
                 self._pending = request.channel.websocket = websocket
@@ -175,6 +178,7 @@ class JsonSite(Site):
     """The HTTP/1.1 site of the etcd API port.
 
     :ivar gateway: handles the requests.
+    :ivar admit: applies the port's connection limit to a call on a connection.
     :ivar is_leaving: returns whether responses should ask clients to close their connections, so that a load balancer
         can send their next request to another node.
     """
@@ -188,6 +192,7 @@ class JsonSite(Site):
         gateway: Gateway,
         body_bytes_max: int,
         limiter: ConnectionLimiter,
+        admit: Callable[[LimitedConnection, Method], None],
         budget: ReceiveBudget,
         reactor: Any,
         is_leaving: Callable[[], bool],
@@ -199,6 +204,7 @@ class JsonSite(Site):
         self.is_leaving = is_leaving
         self.body_bytes_max = body_bytes_max
         self.limiter = limiter
+        self.admit = admit
         self.budget = budget
 
     def log(self, request: object) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from txvbcast.api.grpc.calls import Admit
 from txvbcast.api.grpc.gateway import Gateway, PendingResponse, WebRequest, too_long
 from txvbcast.api.http2.frames import DATA, END_STREAM, frame
 from txvbcast.api.http2.headers import RequestHeaders, block_of
@@ -16,7 +17,10 @@ class WebStream:
     :param body_bytes_max: the maximum size of the request body.
     """
 
-    def __init__(self, headers: RequestHeaders, stream: Http2Stream, gateway: Gateway, body_bytes_max: int) -> None:
+    def __init__(
+        self, headers: RequestHeaders, stream: Http2Stream, gateway: Gateway, body_bytes_max: int, admit: Admit
+    ) -> None:
+        self._admit = admit
         self._headers = headers
         self._stream = stream
         self._gateway = gateway
@@ -60,6 +64,7 @@ class WebStream:
             bytes(self._body),
             caller.auth,
             query,
+            self._admit,
         )
         self._pending = self._gateway.serve(request, self)
         if self._is_draining:

@@ -1,4 +1,4 @@
-"""The JSON gateway's streaming calls over WebSocket (RFC 6455), with one JSON message per WebSocket message."""
+"""The JSON gateway's calls over WebSocket (RFC 6455), with one JSON message per WebSocket message."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from wsproto.connection import ConnectionState
 from wsproto.frame_protocol import CloseReason
 from wsproto.utilities import RemoteProtocolError
 
-from txvbcast.api.grpc.gateway import TEXT, Gateway, StreamResponse, WebRequest, WebResponse
+from txvbcast.api.grpc.gateway import TEXT, Gateway, OpenCall, WebRequest, WebResponse
 
-#: The maximum size of a client's message. The requests of streaming calls hold little more than a key range.
+#: The maximum size of a client's message. It is small because a WebSocket has no share of the receive budget.
 MESSAGE_BYTES_MAX: Final = 1 << 16
 
 #: A browser cannot set headers, so it passes its token as a second subprotocol after this one.
@@ -25,7 +25,7 @@ def is_upgrade(request: WebRequest) -> bool:
 
 
 class WebSocket:
-    """A WebSocket that carries one streaming call.
+    """A WebSocket that carries one call.
 
     Implements :class:`~.gateway.WebResponse` for the call, and :class:`~.gateway.PendingResponse` for the connection.
 
@@ -39,7 +39,8 @@ class WebSocket:
         self._transport = channel.transport
         self._socket = WSConnection(ConnectionType.SERVER)
         self._message = bytearray()
-        self._call: StreamResponse | None = None
+        self._call: OpenCall | None = None
+        self._is_mid_message = False
 
     def accept(self, request: WebRequest, gateway: Gateway) -> bool:
         """Complete the handshake and open the call. Return False if the request got an HTTP error instead."""
@@ -53,7 +54,7 @@ class WebSocket:
         has_token = len(offered) == 2 and offered[0] == _BEARER
         if has_token:
             request = attrs.evolve(request, fields={**request.fields, "authorization": offered[1]})
-        open_call = gateway.admit_stream(request, self._http)
+        open_call = gateway.admit_call(request, self._http)
         if open_call is None:
             return False
         self._http.begin(101, "")  # only to learn about back-pressure: nothing is sent until a body is written
@@ -100,19 +101,23 @@ class WebSocket:
         return self._http.is_full
 
     def respond(self, status: int, content_type: str, body: bytes) -> None:
-        """Send the error of a call that failed before its first response, and close the connection."""
-        self.send(body)
+        """Send a unary response or an error, and close the connection."""
+        self.send(body.removesuffix(b"\n") + b"\n")
         self.end()
 
     def begin(self, status: int, content_type: str) -> None:
         """Do nothing: a WebSocket has no response headers."""
 
     def send(self, data: bytes) -> None:
-        """Send one line of JSON as a text message."""
-        self._send_event(events.TextMessage(data.decode().removesuffix("\n")))
+        """Send JSON as text. A newline ends the message; a large unary response comes in parts that have none."""
+        self._is_mid_message = not data.endswith(b"\n")
+        text = data.decode().removesuffix("\n")
+        self._send_event(events.TextMessage(text, message_finished=not self._is_mid_message))
 
     def end(self) -> None:
         """Close the connection, because the call has ended."""
+        if self._is_mid_message:
+            self.send(b"\n")
         self._close(CloseReason.NORMAL_CLOSURE)
 
     def abort(self) -> None:

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from twisted.internet.defer import Deferred
 
 from txvbcast.api.grpc.callers import ByToken, authenticate
-from txvbcast.api.grpc.calls import CallError, Code, Method
+from txvbcast.api.grpc.calls import Admit, CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
 from txvbcast.api.grpc.framing import MessageReader, prefix, with_prefix
@@ -44,7 +44,7 @@ class GrpcServer:
         self._deadlines = deadlines
         self._by_token = by_token
 
-    def open(self, headers: RequestHeaders, stream: Http2Stream) -> RequestHandler:
+    def open(self, headers: RequestHeaders, stream: Http2Stream, admit: Admit) -> RequestHandler:
         """Look up the method, authenticate the caller, and return the handler for a new stream."""
         method, caller = self._methods.get(headers.path) or self._unknown(headers.path), headers.caller
         try:
@@ -55,6 +55,7 @@ class GrpcServer:
                 None,
             )
         try:
+            admit(method)
             caller = authenticate(method, caller, self._by_token)
         except CallError as error:
             method = _rejecting(error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -18,7 +19,7 @@ from txvbcast.api.http2.frames import ErrorCode, FrameReader, H2ConnectionError
 from txvbcast.api.http2.headers import HeaderDecoder, RequestHeaders
 from txvbcast.api.http2.streams import Http2Stream, RequestHandler
 from txvbcast.api.http2.writer import FrameWriter
-from txvbcast.api.listeners.http_channel import ConnectionLimiter
+from txvbcast.api.listeners.http_channel import ConnectionLimiter, LimitedConnection
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.access import OPEN, AuthContext
@@ -37,7 +38,7 @@ class Http2Context:
 
     :ivar reactor: an IReactorTime provider.
     :ivar streams_max: the maximum number of concurrent streams per connection.
-    :ivar open: returns the handler for a new request.
+    :ivar open: returns the handler for a new request on a connection.
     """
 
     reactor: Any
@@ -45,7 +46,7 @@ class Http2Context:
     limiter: ConnectionLimiter
     budget: ReceiveBudget
     streams_max: int
-    open: Callable[[RequestHeaders, Http2Stream], RequestHandler]
+    open: Callable[[LimitedConnection, RequestHeaders, Http2Stream], RequestHandler]
 
 
 @implementer(IPushProducer)
@@ -82,7 +83,7 @@ class Http2Connection(Protocol):
             context.budget,
             context.reactor,
             context.streams_max,
-            context.open,
+            partial(context.open, self),
             self._on_busy,
             self._on_pong,
         )

@@ -6,6 +6,7 @@ response are kept.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from twisted.internet.protocol import connectionDone
@@ -105,12 +106,15 @@ class ConnectionLimiter:
     """Limits the number of connections to a port by evicting the one that has been idle longest.
 
     :param requests_max: the maximum number of outstanding client requests.
+    :param on_evict: called whenever a connection is closed to make room.
     """
 
-    def __init__(self, requests_max: int) -> None:
+    def __init__(self, requests_max: int, on_evict: Callable[[], None] = lambda: None) -> None:
+        self._on_evict = on_evict
         self._requests_max = requests_max
         self._idle: dict[LimitedConnection, None] = {}  # no complete request; least recently active first
         self._waiting: set[LimitedConnection] = set()
+        self._beyond: set[LimitedConnection] = set()  # those waiting connections that use the reserve
         self.is_closed = False  #: whether the port has stopped, so that all connections must close
 
     @property
@@ -123,6 +127,18 @@ class ConnectionLimiter:
         """Whether the outstanding requests exceed the limit for clients."""
         return len(self._waiting) > self._requests_max
 
+    @property
+    def beyond_limit(self) -> int:
+        """The number of busy connections that use the reserve of :data:`BESIDE_MAX`."""
+        return len(self._beyond)
+
+    def is_within_limit(self, channel: LimitedConnection) -> bool:
+        """Return whether a busy connection has a regular slot. One in the reserve takes a slot that has become free."""
+        if channel in self._beyond and len(self._waiting) - len(self._beyond) >= self._requests_max:
+            return False
+        self._beyond.discard(channel)
+        return True
+
     def opened(self, channel: LimitedConnection) -> None:
         """Register a new connection.  If there are now too many, close the one that has been idle longest."""
         self._idle[channel] = None
@@ -131,6 +147,7 @@ class ConnectionLimiter:
         elif self.connected > self._requests_max + BESIDE_MAX:
             longest = next(iter(self._idle))
             del self._idle[longest]
+            self._on_evict()
             longest.timeoutConnection()
 
     def mark_active(self, channel: LimitedConnection) -> None:
@@ -143,16 +160,20 @@ class ConnectionLimiter:
         """Mark a connection as waiting for a response, which protects it from eviction."""
         self._idle.pop(channel, None)
         self._waiting.add(channel)
+        if len(self._waiting) - len(self._beyond) > self._requests_max:
+            self._beyond.add(channel)
 
     def mark_idle(self, channel: LimitedConnection) -> None:
         """Mark a connection as idle, because its response has been sent."""
         self._waiting.discard(channel)
+        self._beyond.discard(channel)
         self._idle[channel] = None
 
     def gone(self, channel: LimitedConnection) -> None:
         """Remove a closed connection."""
         self._idle.pop(channel, None)
         self._waiting.discard(channel)
+        self._beyond.discard(channel)
 
     def close(self) -> None:
         """Close idle connections and reject new ones. Busy connections close after their response is sent."""
