@@ -43,6 +43,16 @@ class ExitStatus:
         return quote_output(self.description, self.last_error_line)
 
 
+def check_program(program: str) -> None:
+    """Check that ``program`` can be found and is executable. This may wait for a disk.
+
+    :raises PlatformUnreachable: it cannot be run.
+    """
+    if shutil.which(program) is None:
+        code = errno.EACCES if shutil.which(program, os.F_OK) else errno.ENOENT
+        raise PlatformUnreachable(f"{program!r} cannot be run: {os.strerror(code)}")
+
+
 class ChildProcess(ProcessGroup):
     """A program run by an adapter. Processes that it leaves behind are terminated.
 
@@ -71,13 +81,12 @@ class ChildProcess(ProcessGroup):
     def start(self) -> None:
         """Spawn the process.
 
-        :raises PlatformUnreachable: the program cannot be run.
+        A missing program is reported only through the exit status; see :func:`check_program`.
+
+        :raises PlatformUnreachable: no process can be created.
         """
         program = self._words[0]
         try:
-            if shutil.which(program) is None:  # the launcher would report this only through its exit code
-                code = errno.EACCES if shutil.which(program, os.F_OK) else errno.ENOENT
-                raise OSError(code, os.strerror(code))
             self._spawn(os.environb)
         except OSError as error:
             raise PlatformUnreachable(f"{program!r} cannot be run: {error.strerror}") from error

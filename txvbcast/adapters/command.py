@@ -11,16 +11,18 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, Union
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.adapters.child import ChildProcess, ExitStatus
+from txvbcast.adapters.child import ChildProcess, ExitStatus, check_program
 from txvbcast.adapters.options import AdapterOptions
-from txvbcast.adapters.polling import PlatformUnreachable, back_off_s
+from txvbcast.adapters.polling import back_off_s
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.config.units import parse_duration
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.text import quote_output
 
 #: Maximum length of a line of the program's output.
@@ -103,6 +105,8 @@ class CommandAdapter:
         self._failures = 0
         self._is_connected = False
         self._reported_errors: set[str] = set()
+        self._disk = DiskCalls(context.reactor)
+        self._checking: Deferred[None] | None = None
         self._process: _Process | None = None
         self._next: IDelayedCall | None = None
 
@@ -115,17 +119,23 @@ class CommandAdapter:
         """Terminate the program, and cancel any pending restart."""
         if self._next is not None and self._next.active():
             self._next.cancel()
+        if self._checking is not None:
+            self._checking.cancel()
         if self._process is None:
             return None
         return self._process.stop(self._stop_s)
 
     def _start_program(self) -> None:
+        self._checking = self._disk.run(lambda: check_program(self._argv[0]))
+        self._checking.addCallback(lambda _: self._spawn()).addErrback(self._cannot_start)
+
+    def _cannot_start(self, failure: Failure) -> None:
+        if not isinstance(failure.value, CancelledError):
+            self.on_end(str(failure.value))
+
+    def _spawn(self) -> None:
         self._process = _Process(self._reactor, self._argv, self._events_per_s, self)
-        try:
-            self._process.start()
-        except PlatformUnreachable as error:
-            self.on_end(str(error))
-            return
+        self._process.start()
         # List the changes that earlier runs of the program began, so that the new process can end any that have
         # finished.
         self._process.send({"event": "under_way", "ids": self._sink.in_progress()})

@@ -16,15 +16,15 @@ from typing import Any, Final
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, TimeoutError
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.child import ChildProcess
+from txvbcast.adapters.child import ChildProcess, check_program
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.runtime.files import fixed_draft, replace_file
 from txvbcast.runtime.text import quote_output
 
@@ -106,6 +106,7 @@ class VmwareAdapter:
         if not command or any("\0" in word for word in command):
             raise ValueError("command: expected a program and its arguments")
         self._reactor = context.timeouts
+        self._disk = DiskCalls(context.reactor)
         self._command = command
         self._app_name = app_name
         self._poll_s = poll_s
@@ -137,7 +138,9 @@ class VmwareAdapter:
     # --- requests ------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        self._token = self._token or _read_token(self._token_path) or await self._register()
+        await self._disk.run(lambda: check_program(self._command[0]))
+        self._token = self._token or await self._disk.run(lambda: _read_token(self._token_path))
+        self._token = self._token or await self._register()
         for _ in range(EVENTS_PER_POLL_MAX):
             if not await self._check_for_event():
                 break
@@ -175,7 +178,7 @@ class VmwareAdapter:
     async def _in_thread(self, write: Any, path: Path, content: bytes) -> None:
         """Write a file in a thread, so that a slow disk does not block the reactor."""
         try:
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), write, path, content)
+            await self._disk.run(lambda: write(path, content))
         except OSError as error:
             raise PlatformUnreachable(f"cannot save the token in {path}: {error.strerror}") from error
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import attrs
 
@@ -28,6 +29,9 @@ from txvbcast.security import credentials, identity
 from txvbcast.security.expiry import ExpiryMonitor, client_hosts, now
 from txvbcast.security.users import Users
 from txvbcast.wire import arguments
+
+#: Python imports a codec on its first use, which would make a running node wait for a disk.
+_CODECS: Final = ("ascii", "charmap", "idna", "latin-1", "punycode", "unicode_escape", "utf-8-sig")
 
 
 def load_credentials(config: Config) -> credentials.Credentials | None:
@@ -60,6 +64,8 @@ class Components:
     """
 
     def __init__(self, config: Config, managers: Iterable[ResourceManager], reactor: Any) -> None:
+        for name in _CODECS:
+            codecs.lookup(name)
         self.config = config
         self.reactor = reactor = with_monotonic_timers(reactor)
         self.timeouts: Any = RunningTimeReactor(reactor)

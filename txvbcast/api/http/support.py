@@ -59,7 +59,7 @@ class Support:
         settings, words = settings_of(self._config(), self._built_in)
         events = self._node.events
         found = {
-            "versions": _versions(),
+            "versions": await deferToThread(_versions),  # this reads files
             "settings": settings,
             "status": self._node.status(with_output=False),
             "events": events.since(max(events.newest_id - EVENTS_MAX, 0)),
