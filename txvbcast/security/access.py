@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 import attrs
+import msgspec
 
 from txvbcast.errors import Forbidden as Forbidden
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
@@ -37,16 +38,53 @@ class Trust(enum.Enum):
 _TRUSTED: Final = (Trust.OPEN, Trust.LOCAL)
 
 
+class CredentialKind(enum.StrEnum):
+    """The kind of secret with which a caller proved its identity."""
+
+    CERTIFICATE = "certificate"
+    TOKEN = "token"
+    PASSWORD = "password"
+    SESSION = "session"
+
+
+class Credential(msgspec.Struct, frozen=True, array_like=True):
+    """The facts about a caller's credential that decide whether it has been withdrawn. None of them is a secret.
+
+    :ivar digest: the SHA-256 of a certificate's public key or of an access token, or the random ID of a session.
+    :ivar node_id: the node that a certificate names, or 0.
+    :ivar password: for a password or a session, a fingerprint of the user's password hash.
+    :ivar signer: the ID of the session key that signed a session.
+    :ivar begun_ms: the Unix time at which a session began.
+    """
+
+    kind: CredentialKind
+    digest: bytes = b""
+    node_id: int = 0
+    password: bytes = b""
+    signer: bytes = b""
+    begun_ms: int = 0
+
+    @property
+    def id(self) -> str:
+        """The short ID by which operators refer to the credential. A password has none."""
+        return self.digest[:8].hex()
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.id}".rstrip()
+
+
 @attrs.frozen
 class AuthContext:
     """The identity of a caller.
 
     :ivar trust: how the caller was authenticated.
     :ivar user: the user name, if :attr:`trust` is ``NAMED``. This does not imply that the user has any permissions.
+    :ivar credential: the credential that the caller presented, if any. It does not count in comparisons.
     """
 
     trust: Trust
     user: str = ""
+    credential: Credential | None = attrs.field(default=None, eq=False)
 
     @property
     def has_all_permissions(self) -> bool:

@@ -19,6 +19,7 @@ from zope.interface import implementer
 
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.identity import Principal, principal_of
+from txvbcast.security.signing_requests import key_digest
 from txvbcast.security.tls_errors import check_peer, refusal
 
 #: The ALPN protocols for HTTP, in order of preference.
@@ -45,6 +46,12 @@ def peer_of(transport: Any) -> Principal | None:
     """
     certificate = transport.getPeerCertificate()
     return None if certificate is None else principal_of(certificate)
+
+
+def peer_key_of(transport: Any) -> bytes:
+    """Return the SHA-256 of the public key in the other end's certificate, or empty bytes if it presented none."""
+    certificate = transport.getPeerCertificate()
+    return b"" if certificate is None else key_digest(certificate.to_cryptography().public_key())
 
 
 class _Connections:

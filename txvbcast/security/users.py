@@ -12,7 +12,7 @@ import attrs
 from twisted.logger import Logger
 
 from txvbcast.errors import Forbidden, NoQuorum
-from txvbcast.security.access import OPEN, Action, AuthContext, Trust, Unauthenticated
+from txvbcast.security.access import OPEN, Action, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
 from txvbcast.security.invitations import Invitations
 from txvbcast.security.log_once import LogOnce
 from txvbcast.security.passwords import Passwords
@@ -276,7 +276,8 @@ class Users:
         """
         digest = sha256(token.encode(errors="surrogatepass")).digest()
         name = self._owners.get(digest) or self._sessions.use(token)
-        return self._identity(name, "invalid token: it has expired, was removed, or never existed")
+        credential = Credential(CredentialKind.TOKEN if digest in self._owners else CredentialKind.SESSION, digest)
+        return self._identity(name, credential, "invalid token: it has expired, was removed, or never existed")
 
     async def by_password(self, name: str, password: str) -> AuthContext:
         """Authenticate a caller by user name and password. The CPU-intensive hashing runs in a thread.
@@ -288,13 +289,15 @@ class Users:
         is_valid = await self.passwords.compare(password, stored) and self._password_of(name) == stored
         if was_behind and not is_valid:  # the hash may have been outdated, even if the node has caught up since
             raise NoQuorum(_BEHIND)
-        return self._identity(name if is_valid else None, "invalid user name or password")
+        return self._identity(
+            name if is_valid else None, Credential(CredentialKind.PASSWORD), "invalid user name or password"
+        )
 
-    def _identity(self, name: str | None, reason: str) -> AuthContext:
+    def _identity(self, name: str | None, credential: Credential, reason: str) -> AuthContext:
         """Return the identity of an authenticated user, or reject the caller with ``reason`` if ``name`` is None."""
         if name is None or not self.progress.has_caught_up:
             raise NoQuorum(_BEHIND) if self._is_behind else Unauthenticated(reason)
-        return AuthContext(Trust.NAMED, name)
+        return AuthContext(Trust.NAMED, name, credential)
 
     def begin_session(self, name: str) -> str:
         """Issue a session token to a user whose password was just verified."""

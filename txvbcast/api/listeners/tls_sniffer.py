@@ -19,8 +19,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.security.access import LOCAL, NOBODY, OPEN, AuthContext, Trust
-from txvbcast.security.contexts import PortTLS, peer_of
+from txvbcast.security.access import NOBODY, OPEN, AuthContext, Credential, CredentialKind, Trust
+from txvbcast.security.contexts import PortTLS, peer_key_of, peer_of
 from txvbcast.security.credentials import EXPIRY_WARNING, format_time
 from txvbcast.security.expiry import now
 from txvbcast.security.identity import Principal, UserIdentity
@@ -124,14 +124,14 @@ class TlsSniffer(Factory):
             message = "the certificate of user {name} expires on {end}; renew it with vbcast cert renew"
             log.warn(message, name=peer.name, end=format_time(end))
 
-    def identify(self, peer: Principal | None, host: str) -> AuthContext:
-        """Return the identity of a client at ``host`` whose certificate names ``peer``."""
+    def identify(self, peer: Principal | None, key: bytes, host: str) -> AuthContext:
+        """Return the identity of a client at ``host`` whose certificate names ``peer``, and has the digest ``key``."""
         if isinstance(peer, UserIdentity):
-            return AuthContext(Trust.NAMED, peer.name)
+            return AuthContext(Trust.NAMED, peer.name, Credential(CredentialKind.CERTIFICATE, key))
         if peer is None:
             return NOBODY
         if self._is_member(peer.node_id):
-            return LOCAL
+            return AuthContext(Trust.LOCAL, "", Credential(CredentialKind.CERTIFICATE, key, peer.node_id))
         if self._is_new((host, peer)):
             message = (
                 "ignoring the certificate of the client at {host}: it belongs to node {node_id}, which is not a member"
@@ -193,7 +193,7 @@ class _SniffingProtocol(Protocol):
         self.transport.wrappedProtocol = self._own
         peer = peer_of(self.transport)
         self._sniffer.check_expiry(self.transport.getPeerCertificate(), peer)
-        self._own.set_auth(self._sniffer.identify(peer, self._host))
+        self._own.set_auth(self._sniffer.identify(peer, peer_key_of(self.transport), self._host))
 
     def _end_handshake(self) -> bool:
         """Cancel the handshake timeout.  Return whether a handshake was in progress."""
