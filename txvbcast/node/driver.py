@@ -116,6 +116,7 @@ class Driver:
     :param turn: the queue of calls for the end of a reactor turn, if it is shared.
     :param events: the event log to continue, or None to start a new one.
     :param cpu_s: returns the CPU time of the reactor thread, to tell the node's own work from a pause.
+    :param timeouts: the clock for timeouts that judge a peer; by default ``clock``.
     :ivar view: the replica's state, for the node's other components.
     :ivar submissions: serves clients' transactions and read barriers.
     :ivar admin: serves operators' requests and status reports.
@@ -140,6 +141,7 @@ class Driver:
         turn: EndOfTurnQueue | None = None,
         events: EventLog | None = None,
         cpu_s: Callable[[], float] = float,
+        timeouts: Clock | None = None,
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored)
@@ -177,6 +179,7 @@ class Driver:
             self.emit_event,
             self._stop_with,
             stored.start,
+            timeouts=timeouts,
         )
         self.log_reader = LogReader(self.replica.journal, store.read, self._step, self.emit_event, self._stop_with)
         self._check = CorruptionCheck(self, clock, self._step, self._stop_with)
@@ -633,7 +636,7 @@ class Driver:
     def _notify(self, effect: effects.Notify) -> None:
         self.node_metrics.note(effect.kind, effect.facts)
         event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
-        summary, details = describe(effect)
+        summary, details = describe(effect, self.absences.is_announced(self.config.node_id))
         log.emit(
             self._event_levels.level_of(effect),
             "{summary}: {reason}{facts} [{kind}]",

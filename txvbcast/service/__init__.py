@@ -371,7 +371,7 @@ class Service(service.Service):
             Deferred.fromCoroutine(self._listen(node)).addErrback(self._cannot_start)
 
     async def _listen(self, node: RunningNode) -> None:
-        api = ApiServers(ApiContext.for_node(node, self.reload, self.recent_log))
+        api = ApiServers(ApiContext.for_node(node, self.reload_in_background, self.recent_log))
         self._running = Started(node, api)
         await node.network.start()
         await api.listen()

@@ -67,11 +67,13 @@ class ApiContext:
     authenticator: Authenticator
     user_admin: UserAdmin
     responses: ResponseBudget
-    reload: Callable[[], Reloaded]
+    reload: Callable[[], Deferred[Reloaded]]
     recent_log: Callable[[], str]
 
     @classmethod
-    def for_node(cls, node: RunningNode, reload: Callable[[], Reloaded], recent_log: Callable[[], str]) -> ApiContext:
+    def for_node(
+        cls, node: RunningNode, reload: Callable[[], Deferred[Reloaded]], recent_log: Callable[[], str]
+    ) -> ApiContext:
         """Create the context for the ports of ``node``."""
         components, config = node.components, node.components.config
         listeners = ListenerSet(

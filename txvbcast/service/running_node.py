@@ -211,6 +211,7 @@ def make_driver(
         turn=components.turn,
         events=components.events,
         cpu_s=time.thread_time,
+        timeouts=components.timeouts,
     )
     network.receiver = driver
     return network, driver

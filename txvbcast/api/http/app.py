@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -89,7 +90,7 @@ class HttpApi:
         users: UserAdmin | None = None,
         actions: ActionService | None = None,
         enrolment: EnrolmentRequests | None = None,
-        reload: Callable[[], Reloaded] | None = None,
+        reload: Callable[[], Deferred[Reloaded]] | None = None,
         viewer_tokens: ViewerTokens | None = None,
         support: Support | None = None,
         by_authorization: Authenticate | None = None,

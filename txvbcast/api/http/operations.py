@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from twisted.internet.defer import Deferred
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
@@ -26,7 +27,7 @@ class OperationRequests:
     :param reload: reloads the configuration file, or None if the node has none.
     """
 
-    def __init__(self, node: AdminNode, reload: Callable[[], Reloaded] | None) -> None:
+    def __init__(self, node: AdminNode, reload: Callable[[], Deferred[Reloaded]] | None) -> None:
         self._node = node
         self._reload = reload
 
@@ -37,13 +38,13 @@ class OperationRequests:
         return respond(request, await self._node.check_corruption(timeout_s))
 
     @route("POST", "/v1/reload", OPERATE)
-    def reload(self, request: Request) -> bytes:
+    async def reload(self, request: Request) -> bytes:
         """Reload this node's configuration."""
         read_query(request.uri)
         if self._reload is None:
             raise Problem("not-found", "this node has no configuration file to reload")
         try:
-            found = self._reload()
+            found = await self._reload()
         except ConfigError as error:
             raise Problem("aborted", str(error)) from error
         return respond(request, {"changed": list(found.changed), "waiting": list(found.waiting)})

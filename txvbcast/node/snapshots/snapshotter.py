@@ -85,6 +85,7 @@ class Snapshotter:
     :param emit_event: emits an event about this node.
     :param failed: called with an error after which the node cannot continue.
     :param start: a random number that identifies this process, used in file names; generated if None.
+    :param timeouts: the clock by which an idle transfer expires; by default ``clock``.
     :ivar sender: sends snapshots to other members.
     :ivar receiver: receives snapshots from other members.
     """
@@ -101,6 +102,7 @@ class Snapshotter:
         emit_event: Callable[[str, str, Mapping[str, object]], None],
         failed: Callable[[BaseException], None],
         start: int | None = None,
+        timeouts: Clock | None = None,
     ) -> None:
         self._resource_managers = resource_managers
         self._clock = clock
@@ -112,7 +114,7 @@ class Snapshotter:
             files, persist, self._pacer, wall_s, start, self._files_in_transfer, self._replace_if_corrupt
         )
         self._merger = DeltaMerger(self._storage, self._pacer)
-        self.sender = SnapshotSender(node_id, self._storage, clock, step, self._replace_if_corrupt)
+        self.sender = SnapshotSender(node_id, self._storage, timeouts or clock, step, self._replace_if_corrupt)
         self.receiver = SnapshotReceiver(
             self._storage, self._pacer, resource_managers.empty, self._check, step, emit_event
         )
