@@ -27,6 +27,7 @@ from txvbcast.core.vm_changes import VmChanges
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node.absence import absence_records, absences
 from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.admin import no_details
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.submissions import _DeferredSink
@@ -127,7 +128,7 @@ class DriverCase(unittest.TestCase):
             self.clock,
             lambda: 5000.0,
             self.halts.append,
-            lambda with_output: {"name": "one", "vms": ["web"]},
+            lambda with_output: {**no_details(with_output), "name": "one", "vms": ["web"]},
         )
 
 
