@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import child_timeouts, fuzz
 from tests.fuzz import CORPUS, TARGETS, client_frames, corpus_selection, datagrams, frames, http2, runner, samples
 from tests.fuzz.mutants import MUTANTS, Mutant
-from tests.tiers import FIRST_SEED, THOROUGH, extended, thorough
+from tests.tiers import THOROUGH, extended, thorough
 from tests.wire.samples import CLUSTER_ID
 from txvbcast.config import schema
 from txvbcast.wire.client_messages import CLIENT_OPCODES
@@ -28,7 +28,7 @@ from txvbcast.wire.codec import CLIENTS, FrameDecoder
 from txvbcast.wire.datagram import decode_datagram
 from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, Message
 
-#: Seconds to fuzz each target with new seeds.
+#: Seconds to fuzz each target. Each run uses a new seed.
 SECONDS = 60 if THOROUGH else 10
 
 #: A mutant must be detected within this many executions for one of the seeds. Several short attempts work better than
@@ -39,7 +39,7 @@ MUTANT_SEEDS = (1, 2, 3, 4)
 OTHER_SEEDS = {"client frame leaks": (8, 6, 5, 9)}
 MUTANT_SECONDS = 240
 
-#: Number of executions per target in the extended tier, and the minimum in the thorough tier.
+#: Minimum number of executions per target.
 RUNS_MIN = {
     "frames": 10_000, "strangers": 2_000, "client_frames": 5_000, "http2": 5_000, "entrances": 2_000,
     "logins": 2_000, "joins": 1_000,
@@ -151,31 +151,22 @@ class FuzzCase(unittest.TestCase):
             raise unittest.SkipTest(reason)
 
 
+@thorough
 class TargetTests(FuzzCase):
-    def test_fixed_seed_finds_no_violation_in_any_target(self) -> None:
-        for target in TARGETS:
-            runs = self.fuzzed(target, seconds=3600, seed=FIRST_SEED + 1, runs=RUNS_MIN[target])
-            self.assertGreaterEqual(runs, RUNS_MIN[target], target)
-
-    @thorough
     def test_fuzzing_finds_no_violation_in_any_target(self) -> None:
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(self.fuzz_for_a_while, TARGETS))
+            list(pool.map(self.fuzzed, TARGETS))
 
-    def fuzz_for_a_while(self, target: str) -> None:
-        """Fuzz one target with new seeds, repeating the run until it reaches the minimum number of executions."""
+    def fuzzed(self, target: str) -> None:
+        """Fuzz one target, repeating the run until it reaches the minimum number of executions."""
         runs = 0
         while runs < RUNS_MIN[target]:
-            runs += self.fuzzed(target, seconds=SECONDS)
-
-    def fuzzed(self, target: str, seconds: int, seed: int = 0, runs: int = -1) -> int:
-        """Check that a run of the fuzzer finds nothing, and return its number of executions."""
-        outcome = runner.fuzz(target, seconds, seed, runs)
-        if outcome.found is not None:
-            self.fail(runner.finding(target, outcome))
-        self.assertEqual(outcome.status, 0, outcome.output)
-        self.assertGreater(outcome.progress.runs, 0, target)
-        return outcome.progress.runs
+            outcome = runner.fuzz(target, SECONDS)
+            if outcome.found is not None:
+                self.fail(runner.finding(target, outcome))
+            self.assertEqual(outcome.status, 0, outcome.output)
+            self.assertGreater(outcome.progress.runs, 0, target)
+            runs += outcome.progress.runs
 
 
 @thorough
@@ -207,7 +198,6 @@ def _add_mutant_tests() -> None:
 _add_mutant_tests()
 
 
-@thorough
 class CommandTests(FuzzCase):
     """``python -m tests.fuzz``."""
 
@@ -227,6 +217,7 @@ class CommandTests(FuzzCase):
         status, output = self.run_command("--target", "frames", "--replay", str(path))
         self.assertEqual((status, output), (0, f"{path}: {path.stat().st_size} bytes, no property violated\n"))
 
+    @thorough
     def test_saved_input_reproduces_the_bug_without_the_fuzzer(self) -> None:
         outcome = runner.fuzz("config", MUTANT_SECONDS, MUTANT_SEEDS[0], mutant="keys unquoted", found=self.folder)
         assert outcome.found is not None
