@@ -1,4 +1,4 @@
-"""Confirmed absences that compete for one slot, as when one backup schedule covers every host."""
+"""Absences of all nodes, as when one backup schedule covers every host, or a host is evacuated."""
 
 from __future__ import annotations
 
@@ -141,3 +141,22 @@ class CrossedAbsences(_Absences):
         filters.remove(lab)
         time.sleep(heartbeat_timeout_s / 3)
         stall.heal(lab)
+
+
+class Evacuation(SoleFault):
+    """All nodes announce a live migration without waiting for a slot, and keep running."""
+
+    is_planned = True
+
+    @classmethod
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls(tuple(rng.sample(list(node_ids), len(node_ids))))
+
+    def begin(self, lab: Lab) -> None:
+        body = {"kind": "migrate_out", "expected_ms": _LONG_S * 1000}
+        with contextlib.ExitStack() as absences:
+            for k in self.nodes:
+                change = lab[k].api.send("POST", "/v1/inactive", body=body, wait_s=_LONG_S).to_json()
+                absences.callback(lab[k].api.send, "DELETE", f"/v1/inactive/{change['change_id']}")
+            await_commits(lab, "while all nodes were inactive")
+        lab.wait_healthy()

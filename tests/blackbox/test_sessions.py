@@ -133,6 +133,7 @@ class WholeProductTests(SessionCase):
             "QueuedAbsences",
             "SimultaneousAbsences",
             "CrossedAbsences",
+            "Evacuation",
             "FailMaster",
             "FreezeLockWaiter",
             "CorruptDisk",

@@ -47,3 +47,39 @@ class ForwardingTests(ClusterCase):
     def test_inactive_former_master_keeps_serving_its_clients(self) -> None:
         self.start()
         self.check_forwarding(1)
+
+
+class StandInTests(ClusterCase):
+    has_other_clients = True  # leases
+
+    def test_writes_reads_and_leases_go_on_while_all_members_are_inactive(self) -> None:
+        nodes = self.start().nodes
+        body = {"kind": "migrate_out", "expected_ms": EXPECTED_MS}
+
+        def states() -> set[object]:
+            return {(node.status() or {}).get("state") for node in nodes.values()}
+
+        def end(k: int) -> None:
+            nodes[k].api.send("DELETE", f"/v1/inactive/{answers[k].field('change_id', int)}")
+
+        with self.load(*nodes) as load:
+            answers = {k: nodes[k].api.send("POST", "/v1/inactive", body=body) for k in (2, 3, 1)}
+            self.assertFalse(answers[1].field("confirmed", bool))
+            self.wait_until("all are inactive", lambda: states() == {"inactive"})
+            for node_id, mode in zip(nodes, Mode, strict=True):
+                submission = put(node_id, mode.value)
+                submission.mode = mode.value
+                self.assertEqual(self.submit(submission).kind, COMMITTED, submission)
+                value = nodes[3].api.get(f"/v1/kv/{submission.request_id}").content
+                self.assertEqual(value, submission.request_id.encode())
+            lease = nodes[2].api.send("POST", "/v1/leases", body={"ttl_s": 600}).field("lease", int)
+            self.assertEqual(nodes[3].api.send("POST", f"/v1/leases/{lease}/keep").field("ttl_s", int), 600)
+            load.wait_committed(50)
+            self.assertEqual(states(), {"inactive"})
+
+            end(3)
+            self.wait_until("node 3 is master", lambda: (nodes[3].status() or {}).get("master") == 3)
+            load.wait_committed(20)
+            end(2)
+            end(1)
+        self.assert_all_committed(load)
