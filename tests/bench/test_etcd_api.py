@@ -195,6 +195,13 @@ class CommandTests(CliCase):
         self.assertEqual({target["verdict"] == "not measured" for target in document["targets"]}, {len(systems) == 1})
         self.assertEqual(list(temporary.iterdir()), [])
 
+    async def test_connections_group_holds_more_connections_than_the_http_port_could(self) -> None:
+        child = self.start("bench", "etcd-api", "--only", "connections", "--held", "1200", "--seconds", "0.2", "--json")
+        self.assertEqual(await child.done, ExitCode.DONE, child.err)
+        ours = json.loads(child.out)["held"][0]
+        self.assertEqual((ours["system"], ours["what"], ours["count"]), (OURS, "watching connections", 1200))
+        self.assertGreater(ours["holding"]["memory_bytes"], ours["idle"]["memory_bytes"])
+
     async def test_data_too_large_for_memory_is_a_usage_error(self) -> None:
         for name in ("etcd-api", "programs"):
             words = ("bench", name, "--keys", "1000000", "--payload", "100000")

@@ -12,7 +12,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.api.etcd.proto.messages import RequestOp, TxnRequest
-from txvbcast.bench import baselines
+from txvbcast.bench import baselines, host_info
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, NODES, PAYLOAD_BYTES, SOME, with_baselines
 from txvbcast.bench.etcd_client import connected
@@ -40,7 +40,10 @@ LOADS = (
 BOUNDS = {PUT: 1.0, READ: 0.5, SERIALIZABLE_READ: 0.5}
 #: Maximum time to notify all watchers, relative to etcd.
 WATCHERS_BOUND = 2.0
-GROUPS = ("rates", "watchers", "held")
+DEFAULT_GROUPS = ("rates", "watchers", "held")
+GROUPS = (*DEFAULT_GROUPS, "connections")
+#: The open files that a node needs besides its etcd connections.
+OTHER_FILES = 2500
 #: Limits for one transaction that preloads keys. Neither server accepts much more than 1 MiB.
 FILLING_BYTES, FILLING_KEYS = 500_000, 100
 #: Maximum total size of keys and values, because the load builds all requests in memory first.
@@ -92,14 +95,14 @@ class EtcdApiResults:
 
 
 @click.command(name="etcd-api", short_help="Compare the etcd API's performance with etcd's.")
-@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Groups of measurements to run.")
+@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", DEFAULT_GROUPS, "Groups of measurements to run.")
 @count_option("--rounds", 3, 99, "Number of rounds for rates and watchers. The median ratio is used.")
 @count_option("--keys", 10_000, 1_000_000, "Number of keys to write and read.")
 @count_option("--key-bytes", 32, 120, "Size of each key, in bytes.")
 @payload_option(PAYLOAD_BYTES)
 @count_option("--watchers", 1000, 100_000, "Number of watchers on the keys' common prefix.")
 @count_option("--puts", 100, 100_000, "Number of sequential puts that the watchers are notified of.")
-@count_option("--held", 10_000, 1_000_000, "Number of watches or leases that one node holds.")
+@count_option("--held", 10_000, 1_000_000, "Number of watches, leases or connections that one node holds.")
 @count_option("--connections", 50, 1000, "Number of connections that watchers or lease holders share.")
 @seconds_option(3.0)
 @json_command
@@ -108,13 +111,19 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
 
     The rates group measures puts, compare-and-put transactions, and linearizable and serializable reads. The watchers
     group measures the time from a put until every watcher is notified. The held group measures the extra memory and CPU
-    time that a node needs for many watches, renewed leases or idle leases.
+    time that a node needs for many watches, renewed leases or idle leases. The connections group measures the same for
+    many connections with one watch each, and needs a high open file limit.
 
     The exit code is 1 if a target is missed. Ratios require etcd (see scripts/get-tools).
     """
     wanted = Sizes(**sizes)
     if wanted.keys * (wanted.key_bytes + wanted.payload_bytes) > PREBUILT_BYTES_MAX:
         raise click.BadParameter(f"keys and values exceed {PREBUILT_BYTES_MAX >> 20} MiB", param_hint="--keys")
+    if "connections" in groups:
+        try:
+            host_info.allow_open_files(wanted.held + OTHER_FILES)
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--held") from error
     conditions = {**with_baselines((), seconds), "rounds": rounds, **attrs.asdict(wanted)}
     found = EtcdApiResults()
     for each in range(1, rounds + 1) if {"rates", "watchers"} & {*groups} else ():
@@ -124,6 +133,10 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
                 _measure(found, system, groups, wanted, seconds)
     if "held" in groups:
         found.held = [_measure_held(entered, what, wanted, seconds) for what in KINDS for entered in _systems({})]
+    if "connections" in groups:
+        for entered in _systems({}, settings=f"etcd:\n  connections: {wanted.held}\n"):
+            held = _measure_held(entered, "watches", attrs.evolve(wanted, connections=wanted.held), seconds)
+            found.held.append(attrs.evolve(held, what="watching connections"))
     targets = targets_of(found, groups)
     documents = {"targets": [target.to_json() for target in targets], **found.to_json()}
     write_report(as_json, conditions, documents, lambda: _show(conditions, found, targets))
@@ -133,12 +146,13 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
 # --- measuring ---------------------------------------------------------------------------
 
 
-def _systems(versions: dict[str, str]) -> Iterator[AbstractContextManager[System]]:
+def _systems(versions: dict[str, str], settings: str = "") -> Iterator[AbstractContextManager[System]]:
     """Yield one context manager for a txvbcast cluster and one for an etcd cluster, to be run one at a time.
 
     :param versions: a dictionary to which etcd's version is added.
+    :param settings: YAML lines to append to each node's configuration.
     """
-    yield local_nodes()
+    yield local_nodes(settings=settings)
     for name, program in baselines.found((ETCD,)).items():
         yield _baseline(name, program, versions)
 
@@ -194,7 +208,7 @@ def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Siz
     This starts a fresh cluster, because memory freed by earlier benchmarks would hide the growth.
     """
     with entered as system:
-        progress(f"measuring {system.name}, {sizes.held} {what}")
+        progress(f"measuring {system.name}, {sizes.held} {what} on {sizes.connections} connections")
         address, pid = next(iter(system.etcd_servers().items()))
         return _run(measure_held(system.name, address, pid, what, sizes.held, sizes.connections, seconds))
 

@@ -41,7 +41,7 @@ class ResourceUsage:
 class IdleCost:
     """A node's resource use, measured with and without a large number of watches or leases.
 
-    :ivar what: ``watches``, ``leases kept alive`` or ``idle leases``.
+    :ivar what: ``watches``, ``watching connections``, ``leases kept alive`` or ``idle leases``.
     """
 
     system: str
