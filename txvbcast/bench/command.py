@@ -10,6 +10,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "rate": ("txvbcast.bench.rate", "rate"),
     "absence": ("txvbcast.bench.absence", "absence"),
     "freeze": ("txvbcast.bench.freeze", "freeze"),
+    "distance": ("txvbcast.bench.distance", "distance"),
     "tls": ("txvbcast.bench.tls", "tls"),
     "copy": ("txvbcast.bench.copy_baseline", "copy"),
     "floods": ("txvbcast.bench.floods", "floods"),
@@ -25,16 +26,27 @@ COMMANDS: dict[str, tuple[str, str]] = {
 ALIASES = {"closed": "tls", "states": "snapshots", "programs": "etcd-api"}
 DEFAULT = "rate"
 _GROUP_OPTIONS = ("-h", "--help")
+#: The group's options that may also follow the command's name.
+_DELAY_OPTIONS = ("--rtt", "--sync")
+#: The key in ``Context.meta`` of the command's name and arguments.
+_ARGUMENTS = "txvbcast.bench.arguments"
 
 
 class BenchGroup(click.Group):
     """A command group that imports its commands lazily, and runs ``rate`` if no command is given."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Insert the default command if the arguments name none."""
+        """Move the delay options to the front, and insert the default command if the arguments name none."""
+        delays, words, args = [], iter(args), []
+        for word in words:
+            if word.partition("=")[0] in _DELAY_OPTIONS:
+                delays.append(word if "=" in word else f"{word}={next(words, '')}")
+            else:
+                args.append(word)
         if not args or (args[0].startswith("-") and args[0] not in _GROUP_OPTIONS):
             args = [DEFAULT, *args]
-        return super().parse_args(ctx, args)
+        ctx.meta[_ARGUMENTS] = args
+        return super().parse_args(ctx, [*delays, *args])
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names in :data:`COMMANDS`, followed by those in :data:`ALIASES`."""
@@ -53,9 +65,30 @@ class BenchGroup(click.Group):
 
 
 @click.group(cls=BenchGroup, short_help="Measure throughput, latency and the cost of absences.")
-def bench() -> None:
+@click.option(
+    "--rtt",
+    "rtt_ms",
+    type=click.FloatRange(0, 1000),
+    metavar="MS",
+    default=0.0,
+    help="Add this round-trip time between the servers of every local cluster, in milliseconds.",
+)
+@click.option(
+    "--sync",
+    "sync_ms",
+    type=click.FloatRange(0, 1000),
+    metavar="MS",
+    default=0.0,
+    help="Add this time to every disk sync, in milliseconds.",
+)
+@click.pass_context
+def bench(context: click.Context, rtt_ms: float, sync_ms: float) -> None:
     """Measure throughput, latency and the cost of absences.
 
     Each command starts local clusters in temporary directories, and generates load from separate processes. The default
-    command is rate.
+    command is rate. --rtt and --sync apply to every command, and equally to etcd and NATS.
     """
+    if rtt_ms or sync_ms:
+        from txvbcast.bench.emulation import restart_with_delays
+
+        restart_with_delays(rtt_ms, sync_ms, context.meta[_ARGUMENTS])

@@ -19,13 +19,16 @@ from txvbcast.security.credentials import CredentialFiles
 DEADLINE_S: Final = 5.0
 
 
-def open_channel(addresses: Sequence[str], files: CredentialFiles) -> Any:
-    """Return a TLS channel that balances its calls over servers on one IPv4 host, with gRPC's defaults otherwise."""
+def open_channel(addresses: Sequence[str], files: CredentialFiles, more: Sequence[tuple[str, object]] = ()) -> Any:
+    """Return a TLS channel that balances its calls over servers on one IPv4 host, with gRPC's defaults otherwise.
+
+    :param more: further channel options.
+    """
     credentials = grpc.ssl_channel_credentials(
         files.ca.read_bytes(), files.key.read_bytes(), files.certificate.read_bytes()
     )
     options = (("grpc.lb_policy_name", "round_robin"), ("grpc.default_authority", addresses[0].rpartition(":")[0]))
-    return grpc.secure_channel(f"ipv4:{','.join(addresses)}", credentials, options)
+    return grpc.secure_channel(f"ipv4:{','.join(addresses)}", credentials, (*options, *more))
 
 
 @attrs.frozen

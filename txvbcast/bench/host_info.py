@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import resource
@@ -10,13 +11,15 @@ import time
 from importlib.metadata import version
 from pathlib import Path
 
+from txvbcast.bench.emulation import delays
+
 #: Write size and duration of the fsync measurement.
 FSYNC_BYTES = 512
 FSYNC_S = 0.5
 
 
 def describe() -> dict[str, object]:
-    """Return the software versions, kernel, CPU model and load average as a JSON object."""
+    """Return the software versions, kernel, CPU model, load average and added delays as a JSON object."""
     return {
         "txvbcast": version("txvbcast"),
         "python": platform.python_version(),
@@ -25,6 +28,7 @@ def describe() -> dict[str, object]:
         "processor": _processor(),
         "cores": os.cpu_count(),
         "load_average_1m": round(os.getloadavg()[0], 2),
+        **delays(),
     }
 
 
@@ -64,6 +68,12 @@ def peak_memory_bytes(pid: int) -> int | None:
     except (FileNotFoundError, ProcessLookupError):  # the latter if the process exits during the read
         return None
     return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), None)
+
+
+def reset_peak_memory(pid: int) -> None:
+    """Lower the value of :func:`peak_memory_bytes` to the process's current resident memory."""
+    with contextlib.suppress(FileNotFoundError):
+        Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def fsyncs_per_s(directory: Path) -> float:

@@ -97,6 +97,10 @@ def show_conditions(conditions: Mapping[str, Any]) -> None:
     )
     where = ", ".join(conditions["node_urls"]) or "all nodes and clients on this machine"
     lines = [machine, f"{where}; {conditions['seconds']:g} s per point after {conditions['warm_up_s']:g} s of warm-up"]
+    if "rtt_ms" in conditions:
+        lines.append(
+            "added: {rtt_ms:g} ms per round trip between servers, {sync_ms:g} ms per sync".format(**conditions)
+        )
     if conditions["peers"]:
         lines.append(f"baselines: {', '.join(conditions['peers'].values())}")
     for line in lines:

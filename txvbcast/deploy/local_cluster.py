@@ -33,7 +33,7 @@ TIMEOUT_S = 30.0
 #: Interval between two checks of a condition.
 POLL_INTERVAL_S = 0.02
 #: Candidate base ports, all below the kernel's ephemeral port range.
-_BASE_PORTS = range(20_000, 30_000, 100)
+BASE_PORTS = range(20_000, 30_000, 100)
 
 
 def claim_base_port(nodes: int, host: str = DEFAULT_HOST) -> tuple[int, socket.socket]:
@@ -42,9 +42,9 @@ def claim_base_port(nodes: int, host: str = DEFAULT_HOST) -> tuple[int, socket.s
     :return: the base port, and a socket that reserves it against other callers until it is closed.
     :raises OSError: if no base port is free.
     """
-    start = os.getpid() * 7 % len(_BASE_PORTS)
-    for step in range(len(_BASE_PORTS)):
-        base = _BASE_PORTS[(start + step) % len(_BASE_PORTS)]
+    start = os.getpid() * 7 % len(BASE_PORTS)
+    for step in range(len(BASE_PORTS)):
+        base = BASE_PORTS[(start + step) % len(BASE_PORTS)]
         claim = socket.socket()
         try:
             claim.bind((DEFAULT_HOST, base))  # no node uses the base port itself
