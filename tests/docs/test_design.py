@@ -9,6 +9,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.docs.pages import DOCS, rows
 from txvbcast.config import CHANGE_KINDS
+from txvbcast.core import streams
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES
 from txvbcast.core.estimator import FIXED_S
 from txvbcast.core.follower import AHEAD_MAX
@@ -52,9 +53,13 @@ class ReplicationPageTests(unittest.SynchronousTestCase):
         """The documented limits equal the core's constants."""
         window = f"{WINDOW_ENTRIES} entries"
         table = dict(rows(self.page, "## Limits and defaults"))
-        self.assertEqual(table["one ENTRIES"], f"{window}, about {WINDOW_BYTES >> 10} KiB")
+        self.assertEqual(table["one ENTRIES outside a stream"], f"{window}, about {WINDOW_BYTES >> 10} KiB")
         specified = " ".join((DOCS / "protocol/catch-up.md").read_text().split())
         self.assertIn(f"to {window} or about {WINDOW_BYTES >> 10} KiB", specified)
+        in_flight = f"{streams.IN_FLIGHT_BYTES_MIN >> 10} KiB to {streams.IN_FLIGHT_BYTES_MAX >> 20} MiB in flight"
+        self.assertEqual(
+            table["one stream"], f"{in_flight}, in responses of up to {streams.RESPONSE_BYTES_MAX >> 10} KiB"
+        )
         self.assertEqual(table["ORDERs buffered after a gap"], f"{AHEAD_MAX:,}")
         self.assertEqual(table["epoch runs in GRANT and START"], str(RUNS_MAX))
 

@@ -10,6 +10,7 @@ from twisted.trial import unittest
 from tests.tiers import cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
+from txvbcast.node import driver
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.options import Options
 from txvbcast.sim.outcomes import Outcome
@@ -123,6 +124,21 @@ class ApplyBacklogTests(unittest.SynchronousTestCase):
         lagging.listen()
         self.settle()  # long before the remaining pauses would be over
         self.assertEqual(lagging.recorder.registers, {b"k": b"39"})
+
+    def test_node_with_a_large_backlog_fetches_no_more_entries_until_it_has_shrunk(self) -> None:
+        self.patch(driver, "FETCH_BYTES_MAX", 50_000)
+        lagging = self.world.nodes[self.master % 3 + 1]
+        self.begin_long()
+        lagging.driver.slice_pause_s = 0.1
+        self.world.network.cut.update((other, lagging.node_id) for other in self.world.nodes)
+        for number in range(100):
+            self.world.submit(self.master, b"k=%d" % number + bytes(10_000))
+            self.world.run(0.03)
+        self.world.network.cut.clear()
+        self.world.run(2.0)
+        self.assertTrue(50_000 < lagging.driver.backlog.size_bytes < 200_000, lagging.driver.backlog.size_bytes)
+        lagging.driver.slice_pause_s = 0.001
+        self.settle()
 
     def test_announcement_is_confirmed_during_a_long_entry(self) -> None:
         self.begin_long()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
@@ -20,7 +23,31 @@ from txvbcast.conformance.steps import (
     serve_fetches,
     switch_off,
 )
-from txvbcast.wire.messages import Entries, Fetch, FetchRefused, Grant, Order, Start, Stored, WantStart
+from txvbcast.wire.kv import put_payload
+from txvbcast.wire.messages import (
+    STREAMS_LEVEL,
+    Entries,
+    Entry,
+    Fetch,
+    FetchRefused,
+    Grant,
+    Order,
+    Start,
+    Stored,
+    WantStart,
+)
+
+_VALUE_BYTES: Final = 20_000
+#: More entries of that size than fit in one response outside a stream.
+_COUNT: Final = 12
+
+
+def _fill(cluster: Cluster) -> list[Entry]:
+    """Commit large entries, and return them."""
+    master = cluster.master
+    for number in range(_COUNT):
+        master.replicate(master.flight(put_payload(f"key-{number}", bytes(_VALUE_BYTES))))
+    return list(master.log.entries[-_COUNT:])
 
 
 def _begin_adoption(cluster: Cluster) -> Member:
@@ -121,6 +148,84 @@ class FetchingTests(ConformanceCase):
         source, fetch = expect_fetch(cluster, first=seq)
         source.send(source.entries(fetch))
         master.wait_stored()
+
+
+class StreamSourceTests(ConformanceCase):
+    @checks("CATCH-10")
+    def test_fetch_without_a_window_gets_one_response(self) -> None:
+        cluster = self.start_follower()
+        entries, member = _fill(cluster), cluster[2]
+
+        member.send(Fetch(member.epoch, member.epoch, entries[0].seq, entries[-1].seq))
+
+        member.expect(Entries)
+        member.expect_none(Entries)
+
+    @checks("CATCH-11")
+    def test_stream_is_consecutive_and_stays_within_its_window(self) -> None:
+        cluster = self.start_follower()
+        *wanted, _ = _fill(cluster)
+        member, window_bytes = cluster[2], 3 * _VALUE_BYTES // 2
+        received: list[Entry] = []
+
+        while len(received) < len(wanted):
+            member.send(Fetch(member.epoch, member.epoch, wanted[len(received)].seq, wanted[-1].seq, window_bytes))
+            responses = [member.expect(Entries)]
+            cluster.run_for(0.05)
+            while member.received(Entries):
+                responses.append(member.expect(Entries))
+            before_last = sum(len(response.entries) for response in responses[:-1])
+            self.assertLess(before_last * _VALUE_BYTES, window_bytes, "the node has exceeded the window")
+            received += (entry for response in responses for entry in response.entries)
+
+        self.assertEqual([entry.seq for entry in received], [entry.seq for entry in wanted])
+        self.assertTrue(received == wanted, "the entries differ from those that were ordered")
+        member.expect_none(Entries)
+
+    @checks("CATCH-11")
+    def test_stream_starts_over_on_a_new_link_and_at_a_later_position(self) -> None:
+        cluster = self.start_follower()
+        entries, member = _fill(cluster), cluster[2]
+        first, last = entries[0].seq, entries[-1].seq
+        member.send(Fetch(member.epoch, member.epoch, first, last, 1))
+        member.expect(Entries)
+
+        relink(member)
+        member.send(Fetch(member.epoch, member.epoch, first, last, 1))
+        self.assertEqual(member.expect(Entries).entries[0].seq, first)
+
+        member.send(Fetch(member.epoch, member.epoch, last, last, 1))
+        self.assertEqual(member.expect(Entries).entries[0].seq, last)
+
+
+class StreamReceiverTests(ConformanceCase):
+    @checks("CATCH-10")
+    def test_earlier_version_is_not_asked_for_a_stream(self) -> None:
+        cluster = self.start_follower(level=STREAMS_LEVEL - 1)
+        switch_off(cluster, "fetches")
+
+        _, fetch = expect_fetch(cluster, first=cluster.master.append().seq)
+
+        self.assertIs(fetch.window_bytes, UNSET)
+
+    @checks("CATCH-12")
+    def test_responses_ahead_of_their_requests_are_stored(self) -> None:
+        cluster = self.start_follower()
+        master = cluster.master
+        switch_off(cluster, "fetches", "heartbeats")
+        first = master.append().seq
+        master.append()
+        master.append()
+        master.order()  # it leaves a gap
+        source, fetch = expect_fetch(cluster, first=first)
+        if not fetch.window_bytes:
+            self.skipTest("the node does not ask for a stream")
+
+        missing = master.log.entries[first - 1 : fetch.last]
+        source.send(*(Entries(fetch.epoch, fetch.log_epoch, (entry,)) for entry in missing))
+
+        master.expect(Stored, seq=master.log.last)
+        expect_log(master, master.log.entries)
 
 
 class AdoptionTests(ConformanceCase):

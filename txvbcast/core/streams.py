@@ -1,8 +1,8 @@
 """Flow control for a node that streams its log or a snapshot to a peer.
 
 The sender keeps a window of bytes in flight, and each of the peer's requests acknowledges the responses before its
-position. As in delay-based TCP congestion control, the window shrinks when responses queue up on their way. A stream
-therefore fills a fast link, but builds no long queue in front of the heartbeats and commits on a slow one.
+position. As in TCP BBR, the window follows the measured delivery rate and the shortest round trip. A stream therefore
+fills a fast link, but builds no long queue in front of the heartbeats and commits on a slow one.
 
 Time only sets the pace. The receiver checks every response as it would without a stream.
 """
@@ -29,26 +29,8 @@ RESPONSES_PER_WINDOW = 4
 RESPONSE_BYTES_MAX = 512 << 10
 #: The queueing delay that a stream may cause, or the shortest round trip if that is longer.
 QUEUE_DELAY_S = 0.025
-
-
-@attrs.define(eq=False)
-class Window:
-    """The number of bytes that may be in flight to one peer.
-
-    :ivar shortest_s: the shortest time from a response to its acknowledgement, which is the time without queueing.
-    """
-
-    size_bytes: int = IN_FLIGHT_BYTES_INITIAL
-    shortest_s: float = inf
-
-    def on_acknowledged(self, size_bytes: int, took_s: float) -> None:
-        """Adjust the window to an acknowledged response. In one round trip, it at most doubles or halves."""
-        # A delay that remains at the minimum window has another cause, and must not starve the stream.
-        self.shortest_s = took_s if self.size_bytes <= IN_FLIGHT_BYTES_MIN else min(self.shortest_s, took_s)
-        target_s = self.shortest_s + max(QUEUE_DELAY_S, self.shortest_s)
-        factor = 2.0 if 2 * took_s <= target_s else max(0.5, target_s / took_s)
-        wanted = self.size_bytes + round(min(size_bytes, self.size_bytes) * (factor - 1))
-        self.size_bytes = min(max(wanted, IN_FLIGHT_BYTES_MIN), IN_FLIGHT_BYTES_MAX)
+#: The highest delivery rate counts for one to two such periods, so that a stall on either node does not slow a stream.
+RATE_PERIOD_S = 1.0
 
 
 @attrs.frozen
@@ -56,11 +38,41 @@ class InFlight:
     """An unacknowledged response.
 
     :ivar end: the position after it.
+    :ivar total_bytes: the bytes that were in flight once it was sent.
     """
 
     end: int
     size_bytes: int
+    total_bytes: int
     sent_s: float
+
+
+@attrs.define(eq=False)
+class Window:
+    """The number of bytes that may be in flight to one peer.
+
+    :ivar shortest_s: the shortest time from a response to its acknowledgement, which is the time without queueing.
+    :ivar rates: the highest delivery rates of the previous and the current period, in bytes per second.
+    :ivar period_s: when the current period began.
+    """
+
+    size_bytes: int = IN_FLIGHT_BYTES_INITIAL
+    shortest_s: float = inf
+    rates: tuple[float, float] = (0.0, 0.0)
+    period_s: float = -inf
+
+    def on_acknowledged(self, response: InFlight, now_s: float) -> None:
+        """Adjust the window to an acknowledged response. It at most doubles in one round trip."""
+        took_s = max(now_s - response.sent_s, 1e-6)
+        # A delay that remains at the minimum window has another cause, and must not starve the stream.
+        self.shortest_s = took_s if self.size_bytes <= IN_FLIGHT_BYTES_MIN else min(self.shortest_s, took_s)
+        if now_s - self.period_s >= RATE_PERIOD_S:
+            self.rates, self.period_s = (self.rates[1], 0.0), now_s
+        self.rates = self.rates[0], max(self.rates[1], response.total_bytes / took_s)
+        wanted = round(max(self.rates) * (self.shortest_s + max(QUEUE_DELAY_S, self.shortest_s)))
+        self.size_bytes = max(
+            IN_FLIGHT_BYTES_MIN, min(wanted, self.size_bytes + response.size_bytes, IN_FLIGHT_BYTES_MAX)
+        )
 
 
 @attrs.define(eq=False)
@@ -85,6 +97,10 @@ class Stream:
         return min(self.window.size_bytes, self.next.window_bytes or 0)
 
     @property
+    def _in_flight_bytes(self) -> int:
+        return sum(response.size_bytes for response in self.in_flight)
+
+    @property
     def response_bytes(self) -> int:
         """The size limit of the next response."""
         return max(1, min(self._limit_bytes // RESPONSES_PER_WINDOW, RESPONSE_BYTES_MAX))
@@ -92,8 +108,7 @@ class Stream:
     @property
     def has_room(self) -> bool:
         """Whether the window allows another response."""
-        in_flight_bytes = sum(response.size_bytes for response in self.in_flight)
-        return in_flight_bytes < self._limit_bytes and len(self.in_flight) < IN_FLIGHT_RESPONSES_MAX
+        return self._in_flight_bytes < self._limit_bytes and len(self.in_flight) < IN_FLIGHT_RESPONSES_MAX
 
     def is_repeated_by(self, request: Fetch | FetchSnapshot) -> bool:
         """Return whether ``request`` asks for responses that are in flight, and acknowledges none."""
@@ -110,15 +125,14 @@ class Stream:
         if isinstance(request, FetchSnapshot) and all(response.end != reached for response in self.in_flight):
             return False  # the peer has chunks of an earlier stream, and accepts none that overlap them
         while self.in_flight and self.in_flight[0].end <= reached:
-            response = self.in_flight.popleft()
-            self.window.on_acknowledged(response.size_bytes, now_s - response.sent_s)
+            self.window.on_acknowledged(self.in_flight.popleft(), now_s)
         self.next, self.acknowledged, self.asked_s = _at(request, sent), reached, now_s
         return True
 
     def on_entries_sent(self, last: int, size_bytes: int, now_s: float) -> None:
         """Record a response with the entries up to seq ``last``."""
         self.next = _at(self.next, last + 1)
-        self.in_flight.append(InFlight(last + 1, size_bytes, now_s))
+        self.in_flight.append(InFlight(last + 1, size_bytes, self._in_flight_bytes + size_bytes, now_s))
 
     def on_chunk_sent(self, name: str, offset: int, size_bytes: int, snapshot_bytes: int, now_s: float) -> None:
         """Record a response with a snapshot chunk. The first chunk of a snapshot replaces what was being sent."""
@@ -128,7 +142,7 @@ class Stream:
         end, request = offset + size_bytes, self.next
         self.next = FetchSnapshot(request.epoch, request.log_epoch, name, end, request.window_bytes)
         self.snapshot_bytes = snapshot_bytes
-        self.in_flight.append(InFlight(end, size_bytes, now_s))
+        self.in_flight.append(InFlight(end, size_bytes, self._in_flight_bytes + size_bytes, now_s))
 
 
 def position(request: Fetch | FetchSnapshot) -> int:

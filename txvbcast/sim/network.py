@@ -110,6 +110,7 @@ class SimNetwork:
     :ivar cut: the (sender, receiver) pairs whose traffic is dropped. Sending a frame there breaks the link.
     :ivar clogged: for each stalled pair, the time until which its traffic is held back.
     :ivar slow_s: the extra delay of each slow pair.
+    :ivar bytes_per_s: the bandwidth of each host that has a limit. All that it sends shares one queue.
     :ivar refused: the pairs between which a firewall refuses connections.
     """
 
@@ -126,6 +127,8 @@ class SimNetwork:
         self.cut: set[tuple[int, int]] = set()
         self.clogged: dict[tuple[int, int], float] = {}
         self.slow_s: dict[tuple[int, int], float] = {}
+        self.bytes_per_s: dict[int, float] = {}
+        self._busy_until_s: dict[int, float] = {}
         self.refused: set[tuple[int, int]] = set()
         self.hosts: dict[int, Host] = {}
         self._links: dict[tuple[int, int], SimLink] = {}
@@ -202,19 +205,26 @@ class SimNetwork:
     def _is_cut(self, pair: tuple[int, int]) -> bool:
         return pair in self.cut or (pair[1], pair[0]) in self.cut
 
-    def _transit_s(self, sender: int, to: int) -> float:
+    def _transit_s(self, sender: int, to: int, size_bytes: int) -> float:
         """Draw the delay of a message that is sent now."""
         transit_s = self._delay()
+        if sender in self.bytes_per_s:
+            now_s = self.clock.seconds()
+            sent_s = max(now_s, self._busy_until_s.get(sender, 0.0)) + size_bytes / self.bytes_per_s[sender]
+            self._busy_until_s[sender] = sent_s
+            transit_s += sent_s - now_s
         if self.slow_s:
             transit_s += self.slow_s.get((sender, to), 0.0)
         if self.clogged:
             transit_s = max(transit_s, self.clogged.get((sender, to), 0.0) - self.clock.seconds())
         return transit_s
 
-    def _arrive(self, link: SimLink, sender: int, host: Host, handle: Callable[..., None], *args: Any) -> None:
+    def _arrive(
+        self, link: SimLink, sender: int, host: Host, handle: Callable[..., None], *args: Any, size_bytes: int = 0
+    ) -> None:
         """Schedule an in-order delivery on a link. The delivery is dropped if the link breaks first."""
-        now_s = self.clock.seconds()
-        at_s = max(now_s + self._transit_s(sender, host.node_id), link.last_arrival_s.get(host.node_id, 0.0))
+        now_s, transit_s = self.clock.seconds(), self._transit_s(sender, host.node_id, size_bytes)
+        at_s = max(now_s + transit_s, link.last_arrival_s.get(host.node_id, 0.0))
         link.last_arrival_s[host.node_id] = at_s
         self.clock.post(at_s - now_s, self._deliver, link, link.number, host, handle, args)
 
@@ -235,7 +245,18 @@ class SimNetwork:
             return
         data = encode_frame(message)
         self.note(sender, to, True, data)
-        self._arrive(link, sender, self.hosts[to], self._receive, sender, to, link, self.clock.seconds(), data)
+        self._arrive(
+            link,
+            sender,
+            self.hosts[to],
+            self._receive,
+            sender,
+            to,
+            link,
+            self.clock.seconds(),
+            data,
+            size_bytes=len(data),
+        )
 
     def _receive(self, sender: int, to: int, link: SimLink, sent_s: float, data: bytes) -> None:
         host = self.hosts[to]
@@ -285,7 +306,8 @@ class SimNetwork:
         for _ in range(copies):
             late = conditions.datagram_late and random.random() < conditions.datagram_late
             late_s = random.random() * conditions.late_s if late else 0.0
-            self.clock.post(self._transit_s(sender, to) + late_s, self._datagram, self.clock.seconds(), to, data)
+            transit_s = self._transit_s(sender, to, len(data))
+            self.clock.post(transit_s + late_s, self._datagram, self.clock.seconds(), to, data)
 
     def _datagram(self, sent_s: float, to: int, data: bytes) -> None:
         host = self.hosts.get(to)

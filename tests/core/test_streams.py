@@ -1,0 +1,124 @@
+"""Tests of the source's side of a stream: its window, and how it treats each request."""
+
+from __future__ import annotations
+
+from twisted.trial import unittest
+
+from tests.core.samples import entry, flight, only, stored
+from tests.core.test_catchup import FIRST, CatchupCase
+from txvbcast.core.catchup import ENTRY_OVERHEAD_BYTES, RESEND_TIMEOUTS
+from txvbcast.core.effects import Effect, ReadLog, ReadSnapshot
+from txvbcast.core.inputs import Identity, Input, LogRead, PeerUp, Persisted, Received, SnapshotRead
+from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_BYTES_MIN, RATE_PERIOD_S, InFlight, Window
+from txvbcast.wire.messages import STREAMS_LEVEL, Entries, Fetch, FetchSnapshot, Run, SnapshotChunk, Start
+
+LAST = 20
+#: A window for three entries.
+THREE = 3 * (ENTRY_OVERHEAD_BYTES + 1)
+SNAPSHOT_BYTES = 1000
+
+
+class SourceCase(CatchupCase):
+    """Node 2 serves node 3, one entry per response. Its disk responds at once."""
+
+    def setUp(self) -> None:
+        self.log = tuple(entry(seq, flight(seq, items=(b"x",)), FIRST) for seq in range(1, LAST + 1))
+        self.begin(stored(promised_epoch=FIRST, log_epoch=FIRST, last_seq=LAST), self.log)
+        self.replica.server.window = 1
+
+    def step(self, event: Input) -> list[Effect]:
+        effects = self.replica.step(0.0, event)
+        for read in only(ReadLog, effects):
+            return effects + self.step(LogRead(read.token, self.log[read.first - 1 : read.last]))
+        for chunk in only(ReadSnapshot, effects):
+            data = bytes(min(chunk.bytes_max, SNAPSHOT_BYTES - chunk.offset))
+            return effects + self.step(SnapshotRead(chunk.token, "a", 10, FIRST, SNAPSHOT_BYTES, chunk.offset, data))
+        return effects
+
+    def fetch(self, first: int, last: int = LAST) -> list[int]:
+        """Request entries, and return the seqs that are sent."""
+        effects = self.step(Received(3, Fetch(FIRST, FIRST, first, last, THREE)))
+        return [each.seq for response in self.sent(effects, Entries) for each in response.entries]
+
+    def offsets(self, request: Fetch | FetchSnapshot) -> list[int]:
+        """Send a request, and return the offsets of the chunks that are sent."""
+        return [chunk.offset for chunk in self.sent(self.step(Received(3, request)), SnapshotChunk)]
+
+    def chunks(self, offset: int) -> list[int]:
+        return self.offsets(FetchSnapshot(FIRST, FIRST, "a", offset, 400))
+
+
+class SourceTests(SourceCase):
+    def test_each_acknowledgement_makes_room_for_as_much_again(self) -> None:
+        self.assertEqual([self.fetch(first) for first in (1, 2, 5)], [[1, 2, 3], [4], [5, 6, 7]])
+
+    def test_stream_ends_at_the_latest_last(self) -> None:
+        self.assertEqual([self.fetch(1, 2), self.fetch(2, 2), self.fetch(3, 3)], [[1, 2], [], [3]])
+
+    def test_request_beyond_the_sent_entries_skips_ahead(self) -> None:
+        self.fetch(1)
+        self.assertEqual(self.fetch(10), [10, 11, 12])
+
+    def test_repeated_request_is_ignored_until_the_responses_are_old(self) -> None:
+        self.fetch(1)
+        self.assertEqual(self.fetch(1), [])
+        stream, timeout_s = self.replica.server.streams[3], self.replica.context.config.heartbeat.timeout_s
+        stream.in_flight[0] = InFlight(2, 1, 1, -RESEND_TIMEOUTS * timeout_s)
+        self.assertEqual(self.fetch(1), [1, 2, 3])
+
+    def test_new_link_starts_a_new_stream(self) -> None:
+        self.fetch(1)
+        self.step(PeerUp(3, Identity(1, "disk-3")))
+        self.assertEqual(self.fetch(1), [1, 2, 3])
+
+    def test_snapshot_follows_only_once_the_entries_are_acknowledged(self) -> None:
+        self.fetch(1)
+        self.journal.begin = 10
+        self.assertEqual(self.offsets(Fetch(FIRST, FIRST, 3, LAST, 400)), [])
+        self.assertEqual(self.offsets(Fetch(FIRST, FIRST, 4, LAST, 400)), [0, 100, 200, 300])
+
+    def test_chunks_end_with_the_snapshot(self) -> None:
+        self.journal.begin = 10
+        found = [self.chunks(offset) for offset in (0, 400, 800, 900)]
+        self.assertEqual(found, [[0, 100, 200, 300], [400, 500, 600, 700], [800, 900], []])
+
+    def test_offset_inside_a_chunk_starts_a_new_stream_there(self) -> None:
+        self.journal.begin = 10
+        self.chunks(0)
+        self.assertEqual(self.chunks(150), [150, 250, 350, 450])
+
+
+class ReceiverTests(CatchupCase):
+    def test_only_a_source_that_supports_streams_is_asked_for_one(self) -> None:
+        for level, expected in ((STREAMS_LEVEL - 1, 0), (STREAMS_LEVEL, IN_FLIGHT_BYTES_MAX)):
+            self.begin(stored())
+            self.replica.step(0.0, PeerUp(1, Identity(1, "disk-1", level=level)))
+            (fetch,) = self.sent(self.receive(1, Start(FIRST, 0, (Run(1, FIRST),), 6)) + self.settle(), Fetch)
+            self.assertEqual(fetch.window_bytes or 0, expected)
+
+    def settle(self) -> list[Effect]:
+        return self.replica.step(0.0, Persisted(self.journal._token))
+
+
+class WindowTests(unittest.SynchronousTestCase):
+    def run_link(self, window: Window, bytes_per_s: float, round_trip_s: float, from_s: float = 0.0) -> float:
+        """Keep ``window`` full on a link for several periods, and return the time at the end."""
+        now_s = from_s
+        while now_s < from_s + 10 * RATE_PERIOD_S:
+            size = window.size_bytes
+            took_s = max(round_trip_s, size / bytes_per_s)
+            window.on_acknowledged(InFlight(0, size, size, now_s), now_s + took_s)
+            now_s += took_s
+        return now_s
+
+    def test_window_reaches_its_maximum_on_a_fast_link_and_shrinks_when_that_gets_slow(self) -> None:
+        window = Window()
+        now_s = self.run_link(window, 1e9, 0.03)
+        self.assertEqual(window.size_bytes, IN_FLIGHT_BYTES_MAX)
+        self.run_link(window, 1e6, 0.03, self.run_link(window, 1e6, 0.03, now_s))
+        self.assertAlmostEqual(window.size_bytes, 60_000, delta=1000)
+
+    def test_lasting_delay_of_another_cause_does_not_keep_the_window_small(self) -> None:
+        window = Window(IN_FLIGHT_BYTES_MIN, shortest_s=0.001)
+        self.run_link(window, 1e9, 0.2)
+        self.assertEqual(window.size_bytes, IN_FLIGHT_BYTES_MAX)

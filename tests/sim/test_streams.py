@@ -1,0 +1,133 @@
+"""Simulation tests of streamed catch-up on distant and on slow links. All times are virtual."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from twisted.trial import unittest
+
+from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
+from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
+from txvbcast.sim.network import Conditions
+from txvbcast.sim.watch import Watcher
+from txvbcast.sim.world import World
+from txvbcast.wire.messages import Entries, Heartbeat, Message, Order, SnapshotChunk, Standing
+
+ROUND_TRIP_S = 0.03
+MIB = 1 << 20
+
+
+class Transfers(Watcher):
+    """Records the payload bytes of entries and snapshot chunks, and the longest delay of a heartbeat or an ORDER."""
+
+    def __init__(self) -> None:
+        self.received: Counter[type] = Counter()
+        self.largest_bytes = 0
+        self.longest_s = 0.0
+
+    def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
+        size = 0
+        if isinstance(message, Entries):
+            size = sum(len(item) for entry in message.entries if entry.flight for item in entry.flight.items)
+        elif isinstance(message, SnapshotChunk):
+            size = len(message.data)
+        elif isinstance(message, Heartbeat | Order):
+            self.longest_s = max(self.longest_s, self.world.clock.seconds() - sent_s)
+        self.received[type(message)] += size
+        self.largest_bytes = max(self.largest_bytes, size)
+
+
+class StreamCase(unittest.SynchronousTestCase):
+    """Three nodes with a round trip of 30 ms and syncs of 2 ms."""
+
+    def start(self, **settings: object) -> World:
+        config = ProtocolConfig(1, (MemberConfig(1, "node1", Address("127.0.0.1", 8401)),), **settings)
+        conditions = Conditions(delay_min_s=ROUND_TRIP_S / 2, delay_max_s=ROUND_TRIP_S / 2)
+        self.transfers = Transfers()
+        self.world = World(1, 3, conditions, (0.002, 0.002), config, watchers=(self.transfers,))
+        self.world.run_until(self.world.quiet, 10.0, "the cluster has a master")
+        return self.world
+
+    def write(self, count: int, size: int, every_s: float = 0.004) -> None:
+        for _ in range(count):
+            self.world.submit(1, b"%d=" % len(self.world.outcomes) + bytes(size))
+            self.world.run(every_s)
+
+    def miss(self, count: int, size: int, compacted: bool) -> World:
+        """Let node 3 miss ``count`` writes, and leave it stopped."""
+        compacting = {"state_bytes": count * size // 4, "queue": QueueConfig(max_bytes=0)}
+        world = self.start(**compacting if compacted else {})
+        world.crash(3)
+        self.write(count, size)
+        world.run(2.0)
+        return world
+
+    def is_back(self) -> bool:
+        master = self.world.nodes[1].driver.replica
+        return master.journal.table[3].standing is Standing.NORMAL
+
+    def finish(self) -> None:
+        self.world.run_until(self.world.quiet, 10.0, "all writes are applied")
+        self.assertEqual({outcome.kind for outcome in self.world.outcomes}, {"committed"})
+        self.world.check()
+
+
+class DistantLinkTests(StreamCase):
+    def assert_fast(self, compacted: bool, kind: type) -> None:
+        """One round trip per 128 KiB would take 128 of them."""
+        world = self.miss(256, 64 << 10, compacted)
+        world.restart(3)
+        took_s = world.run_until(self.is_back, 60.0, "node 3 is back", 0.01)
+        self.assertLess(took_s / ROUND_TRIP_S, 45)
+        self.assertGreater(self.transfers.received[kind], IN_FLIGHT_BYTES_MAX)
+        self.assertLessEqual(self.transfers.largest_bytes, RESPONSE_BYTES_MAX)
+        self.finish()
+
+    def test_missed_entries_take_few_round_trips(self) -> None:
+        self.assert_fast(False, Entries)
+
+    def test_snapshot_takes_few_round_trips(self) -> None:
+        self.assert_fast(True, SnapshotChunk)
+
+    def test_jitter_of_several_round_trips_does_not_starve_the_stream(self) -> None:
+        world = self.miss(256, 64 << 10, compacted=False)
+        world.network.conditions = Conditions(delay_min_s=0.0005, delay_max_s=ROUND_TRIP_S)
+        world.restart(3)
+        self.assertLess(world.run_until(self.is_back, 60.0, "node 3 is back", 0.01), 3.0)
+
+    def test_frozen_node_catches_up_while_4_mb_per_second_are_written(self) -> None:
+        world = self.start()
+        world.freeze(3)
+        world.network.break_link(1, 3, "its send buffer is full")
+        self.write(750, 16 << 10)
+        world.thaw(3)
+        began_s = world.clock.seconds()
+        while not self.is_back():
+            self.assertLess(world.clock.seconds() - began_s, 1.5)
+            self.write(5, 16 << 10)
+        self.finish()
+
+
+class SlowLinkTests(StreamCase):
+    """Each node can send 200 kB/s, so that 128 KiB would delay everything else by 0.65 s."""
+
+    RATE = 200_000
+
+    def assert_others_go_first(self, compacted: bool) -> None:
+        world = self.miss(200, 4 << 10, compacted)
+        world.network.bytes_per_s = dict.fromkeys(world.nodes, self.RATE)
+        epoch, began_s = world.nodes[1].driver.replica.journal.promised, world.clock.seconds()
+        world.restart(3)
+        while not self.is_back():
+            self.assertLess(world.clock.seconds() - began_s, 2 * MIB / self.RATE, "the link is left idle")
+            self.write(1, 100, 0.05)
+        self.assertLess(self.transfers.longest_s, 0.25)
+        self.assertEqual(world.nodes[1].driver.replica.journal.promised, epoch)
+        self.assertGreater(self.transfers.received[SnapshotChunk if compacted else Entries], MIB / 2)
+        self.finish()
+
+    def test_entries_do_not_hold_up_heartbeats_and_orders(self) -> None:
+        self.assert_others_go_first(compacted=False)
+
+    def test_snapshot_does_not_hold_up_heartbeats_and_orders(self) -> None:
+        self.assert_others_go_first(compacted=True)
