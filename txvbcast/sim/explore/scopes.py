@@ -57,6 +57,16 @@ PROMPT_LOG: frozenset[type[messages.Message]] = PROMPT | {
 PROMPT_GRANTS: frozenset[type[messages.Message]] = PROMPT | {messages.Claim, messages.Grant}
 #: The message types in PROMPT_LOG, plus vote requests and votes.
 PROMPT_CLAIMS: frozenset[type[messages.Message]] = PROMPT_LOG | {messages.Claim, messages.Grant}
+#: The message types in PROMPT_CLAIMS, plus those of absences and of voting on flights.
+PROMPT_ABSENCES: frozenset[type[messages.Message]] = PROMPT_CLAIMS | {
+    messages.Inactive,
+    messages.Confirmed,
+    messages.Unsafe,
+    messages.Resumed,
+    messages.Normal,
+    messages.Vote,
+    messages.Decide,
+}
 #: Message types that the model checker drops: heartbeats and hints, whose contents other messages repeat.
 LOST: frozenset[type[messages.Message]] = frozenset(
     {messages.Heartbeat, messages.HeartbeatReply, messages.Suspect, messages.Refuse}
@@ -348,13 +358,12 @@ SCOPES: Mapping[str, Scope] = _named(
     ),
     Scope(
         "stand-in",
-        "two nodes, both announce an absence, one returns, a 2pc and a 3pc transaction, a change of master",
+        "two nodes, both announce an absence, one returns, a 2pc and a 3pc transaction",
         nodes=2,
         submissions=(ScopeSubmission(1, b"a", Mode.TWO_PHASE), ScopeSubmission(2, b"b", Mode.THREE_PHASE)),
-        budgets={"submits": 2, "leaves": 2, "ends": 1, "claims": 1},
-        claiming=(1, 2),
+        budgets={"submits": 2, "leaves": 2, "ends": 1},
         leaving=(1, 2),
-        prompt=PROMPT_LOG,
+        prompt=PROMPT_ABSENCES,
     ),
     Scope(
         "evacuation",
@@ -365,7 +374,7 @@ SCOPES: Mapping[str, Scope] = _named(
         claiming=(2,),
         leaving=(1, 2, 3),
         planned_floor=3,
-        prompt=PROMPT_LOG | {messages.Inactive, messages.Confirmed, messages.Unsafe},
+        prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored},
         lost=LOST | {messages.Committed},
     ),
     Scope(
