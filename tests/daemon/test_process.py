@@ -28,7 +28,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.config import EVENT_KINDS
 from txvbcast.config.file import load
-from txvbcast.daemon.systemd import Supervisor
+from txvbcast.daemon.systemd import HANG_CHECKS, Supervisor
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.security.cert_dir import CertDirectory
@@ -415,6 +415,21 @@ class SupervisorTests(unittest.TestCase):
         self.assertEqual(self.received(), [])
         self.clock.advance(0.1)
         self.assertEqual(self.received(), [b"WATCHDOG=1"])
+
+    def test_watchdog_is_triggered_only_once_the_event_loop_misses_every_check(self) -> None:
+        served_checks, sleeps, pending = 3 * HANG_CHECKS, [], []
+
+        def sleep(seconds: float) -> None:
+            sleeps.append(seconds)
+            if len(sleeps) <= served_checks and len(sleeps) % HANG_CHECKS == 0:  # just in time
+                pending.pop()()
+
+        self.clock.callFromThread = pending.append
+        self.systemd.settimeout(TIMEOUT_S)
+        with mock.patch("txvbcast.daemon.systemd.time", mock.Mock(sleep=sleep)):
+            self.supervisor(WATCHDOG_USEC="900000000", VBCAST_HANG_SECONDS="60").feed()
+            self.assertEqual([self.systemd.recv(100) for _ in range(2)], [b"WATCHDOG=1", b"WATCHDOG=trigger"])
+        self.assertEqual(sum(sleeps[served_checks:]), 60)
 
     def test_expected_pause_extends_the_watchdog_timeout(self) -> None:
         supervisor = self.supervisor(WATCHDOG_USEC="10000000")
