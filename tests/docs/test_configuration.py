@@ -110,7 +110,8 @@ class ConfigurationTests(unittest.TestCase):
         self.assertEqual({row[0].replace(".NAME.", ".") for row in self.table}, known | {"actions"})
 
     def test_writing_the_documented_defaults_changes_nothing(self) -> None:
-        written = yaml.safe_load(LEAST)
+        least = LEAST + "security: {ca: a, cert: b, key: c}\n"
+        written = yaml.safe_load(least)
         literal = [(key, default) for key, _, default, _, _ in self.table if re.fullmatch("`[^`]*`", default)]
         self.assertGreater(len(literal), 40)
         for key, default in literal:
@@ -118,4 +119,4 @@ class ConfigurationTests(unittest.TestCase):
             if "[]" not in key and not name.startswith(("advertise", "actions")):
                 section = written.setdefault(name, {}) if name else written
                 section.setdefault(inner, yaml.safe_load(default.strip("`")))
-        self.assertEqual(parse(yaml.safe_dump(written), "f"), parse(LEAST, "f"))
+        self.assertEqual(parse(yaml.safe_dump(written), "f"), parse(least, "f"))

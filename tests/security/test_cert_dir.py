@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import attrs
 from twisted.trial import unittest
 
 from tests.security.samples import CLUSTER, DAY, NOW
@@ -13,6 +14,7 @@ from txvbcast.security import cert_dir, files
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import Credentials, load
+from txvbcast.security.files import write_certificates
 from txvbcast.security.identity import NodeIdentity, UserIdentity
 
 
@@ -90,6 +92,22 @@ class CertDirectoryTests(unittest.TestCase):
         (authority,) = self.load("node9").authorities
         self.assertNotIn(authority, old.authorities)
         self.assertEqual(authority.subject, old.authorities[0].subject)
+
+    def test_certificate_is_valid_for_those_who_trust_any_ca_of_unfinished_rotations(self) -> None:
+        authorities = [self.certs.authority(), self.certs.rotate_ca(NOW), self.certs.rotate_ca(NOW)]
+        self.certs.renew("node9", NOW, with_new_key=True)
+        only = attrs.evolve(self.certs.files("node9"), ca=self.certs.path / "only.crt")
+        for authority in authorities:
+            write_certificates(only.ca, [authority.certificate])
+            self.assertEqual(len(load(only, NOW).chain), 3)
+
+    def test_cross_certificate_is_not_issued_after_the_rotation(self) -> None:
+        self.certs.rotate_ca(NOW)
+        for name in self.certs.names():
+            self.certs.renew(name, NOW)
+        self.certs.retire()
+        self.certs.renew("node9", NOW)
+        self.assertEqual(len(load(self.certs.files("node9"), NOW).chain), 1)
 
     def test_old_ca_remains_usable_after_an_interrupted_rotation(self) -> None:
         patched = self.patch(cert_dir, "write_key", self.interrupt)

@@ -6,6 +6,7 @@ Parsing, range checks, reloading, the cluster-wide settings, the comments in gen
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -599,6 +600,26 @@ class SecurityConfig:
         "invited hosts.",
         reloadable=True,
     )
+    auto_renew: bool = setting(
+        "auto_renew",
+        BOOLEAN,
+        True,
+        "Whether this node's certificate is [renewed](../operations/security.md#renewing-certificates) automatically.",
+        reloadable=True,
+    )
+    cert_lifetime_s: float | None = setting(
+        "cert_lifetime",
+        DURATION,
+        None,
+        "Lifetime of the node certificates that this signer issues, instead of two years.",
+        minimum=30,
+        reloadable=True,
+    )
+
+    @property
+    def cert_lifetime(self) -> datetime.timedelta | None:
+        """The lifetime of new node certificates, or None for the default."""
+        return None if self.cert_lifetime_s is None else datetime.timedelta(seconds=self.cert_lifetime_s)
 
 
 #: The values of ``log.level``, from least to most severe.

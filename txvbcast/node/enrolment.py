@@ -176,7 +176,7 @@ class Enrolment:
         return invitation is not None and self._state(invitation) in ("open", "joining")
 
     async def admit(
-        self, secret: bytes, public_key: CertificatePublicKeyTypes, peer: Address
+        self, secret: bytes, public_key: CertificatePublicKeyTypes, peer: Address, lifetime: datetime.timedelta | None
     ) -> tuple[Invitation, x509.Certificate]:
         """Bind an invitation to a key, add its node as a member at ``peer``, and issue the node's certificate.
 
@@ -193,15 +193,17 @@ class Enrolment:
             await self._execute(ClaimInvitation(digest, key))
         await self._add_member(self._usable(digest, key), peer)
         invitation = self._usable(digest, key)  # it may have been revoked meanwhile
-        return invitation, self.certify(invitation.node_id, public_key, [peer.host])
+        return invitation, self.certify(invitation.node_id, public_key, [peer.host], lifetime)
 
-    def certify(self, node_id: int, public_key: CertificatePublicKeyTypes, hosts: list[str]) -> x509.Certificate:
+    def certify(
+        self, node_id: int, public_key: CertificatePublicKeyTypes, hosts: list[str], lifetime: datetime.timedelta | None
+    ) -> x509.Certificate:
         """Issue a certificate for a member. The caller must have authenticated that member.
 
         :raises ConfigError: if the CA has expired.
         """
         node = NodeIdentity(self.credentials.principal.cluster_id, node_id)
-        certificate = self.issuer().certify_node(node, public_key, _utc(self._wall_s()), hosts)
+        certificate = self.issuer().certify_node(node, public_key, _utc(self._wall_s()), hosts, lifetime)
         log.info("issued a certificate for node {node_id} at {hosts}", node_id=node_id, hosts=", ".join(hosts))
         return certificate
 

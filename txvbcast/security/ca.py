@@ -46,10 +46,36 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 
 @attrs.frozen
 class CertificateAuthority:
-    """A CA that issues node and user certificates. Anyone with its key can impersonate any node or user."""
+    """A CA that issues node and user certificates. Anyone with its key can impersonate any node or user.
+
+    :ivar cross_certificates: during a rotation, this CA's key as certified by the previous CA, and so on.
+    """
 
     certificate: x509.Certificate
     key: PrivateKey = attrs.field(repr=False, eq=False)  # the certificate has the public key
+    cross_certificates: tuple[x509.Certificate, ...] = ()
+
+    def chain_of(self, leaf: x509.Certificate) -> tuple[x509.Certificate, ...]:
+        """Return the chain to present with a certificate of this CA, so that trusting a previous CA is enough."""
+        return (leaf, *self.cross_certificates)
+
+    def succeeded_by(self, successor: CertificateAuthority, now: datetime.datetime) -> CertificateAuthority:
+        """Return ``successor`` with a cross-certificate from this CA, unless this CA has expired.
+
+        Both CAs have the same name, so the cross-certificate does not count towards the path length (RFC 5280, 6.1.4).
+        """
+        end = self.certificate.not_valid_after_utc
+        if end <= now:
+            return successor
+        cross = (
+            _builder(successor.certificate.subject, successor.key.public_key(), now, end)
+            .issuer_name(self.certificate.subject)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(_key_usage(signs_certificates=True), critical=True)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+            .sign(self.key, digest_for(self.key))
+        )
+        return attrs.evolve(successor, cross_certificates=self.chain_of(cross))
 
     def check_valid(self, now: datetime.datetime) -> None:
         """Check that the CA can still issue certificates.
@@ -66,18 +92,18 @@ class CertificateAuthority:
         public_key: CertificatePublicKeyTypes,
         now: datetime.datetime,
         hosts: Iterable[str] = (),
-        lifetime: datetime.timedelta = NODE_LIFETIME,
+        lifetime: datetime.timedelta | None = NODE_LIFETIME,
     ) -> x509.Certificate:
         """Issue a certificate that binds ``public_key`` to ``node``, for both server and client authentication.
 
         :param now: the current time, timezone-aware.
         :param hosts: the node's host names and IP addresses, in addition to :data:`LOCAL_HOSTS`.
-        :param lifetime: the validity period. The certificate never outlives the CA's own.
+        :param lifetime: the validity period, or None for the default. The certificate never outlives the CA's own.
         :raises ConfigError: if the CA has expired.
         """
         names = [x509.UniformResourceIdentifier(uri_of(node)), *_host_names((*hosts, *LOCAL_HOSTS))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        builder = _builder(_name(f"node{node.node_id}"), public_key, now, self._end(now, lifetime))
+        builder = _builder(_name(f"node{node.node_id}"), public_key, now, self._end(now, lifetime or NODE_LIFETIME))
         return self._certify(builder, names, uses)
 
     def certify_user(
@@ -142,6 +168,12 @@ def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
     """Return the host names and IP addresses in a certificate that has already been validated."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress)))
+
+
+def life_of(certificate: x509.Certificate) -> datetime.timedelta:
+    """Return the time from a certificate's issue to its expiry. Unless that leaves nothing, it counts as backdated."""
+    validity = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return validity - BACKDATED if validity > BACKDATED else validity
 
 
 def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:

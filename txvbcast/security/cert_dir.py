@@ -20,7 +20,6 @@ from cryptography import x509
 
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import (
-    NODE_LIFETIME,
     USER_LIFETIME,
     CertificateAuthority,
     hosts_of,
@@ -99,9 +98,13 @@ class CertDirectory:
             )
 
     def rotate_ca(self, now: datetime.datetime) -> CertificateAuthority:
-        """Start a CA rotation by creating a new issuing CA. The previous CAs remain trusted."""
-        before = self.authority().certificate
-        authority = new_authority(_name_of(before), self._cluster_id(before), now)
+        """Start a CA rotation by creating a new issuing CA. The previous CAs remain trusted.
+
+        The old CA certifies the new one. That cross-certificate is stored with the new key.
+        """
+        before = self.authority()
+        successor = new_authority(_name_of(before.certificate), self._cluster_id(before.certificate), now)
+        authority = before.succeeded_by(successor, now)
         self._install(authority, read_authorities(self.ca))
         return authority
 
@@ -123,7 +126,7 @@ class CertDirectory:
         The certificates are written first, so that the old key stays usable if writing the new key fails.
         """
         write_certificates(self.ca, [authority.certificate, *others])
-        write_key(self.ca_key, authority.key)
+        write_key(self.ca_key, authority.key, authority.cross_certificates)
 
     def _cluster_id(self, authority: x509.Certificate) -> str:
         try:
@@ -213,9 +216,9 @@ class CertDirectory:
         hosts, has_common_name = tuple(hosts) or hosts_of(before), bool(_name_of(before))
         certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
         if with_new_key:
-            replace_key(files.certificate, files.key, certificate, key)
+            replace_key(files.certificate, files.key, certificate, key, authority.cross_certificates)
         else:
-            write_certificates(files.certificate, [certificate])
+            write_certificates(files.certificate, authority.chain_of(certificate))
         return certificate
 
     def _add(
@@ -233,7 +236,7 @@ class CertDirectory:
                 raise ConfigError(f"{path}: already exists; renew it or choose another name")
         certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
         write_key(files.key, key)
-        write_certificates(files.certificate, [certificate])
+        write_certificates(files.certificate, authority.chain_of(certificate))
         return files
 
 
@@ -247,7 +250,7 @@ def _certify(
     has_common_name: bool,
 ) -> x509.Certificate:
     if isinstance(principal, NodeIdentity):
-        return authority.certify_node(principal, key.public_key(), now, hosts, lifetime or NODE_LIFETIME)
+        return authority.certify_node(principal, key.public_key(), now, hosts, lifetime)
     return authority.certify_user(principal, key.public_key(), now, lifetime or USER_LIFETIME, has_common_name)
 
 

@@ -17,13 +17,14 @@ from OpenSSL import crypto
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import REPLACE_CA, CertificateAuthority, has_host, is_issued_by
 from txvbcast.security.ca import format_time as format_time
-from txvbcast.security.files import PrivateKey, certificate_file, read_certificates, read_key
+from txvbcast.security.files import PrivateKey, certificate_file, certificates_with_key, read_certificates, read_key
 from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 
 #: Warnings start this long before a certificate expires.
 EXPIRY_WARNING: Final = datetime.timedelta(days=30)
 
 _SUBJECT_CHARS_MAX: Final = 200
+_END: Final = attrgetter("not_valid_after_utc")
 
 
 @attrs.frozen
@@ -64,13 +65,21 @@ class Credentials:
         """The certificate whose expiry ends these credentials: the leaf, or a CA on its path to the root."""
         return _first_to_expire(self.chain, self.authorities)
 
+    @functools.cached_property
+    def ca_end(self) -> datetime.datetime:
+        """The earliest expiry among the CAs on the path from the leaf to the root."""
+        path = _path(self.chain, self.authorities)
+        return min(each.not_valid_after_utc for each in path[1:] or path)
+
     def missing_hosts(self, hosts: Iterable[str]) -> list[str]:
         """Return those of ``hosts`` that the certificate is not valid for, without duplicates."""
         return [host for host in dict.fromkeys(hosts) if not has_host(self.chain[0], host)]
 
     def warnings(self, now: datetime.datetime) -> list[str]:
         """Return a warning for each certificate that expires within 30 days or has already expired."""
-        candidates = [(self.files.certificate, certificate, "renew it") for certificate in self.chain]
+        trusted = [each.public_key() for each in self.authorities]  # a cross-certificate for these is not needed
+        needed = [each for each in self.chain if each in self.authorities or each.public_key() not in trusted]
+        candidates = [(self.files.certificate, certificate, "renew it") for certificate in needed]
         candidates += [(self.files.ca, certificate, "renew or remove it") for certificate in self.authorities]
         return [
             f"{path}: the certificate of {subject_of(certificate)} {_expiry(certificate, now)}; {advice}"
@@ -108,10 +117,13 @@ def load_authority(ca: Path, ca_key: Path) -> CertificateAuthority:
 
     :raises ConfigError: if a file is unusable, or the key belongs to none of the CAs.
     """
-    key = read_key(ca_key)
-    for certificate in read_authorities(ca):
+    key, authorities = read_key(ca_key), read_authorities(ca)
+    crosses = [each for each in certificates_with_key(ca_key) if not is_issued_by(each, each)]
+    for certificate in authorities:
         if certificate.public_key() == key.public_key():
-            return CertificateAuthority(certificate, key)
+            # A cross-certificate is obsolete once its issuer is no longer trusted.
+            in_use = tuple(each for each in crosses if each not in authorities and is_trusted_by([each], authorities))
+            return CertificateAuthority(certificate, key, in_use)
     raise ConfigError(f"{ca_key}: does not match any CA in {ca}; specify the directory where both were created")
 
 
@@ -129,6 +141,11 @@ def read_authorities(path: Path) -> tuple[x509.Certificate, ...]:
     return certificates
 
 
+def is_trusted_by(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:
+    """Return whether signatures lead from the leaf of ``chain`` to one of ``authorities``, regardless of dates."""
+    return any(is_issued_by(each, authority) for each in _path(chain, ()) for authority in authorities)
+
+
 def subject_of(certificate: x509.Certificate) -> str:
     """Return a certificate's subject as a single printable line of limited length."""
     subject = certificate.subject.rfc4514_string()[:_SUBJECT_CHARS_MAX] or "nobody"
@@ -140,13 +157,17 @@ def _first_to_expire(chain: Sequence[x509.Certificate], authorities: Sequence[x5
 
     Of several that expire together, the one nearest to the root is returned, because it must be replaced first.
     """
-    end = attrgetter("not_valid_after_utc")
+    return min(reversed(_path(chain, authorities)), key=_END)
+
+
+def _path(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the certificates from the leaf towards the root, choosing the longest-lived issuer of each."""
     path = [chain[0]]
-    while issuers := [each for each in (*chain, *authorities) if each not in path and is_issued_by(path[-1], each)]:
-        path.append(max(issuers, key=end))
+    while issuers := [each for each in (*authorities, *chain) if each not in path and is_issued_by(path[-1], each)]:
+        path.append(max(issuers, key=_END))
         if is_issued_by(path[-1], path[-1]):
             break
-    return min(reversed(path), key=end)
+    return path
 
 
 def _expiry(certificate: x509.Certificate, now: datetime.datetime) -> str:

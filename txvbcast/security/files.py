@@ -42,26 +42,45 @@ _PARSE_ERRORS: Final = (
 _OTHERS: Final = 0o077
 
 
-def write_key(path: Path, key: PrivateKey) -> None:
+def write_key(path: Path, key: PrivateKey, certificates: Iterable[x509.Certificate] = ()) -> None:
     """Atomically write a private key file that only its owner can access.
 
     If it replaces a file of root's that the group could read, the group can also read the new file.
 
+    :param certificates: certificates to store after the key; see :func:`certificates_with_key`.
     :raises ConfigError: if the file cannot be written. An existing file is then unchanged.
     """
-    _write(path, _encode_key(key), 0o600)
+    _write(path, _encode_key(key) + encode_certificates(certificates).encode(), 0o600)
 
 
-def replace_key(certificate_path: Path, key_path: Path, certificate: x509.Certificate, key: PrivateKey) -> None:
+def certificates_with_key(path: Path) -> tuple[x509.Certificate, ...]:
+    """Return the certificates that a key file holds besides the key, if any.
+
+    :raises ConfigError: if the file cannot be read.
+    """
+    try:
+        return decode_certificates(_read(path, "private key"))
+    except ValueError:
+        return ()
+
+
+def replace_key(
+    certificate_path: Path,
+    key_path: Path,
+    certificate: x509.Certificate,
+    key: PrivateKey,
+    intermediates: Iterable[x509.Certificate] = (),
+) -> None:
     """Replace a certificate and its key, so that a crash at any point leaves a matching pair.
 
     Until the certificate file is replaced, the key file also holds the new certificate; see :func:`certificate_file`.
 
     :raises ConfigError: if a file cannot be written.
     """
-    _write(key_path, _encode_key(key) + certificate.public_bytes(Encoding.PEM), 0o600)
+    chain = [certificate, *intermediates]
+    write_key(key_path, key, chain)
     _sync_name(key_path)
-    write_certificates(certificate_path, [certificate])
+    write_certificates(certificate_path, chain)
     _sync_name(certificate_path)
     write_key(key_path, key)
 
@@ -72,10 +91,10 @@ def certificate_file(certificate_path: Path, key_path: Path) -> Path:
     :raises ConfigError: if a file is unusable.
     """
     old = read_certificates(certificate_path)[0]
-    try:
-        new = decode_certificates(_read(key_path, "private key"))[0]
-    except ValueError:
+    pending = certificates_with_key(key_path)
+    if not pending:
         return certificate_path
+    new = pending[0]
     is_pending = new.subject == old.subject and old.public_key() != new.public_key() == read_key(key_path).public_key()
     return key_path if is_pending else certificate_path
 
@@ -142,6 +161,16 @@ def read_certificates(path: Path) -> tuple[x509.Certificate, ...]:
         return decode_certificates(content)
     except ValueError as error:
         raise ConfigError(f"{path}: {error}; specify the certificate file") from error
+
+
+def check_complete(path: Path) -> None:
+    """Check that a certificate file does not end in the middle of a certificate, which the parser would skip.
+
+    :raises ConfigError: if it does, or cannot be read.
+    """
+    content = _read(path, "certificate")
+    if content.count(b"-----BEGIN") != content.count(b"-----END"):
+        raise ConfigError(f"{path}: ends in the middle of a certificate; copy the file again")
 
 
 def _parse_fully(certificate: x509.Certificate) -> None:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import datetime
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -166,7 +167,7 @@ class EnrolmentRequests:
         self._joins += 1
         try:
             with _as_problems():
-                invitation, certificate = await self._enrolment.admit(body.secret, public_key, peer)
+                invitation, certificate = await self._enrolment.admit(body.secret, public_key, peer, self._lifetime())
         finally:
             self._joins -= 1
         shared = self._shared_settings()
@@ -216,11 +217,16 @@ class EnrolmentRequests:
         if caller.node_id not in self._node.view.member_ids:
             raise Problem("forbidden", f"node {caller.node_id} is not a member")
         with _as_problems():
-            return respond(request, self._issued(self._enrolment.certify(caller.node_id, public_key, body.hosts)))
+            certificate = self._enrolment.certify(caller.node_id, public_key, body.hosts, self._lifetime())
+            return respond(request, self._issued(certificate))
+
+    def _lifetime(self) -> datetime.timedelta | None:
+        security = self._config().security
+        return None if security is None else security.cert_lifetime
 
     def _issued(self, certificate: x509.Certificate) -> dict[str, str]:
-        authorities = self._enrolment.credentials.authorities
-        return {"certificate": encode_certificates([certificate]), "ca": encode_certificates(authorities)}
+        chain, authorities = self._enrolment.issuer().chain_of(certificate), self._enrolment.credentials.authorities
+        return {"certificate": encode_certificates(chain), "ca": encode_certificates(authorities)}
 
 
 @contextmanager

@@ -50,17 +50,18 @@ def renew_node(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
     written = [files.cert]
     if files.ca_key is not None:
         node = NodeIdentity(config.cluster_id, config.node_id)
-        certificate = load_authority(files.ca, files.ca_key).certify_node(node, key.public_key(), now(), names)
+        issuer = load_authority(files.ca, files.ca_key)
+        chain = issuer.chain_of(issuer.certify_node(node, key.public_key(), now(), names, files.cert_lifetime))
     else:
-        certificate, authorities = _from_signer(config, files, key, names, signer)
+        chain, authorities = _from_signer(config, files, key, names, signer)
         if authorities != read_authorities(files.ca):
             write_certificates(files.ca, authorities)
             written.append(files.ca)
     if with_new_key:
-        replace_key(files.cert, files.key, certificate, key)
+        replace_key(files.cert, files.key, chain[0], key, chain[1:])
         written.append(files.key)
     else:
-        write_certificates(files.cert, [certificate])
+        write_certificates(files.cert, chain)
     return written
 
 
@@ -78,8 +79,8 @@ def _current(files: SecurityConfig) -> x509.Certificate:
 
 def _from_signer(
     config: Config, files: SecurityConfig, key: PrivateKey, hosts: Sequence[str], signer: str | None
-) -> tuple[x509.Certificate, Sequence[x509.Certificate]]:
-    """Get a new certificate and the cluster's current CAs, authenticated by the current certificate."""
+) -> tuple[tuple[x509.Certificate, ...], Sequence[x509.Certificate]]:
+    """Get a new certificate chain and the cluster's current CAs, authenticated by the current certificate."""
     end = _current(files).not_valid_after_utc
     if end < now():
         raise ConfigError(
@@ -96,7 +97,7 @@ def _from_signer(
             raise
         advice = "to join again, run 'vbcast reset' and 'vbcast join'"
         raise failed.with_detail(f"node {config.node_id} is not a member of the signer's cluster; {advice}") from failed
-    return certificates_in(response, "certificate")[0], certificates_in(response, "ca")
+    return certificates_in(response, "certificate"), certificates_in(response, "ca")
 
 
 def _member_addresses(config: Config) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import ssl
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from cryptography import x509
@@ -23,6 +22,8 @@ PROBE_S: Final = 2.0
 
 #: Maximum size of a response from a server that is not verified yet.
 _UNVERIFIED_BYTES_MAX: Final = 1 << 20
+
+_IS_IT_RUNNING: Final = "; is its node running?"
 
 
 class AnonymousApi(Api):
@@ -95,15 +96,18 @@ def find_signer(addresses: Iterable[str], authorities: Sequence[x509.Certificate
 
     :raises CommandError: if there is none.
     """
-    tried = list(dict.fromkeys(addresses))
-    for address in tried:
-        with suppress(CommandError):
+    reasons = []
+    for address in dict.fromkeys(addresses):
+        try:
             if AnonymousApi(address, authorities).get("/v1/ca", wait_s=PROBE_S).field("signer", bool):
                 return address
+            reasons.append(f"{address} is not a signer")
+        except CommandError as failed:
+            reasons.append(failed.message.removesuffix(_IS_IT_RUNNING))
     raise CommandError(
         "no-signer",
-        f"no signer responds (tried {', '.join(tried) or 'no address'}); start the node that has security.ca_key, or "
-        "give another node the CA key: see 'The signer' in docs/operations/security.md",
+        f"no signer responds ({'; '.join(reasons) or 'no address is known'}); start the node that has security.ca_key, "
+        "or give another node the CA key: see 'The signer' in docs/operations/security.md",
         code=ExitCode.UNREACHABLE,
     )
 
@@ -115,4 +119,4 @@ def _connection(address: str, timeout_s: float, context: ssl.SSLContext) -> http
 
 def _unreachable(address: str, error: OSError) -> CommandError:
     reason = explain(error) if isinstance(error, ssl.SSLError) else error.strerror or str(error)
-    return CommandError("unreachable", f"cannot reach the signer at {address}: {reason}; is its node running?")
+    return CommandError("unreachable", f"cannot reach the signer at {address}: {reason}{_IS_IT_RUNNING}")
