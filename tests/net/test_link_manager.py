@@ -687,7 +687,7 @@ class FakeTransportTests(MemoryCase):
         self.links._log_problem("node 2", "a reason")
         self.links._log_problem("node 3", "a reason")
         self.up(2)
-        self.assertEqual(list(self.links._problems), [("node 3", "a reason")])
+        self.assertEqual(list(self.links._problems), [("node 3", "a reason", False)])
 
     def test_peer_that_rejects_every_link_does_not_flood_log(self) -> None:
         with capturedLogs() as events:
