@@ -19,6 +19,7 @@ from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
 from txvbcast.cli.terminal import Terminal
 from txvbcast.config import Address
+from txvbcast.security.access import Open
 
 
 class TlsTests(CliCase):
@@ -32,8 +33,8 @@ class TlsTests(CliCase):
         self.addCleanup(http.close)
         self.site = http.site
         self.site.by_authorization = Authenticator(Users(), reactor).by_header
-        self.listeners = ListenerSet(reactor, shown(self.certs), False, "127.0.0.1", lambda node_id: True)
-        plain = ListenerSet(reactor, None, True, "127.0.0.1", lambda node_id: True)
+        self.listeners = ListenerSet(reactor, shown(self.certs), False, "127.0.0.1", Open())
+        plain = ListenerSet(reactor, None, True, "127.0.0.1", Open())
         self.plain = f"127.0.0.1:{self.listen(plain.for_http(self.site))}"
         self.tls_only = f"127.0.0.1:{self.listen(self.listeners.for_http(self.site))}"
 

@@ -28,6 +28,7 @@ from txvbcast.api.listeners.listener_set import ListenerSet
 from txvbcast.api.listeners.tls_sniffer import HANDSHAKE
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
+from txvbcast.security.access import Open
 from txvbcast.wire.client_messages import Refused
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
 
@@ -69,7 +70,7 @@ class _Ports:
         self.resource, self.services = _Untouched(), Services()
         self.clients = ClientConnections(FakeNode(), (), client_frames.PORT_INFO)
         self.logged: list[str] = []
-        listeners = ListenerSet(self.clock, ONE, False, "node.example", lambda node_id: True)
+        listeners = ListenerSet(self.clock, ONE, False, "node.example", Open())
         self.all = {
             "http": listeners.for_http(ApiSite(self.resource, 4096, 10, self.clock)),
             "client": listeners.for_native(ClientPort(self.clients, self.clock)),

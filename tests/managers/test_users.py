@@ -308,7 +308,8 @@ class WitnessTests(unittest.SynchronousTestCase):
             self.assertEqual(witness.users, member.users)
         witnesses.apply(entry(4, flight(4, items=commands[:1], labels=(Label(1, USERS_MANAGER),))), skipped=True)
         self.assertEqual((set(witness.users), witnesses.names), ({"admin", "eve", "bob"}, ()))
-        self.assertRaises(ValueError, witnesses.check, (Label(1, USERS_MANAGER),), 1)
+        witnesses.check((Label(1, USERS_MANAGER),), 1)  # its own session key, or a logout
+        self.assertRaises(ValueError, witnesses.check, (Label(1, "kv"),), 1)
         late = Users()
         resource_managers = Witness([UsersManager(late)])
         loaded = resource_managers.empty()

@@ -21,11 +21,13 @@ from txvbcast.interfaces import (
 from txvbcast.security.invitations import Changes, Invitation
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
+from txvbcast.security.withdrawals import REVOKED_MAX
 from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddInvitation,
     AddRole,
+    AddSessionKey,
     AddToken,
     AddUser,
     Allowed,
@@ -34,12 +36,14 @@ from txvbcast.wire.users import (
     ChangeUser,
     ClaimInvitation,
     Command,
+    EndSession,
     InvitationCommand,
     Permission,
     RemoveRole,
     RemoveToken,
     RemoveUser,
     RevokeInvitation,
+    RevokeKey,
     UserFailure,
     UserOutcome,
     decode_command,
@@ -57,6 +61,9 @@ _USER: Final = "user "
 _ROLE: Final = "role "
 _INVITATION: Final = "invitation "
 _REVISION: Final = "revision"
+_REVOKED: Final = "revoked "
+_SESSION_KEYS: Final = "session keys "
+_LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
 
 
@@ -66,6 +73,9 @@ class AccountRow(msgspec.Struct, frozen=True, array_like=True):
     A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``. A role that may
     run actions has a second row, which lists them in ``roles``. An invitation is encoded in ``password``, because
     another field would keep nodes from comparing their checksums with those of earlier versions.
+
+    A revoked key's row has its note in ``roles``. A node's session keys and a user's logouts are encoded in
+    ``password``.
     """
 
     roles: tuple[str, ...] = ()
@@ -106,6 +116,9 @@ class UsersManager:
             ChangeRole: self._change_role,
             ChangeRoleActions: self._change_role_actions,
             RemoveRole: self._remove_role,
+            RevokeKey: self._revoke_key,
+            AddSessionKey: self._add_session_key,
+            EndSession: self._end_session,
             **dict.fromkeys((AddInvitation, ClaimInvitation, RevokeInvitation), self._change_invitation),
         }
 
@@ -126,8 +139,11 @@ class UsersManager:
             self._advance_revision()
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
-        """Revoke all invitations after a recovery, because the lost entries may have used or revoked them."""
+        """End all invitations and sessions after a recovery, because the lost entries may have ended them."""
         self._changed.update(_invitation_rows(self._users.invitations.revoke_all()))
+        session_keys = self._users.withdrawals.session_keys
+        self._changed.update({f"{_SESSION_KEYS}{node_id}": None for node_id in session_keys})
+        session_keys.clear()
 
     def prepare(self, tx: Tx) -> bool:
         """Vote yes; the command is validated when it is applied."""
@@ -145,7 +161,7 @@ class UsersManager:
             self._handlers[type(command)](command)
         except _Rejected as rejection:
             return encode_outcome(rejection.outcome)
-        if self._users.revision:
+        if self._users.revision and not isinstance(command, AddSessionKey | EndSession):
             self._advance_revision()
         self._users.recheck_held()
         return encode_outcome(UserOutcome())
@@ -182,10 +198,28 @@ class UsersManager:
         revision = [(_REVISION, _revision_row(self._users.revision))] if self._users.revision else []
         actions = ((_ACTIONS + name, AccountRow(names)) for name, names in self._users.actions.copy().items())
         invitations = [
-            (f"{_INVITATION}{node_id}", _invitation_row(each))
-            for node_id, each in self._users.invitations.by_node.items()
+            (f"{_INVITATION}{node_id}", _encoded(each)) for node_id, each in self._users.invitations.by_node.items()
         ]
-        return chain(users, roles, revision, actions, invitations)
+        return chain(users, roles, revision, actions, invitations, self._withdrawal_rows())
+
+    def _withdrawal_rows(self) -> list[tuple[str, AccountRow]]:
+        table = self._users.withdrawals
+        return [
+            *((_REVOKED + key_id.hex(), AccountRow((note,))) for key_id, note in table.revoked.items()),
+            *((f"{_SESSION_KEYS}{node_id}", _encoded(keys)) for node_id, keys in table.session_keys.items()),
+            *((_LOGOUTS + name, _encoded(ended)) for name, ended in table.logouts.items()),
+        ]
+
+    def _restore_withdrawals(self, rows: dict[str, AccountRow]) -> None:
+        def with_prefix(prefix: str) -> Iterator[tuple[str, AccountRow]]:
+            return ((key.removeprefix(prefix), row) for key, row in rows.items() if key.startswith(prefix))
+
+        table, decode = self._users.withdrawals, msgspec.msgpack.decode
+        table.revoked = {bytes.fromhex(key_id): row.roles[0] for key_id, row in with_prefix(_REVOKED)}
+        table.session_keys = {
+            int(node): decode(row.password, type=tuple[AddSessionKey, ...]) for node, row in with_prefix(_SESSION_KEYS)
+        }
+        table.logouts = {name: decode(row.password, type=dict[bytes, int]) for name, row in with_prefix(_LOGOUTS)}
 
     def restore_rows(self, rows: dict[str, AccountRow], seq: int) -> None:
         """Replace all data with ``rows``, or with the initial users if there are no rows."""
@@ -203,12 +237,17 @@ class UsersManager:
         users.actions = {key.removeprefix(_ACTIONS): row.roles for key, row in rows.items() if key.startswith(_ACTIONS)}
         invitations = [_invitation(row) for key, row in rows.items() if key.startswith(_INVITATION)]
         users.invitations.by_node = {each.node_id: each for each in invitations}
+        self._restore_withdrawals(rows)
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
     # --- users ---
 
     def _put_user(self, name: str, user: User | None) -> None:
+        is_same_password = user is not None and user.password == self._users.users.get(name, User()).password
+        if not is_same_password and name in self._users.withdrawals.logouts:  # all sessions have ended
+            del self._users.withdrawals.logouts[name]
+            self._changed[_LOGOUTS + name] = None
         self._users.put(name, user)
         self._changed[_USER + name] = None if user is None else _row(user)
 
@@ -328,6 +367,25 @@ class UsersManager:
         del self._users.roles[command.name]
         self._changed[_ROLE + command.name] = None
 
+    # --- keys and sessions ---
+
+    def _revoke_key(self, command: RevokeKey) -> None:
+        revoked = self._users.withdrawals.revoked
+        if command.key_id not in revoked:
+            _check_limit(len(revoked), REVOKED_MAX, "revoked keys; replace the CA with 'vbcast cert rotate'")
+            revoked[command.key_id] = command.note
+            self._changed[_REVOKED + command.key_id.hex()] = AccountRow((command.note,))
+
+    def _add_session_key(self, command: AddSessionKey) -> None:
+        table = self._users.withdrawals
+        table.add_session_key(command)
+        self._changed[f"{_SESSION_KEYS}{command.node_id}"] = _encoded(table.session_keys[command.node_id])
+
+    def _end_session(self, command: EndSession) -> None:
+        self._user(command.name)
+        self._users.withdrawals.end_session(command)
+        self._changed[_LOGOUTS + command.name] = _encoded(self._users.withdrawals.logouts[command.name])
+
     # --- invitations ---
 
     def _change_invitation(self, command: InvitationCommand) -> None:
@@ -370,14 +428,12 @@ def _revision_row(revision: int) -> AccountRow:
     return AccountRow(roles=(str(revision),))
 
 
-def _invitation_row(invitation: Invitation) -> AccountRow:
-    return AccountRow(password=msgspec.msgpack.encode(invitation))
+def _encoded(value: object) -> AccountRow:
+    return AccountRow(password=msgspec.msgpack.encode(value))
 
 
 def _invitation_rows(changes: Changes) -> dict[str, AccountRow | None]:
-    return {
-        f"{_INVITATION}{node_id}": None if each is None else _invitation_row(each) for node_id, each in changes.items()
-    }
+    return {f"{_INVITATION}{node_id}": None if each is None else _encoded(each) for node_id, each in changes.items()}
 
 
 def _invitation(row: AccountRow) -> Invitation:

@@ -29,7 +29,7 @@ from txvbcast.net.duplicate_nodes import ALWAYS_MS, DuplicateNodeDetector
 from txvbcast.net.link import COPIED_FIELDS, HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
 from txvbcast.net.peer_settings import SettingsComparison
 from txvbcast.net.rejections import PeerRejections, heartbeat_ms
-from txvbcast.net.tls import Encryption
+from txvbcast.net.tls import Encryption, revoked_reason
 from txvbcast.runtime import version
 from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import EndOfTurnQueue
@@ -208,6 +208,14 @@ class LinkManager:
         for link in self._up.values():
             if link.peer not in addresses and link not in self._removal_timers:
                 self._removal_timers[link] = self.reactor.callLater(REMOVAL_GRACE_S, self._close_removed, link)
+
+    def drop_revoked(self) -> None:
+        """Close the links and discard the datagram keys of the peers whose key is revoked."""
+        for peer in self.encryption.revoked_peers():
+            self.encryption.forget(peer)
+            if peer in self._up:
+                # The driver may be applying an entry, so it must learn of the lost link in a later reactor turn.
+                self._up[peer].close(revoked_reason(peer), encode_frame(HelloRefused(revoked_reason(peer))))
 
     def _forget_if_gone(self, peer: int) -> None:
         """Discard a removed member's keys and identity once its link is closed."""
@@ -411,7 +419,7 @@ class LinkManager:
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
         """Check the peer's Hello message ``theirs``. Return the rejection to send, or None to accept the link."""
-        problem = self.encryption.rejection_reason(theirs, link.shown)
+        problem = self.encryption.rejection_reason(theirs, link)
         if problem is not None:
             return HelloRefused(problem)
         if self._is_peer(link, theirs) and (conflict := self.receiver.conflict(theirs.node_id, identity_of(theirs))):
@@ -438,7 +446,7 @@ class LinkManager:
         expected = link.peer or link.dialled or theirs.node_id
         is_same_cluster = theirs.cluster_id == self._config.qualified_cluster_id
         is_other_node = is_same_cluster and self.node_id != theirs.node_id == expected
-        return is_other_node and self.encryption.rejection_reason(theirs, link.shown) is None
+        return is_other_node and self.encryption.rejection_reason(theirs, link) is None
 
     def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
         """Notify the receiver that the logs have diverged, unless the report is not from the expected peer."""

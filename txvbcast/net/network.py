@@ -185,6 +185,11 @@ class Network:
         """Use ``credentials`` for new links. Established links are not affected."""
         self._links.encryption.use(credentials)
 
+    def reject_keys(self, is_revoked: Callable[[bytes], bool]) -> None:
+        """Cut off the peers whose public key has a SHA-256 for which ``is_revoked`` is true, and reject new ones."""
+        self._links.encryption.is_revoked = is_revoked
+        self._links.drop_revoked()
+
     def accept_plaintext(self, has_plain: bool) -> None:
         """Set whether plaintext links and datagrams are accepted from now on. Established links are not affected."""
         self._links.encryption.has_plain = has_plain

@@ -194,7 +194,7 @@ class SelfProbe:
         ours, theirs = self._links.hello(), await protocol.messages.get()
         if not isinstance(theirs, Hello) or (theirs.cluster_id, theirs.node_id) != (ours.cluster_id, node_id):
             return None
-        if self._links.encryption.rejection_reason(theirs, protocol.shown) is not None:
+        if self._links.encryption.rejection_reason(theirs, protocol) is not None:
             return None
         if theirs.start == ours.start:
             return theirs

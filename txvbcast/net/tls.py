@@ -10,6 +10,7 @@ handshake.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -19,7 +20,7 @@ from zope.interface import implementer
 
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.security import sealing
-from txvbcast.security.contexts import NodeTLS, keying_material, peer_of
+from txvbcast.security.contexts import NodeTLS, keying_material, peer_key_of, peer_of
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.identity import NodeIdentity, Principal
 from txvbcast.security.sealing import Seals
@@ -41,13 +42,16 @@ class Encryption:
     :ivar node_id: the ID of this node.
     :ivar tls: the TLS context, or None if this node has no credentials.
     :ivar has_plain: whether plaintext links and datagrams are accepted.
+    :ivar is_revoked: returns whether the public key with a given SHA-256 is revoked.
     """
 
     def __init__(self, node_id: int, credentials: Credentials | None = None, has_plain: bool = True) -> None:
         self.node_id = node_id
         self.tls = None if credentials is None else NodeTLS(credentials)
         self.has_plain = has_plain
+        self.is_revoked: Callable[[bytes], bool] = lambda key: False
         self._seals = Seals()
+        self._keys: dict[int, bytes] = {}  # the digest of each peer's key on its last link
         self._had_tls: dict[int, bool] = {}  # whether the last link with each peer used TLS
 
     def use(self, credentials: Credentials) -> None:
@@ -92,16 +96,14 @@ class Encryption:
         why = f"node {self.node_id} has no certificate: add 'security:' to its configuration"
         return encode_frame(HelloRefused(why, node_id=self.node_id))
 
-    def rejection_reason(self, theirs: Hello, shown: Principal | None) -> str | None:
-        """Check a peer's certificate and use of TLS. Return the reason to reject the peer, or None to accept it.
-
-        :param shown: the identity in the peer's certificate; None for a plaintext connection.
-        """
+    def rejection_reason(self, theirs: Hello, connection: Securable) -> str | None:
+        """Check a peer's certificate and use of TLS. Return the reason to reject the peer, or None to accept it."""
+        shown = connection.shown
         if shown is None:
             return None if self.has_plain else self._tls_only_reason
         if shown != NodeIdentity(certified_cluster_id(theirs), theirs.node_id):
             return f"node {theirs.node_id} presented the certificate of {shown}; set its own in 'security:'"
-        return None
+        return revoked_reason(theirs.node_id) if self.is_revoked(connection.key) else None
 
     # --- datagrams ---------------------------------------------------------------------
 
@@ -110,6 +112,9 @@ class Encryption:
 
         From now on, datagrams to it are encrypted if and only if that link uses TLS.
         """
+        if self._keys.get(peer) != connection.key:  # datagram keys must not outlive the revocation of their TLS key
+            self._seals.forget(peer)
+        self._keys[peer] = connection.key
         self._had_tls[peer] = connection.shown is not None
         if connection.shown is not None:
             self._seals.renew(peer, keying_material(connection.transport), connection.is_dialled)
@@ -118,8 +123,13 @@ class Encryption:
         """Return whether the current or last link to ``peer`` used TLS; False if there has been none."""
         return self._had_tls.get(peer, False)
 
+    def revoked_peers(self) -> list[int]:
+        """Return the peers whose current or last link was authenticated with a key that is revoked."""
+        return [peer for peer, key in self._keys.items() if self.is_revoked(key)]
+
     def forget(self, peer: int) -> None:
-        """Discard the datagram keys of a peer that is no longer a member."""
+        """Discard the datagram keys of a peer that is no longer a member, or whose key is revoked."""
+        self._keys.pop(peer, None)
         self._had_tls.pop(peer, None)
         self._seals.forget(peer)
 
@@ -145,12 +155,18 @@ class Encryption:
         return 0, datagram
 
 
+def revoked_reason(node_id: int) -> str:
+    """Return the reason for rejecting a member whose key is revoked."""
+    return f"the key of node {node_id} is revoked; replace it with 'vbcast cert renew DIR node{node_id} --new-key'"
+
+
 @implementer(IHandshakeListener)
 class Securable(Protocol):
     """A connection between peer ports that can be upgraded to TLS.
 
     :ivar is_dialled: whether this node dialled the connection.
     :ivar shown: the identity in the peer's certificate; None until the handshake has completed.
+    :ivar key: the SHA-256 of the public key in that certificate; empty until then.
     """
 
     transport: Any  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
@@ -158,6 +174,7 @@ class Securable(Protocol):
     def __init__(self, encryption: Encryption, is_dialled: bool) -> None:
         self.is_dialled = is_dialled
         self.shown: Principal | None = None
+        self.key = b""
         self._encryption = encryption
         self._has_received = False
         self._has_begun_tls = False
@@ -184,4 +201,4 @@ class Securable(Protocol):
 
     def handshakeCompleted(self) -> None:
         """Record the identity in the peer's certificate."""
-        self.shown = peer_of(self.transport)
+        self.shown, self.key = peer_of(self.transport), peer_key_of(self.transport)

@@ -7,9 +7,11 @@ from hashlib import sha256
 
 from txvbcast.data_node import DataNode
 from txvbcast.errors import NoQuorum, OutcomeUnknown
+from txvbcast.node.session_keys import SessionKeyPublisher
+from txvbcast.security.access import AuthContext
 from txvbcast.security.passwords import is_bcrypt
 from txvbcast.security.users import Token, Users
-from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL, Mode
+from txvbcast.wire.messages import OPERATIONS_LEVEL, SAFEGUARDS_LEVEL, USERS_LEVEL, Mode
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddToken,
@@ -17,6 +19,8 @@ from txvbcast.wire.users import (
     ChangeRoleActions,
     ChangeUser,
     Command,
+    EndSession,
+    RevokeKey,
     UserFailure,
     UserOutcome,
     decode_outcome,
@@ -43,10 +47,14 @@ class UserAdmin:
     """Submits changes to users and roles to the log. Passwords and tokens are hashed first.
 
     :param is_witness: whether this node is a witness, which can list users but accepts no transactions.
+    :param session_keys: publishes the key that signs this node's sessions.
     :ivar users: this node's copy of the replicated users and roles.
     """
 
-    def __init__(self, node: DataNode, users: Users, is_witness: bool = False) -> None:
+    def __init__(
+        self, node: DataNode, users: Users, is_witness: bool = False, session_keys: SessionKeyPublisher | None = None
+    ) -> None:
+        self._session_keys = session_keys
         self.users = users
         self._node = node
         self._is_witness = is_witness
@@ -57,7 +65,7 @@ class UserAdmin:
         :raises NotChanged: the command was rejected and changed nothing.
         :raises SubmissionError: the command was not committed, or its outcome is unknown.
         """
-        if self._is_witness:
+        if self._is_witness and not isinstance(command, EndSession):
             raise NotChanged("this node is a witness and cannot make changes; use another node")
         if self._node.missing_level_reason(USERS_LEVEL):  # a new node does not know the cluster's feature level yet
             await self._node.read_barrier(timeout_s)
@@ -69,6 +77,10 @@ class UserAdmin:
             raise NotChanged(f"bcrypt password hashes cannot be stored yet: {behind}")
         if isinstance(command, ChangeRoleActions) and (behind := self._node.missing_level_reason(OPERATIONS_LEVEL)):
             raise NotChanged(f"roles cannot permit actions yet: {behind}")
+        if isinstance(command, RevokeKey | EndSession) and (
+            behind := self._node.missing_level_reason(SAFEGUARDS_LEVEL)
+        ):
+            raise NotChanged(f"keys and sessions cannot be withdrawn yet: {behind}")
         committed = await self._node.submit(USERS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
         outcome: UserOutcome = decode_outcome(committed.result)
         if outcome.failure:
@@ -78,6 +90,12 @@ class UserAdmin:
                 await self._node.read_barrier(timeout_s)
             except NoQuorum as error:
                 raise OutcomeUnknown(f"the change has committed, but this node is behind: {error}") from error
+
+    async def begin_session(self, auth: AuthContext) -> str | None:
+        """Return a session token for a caller who has presented a password, or None if that has changed since."""
+        if self._session_keys is not None:
+            await self._session_keys.publish()
+        return None if self.users.is_withdrawn(auth) else self.users.begin_session(auth.user)
 
     async def hash(self, password: str) -> bytes:
         """Return the hash of a password. An empty password gives an empty hash, which disables password login.

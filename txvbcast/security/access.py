@@ -11,6 +11,7 @@ import msgspec
 
 from txvbcast.errors import Forbidden as Forbidden
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
+from txvbcast.wire.users import KEY_ID_BYTES
 
 
 class Action(enum.Enum):
@@ -53,7 +54,6 @@ class Credential(msgspec.Struct, frozen=True, array_like=True):
     :ivar digest: the SHA-256 of a certificate's public key or of an access token, or the random ID of a session.
     :ivar node_id: the node that a certificate names, or 0.
     :ivar password: for a password or a session, a fingerprint of the user's password hash.
-    :ivar signer: the ID of the session key that signed a session.
     :ivar begun_ms: the Unix time at which a session began.
     """
 
@@ -61,13 +61,12 @@ class Credential(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes = b""
     node_id: int = 0
     password: bytes = b""
-    signer: bytes = b""
     begun_ms: int = 0
 
     @property
     def id(self) -> str:
         """The short ID by which operators refer to the credential. A password has none."""
-        return self.digest[:8].hex()
+        return self.digest[:KEY_ID_BYTES].hex()
 
     def __str__(self) -> str:
         return f"{self.kind} {self.id}".rstrip()
@@ -154,6 +153,12 @@ class Access(Protocol):
         :raises Forbidden: if the caller lacks the permission now.
         """
 
+    def is_withdrawn(self, auth: AuthContext) -> bool:
+        """Return whether the caller's credential has been withdrawn. Its expiry does not count."""
+
+    def on_withdrawal(self, auth: AuthContext, end: Callable[[], None]) -> Callable[[], None]:
+        """Call ``end`` when the caller's credential is withdrawn. Return a function that cancels this."""
+
     def by_token(self, token: str) -> AuthContext:
         """Authenticate a caller by token.
 
@@ -203,6 +208,14 @@ class Open:
         self, auth: AuthContext, action: Action | None, key_range: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
         """Permit every action. The permission is never revoked, so ``lost`` is never called."""
+        return _release_nothing
+
+    def is_withdrawn(self, auth: AuthContext) -> bool:
+        """Accept every credential."""
+        return False
+
+    def on_withdrawal(self, auth: AuthContext, end: Callable[[], None]) -> Callable[[], None]:
+        """Do nothing, because no credential is ever withdrawn."""
         return _release_nothing
 
     def by_token(self, token: str) -> AuthContext:

@@ -1,6 +1,7 @@
-"""Signed session tokens for password logins. Every node can verify a token without having seen it before.
+"""Tokens that are signed with a shared secret, which all versions can verify.
 
-A token is signed with the user's password hash, so changing the password or removing the user invalidates it.
+Below feature level 11, a session is signed with the user's password hash, and a viewer token with a key from the peer's
+Hello. From that level on, both identify a user only in the form of :mod:`txvbcast.security.signed_sessions`.
 """
 
 from __future__ import annotations

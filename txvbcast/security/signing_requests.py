@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from txvbcast.security.ca import digest_for
 from txvbcast.security.files import PrivateKey
+from txvbcast.wire.users import KEY_ID_BYTES
 
 _RSA_BITS_MIN: Final = 2048
 _CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
@@ -49,6 +50,11 @@ def requested_key(text: str) -> CertificatePublicKeyTypes:
 def key_digest(key: CertificatePublicKeyTypes) -> bytes:
     """Return the SHA-256 digest of a public key."""
     return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()
+
+
+def key_id(key: CertificatePublicKeyTypes) -> bytes:
+    """Return the ID by which a public key is logged and revoked."""
+    return key_digest(key)[:KEY_ID_BYTES]
 
 
 def _is_suitable(key: CertificatePublicKeyTypes) -> bool:

@@ -10,6 +10,7 @@ would bypass TLS. Here the protocol's transport is the one that encrypts.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from OpenSSL import SSL
@@ -18,7 +19,7 @@ from twisted.internet.interfaces import (
     IOpenSSLServerConnectionCreator,
     ISSLTransport,
 )
-from twisted.internet.protocol import Protocol
+from twisted.internet.protocol import Protocol, connectionDone
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
@@ -75,7 +76,10 @@ class _RecordTracker:
 
 
 class _Transport(TLSMemoryBIOProtocol):
-    """The TLS layer between an application protocol and its TCP connection."""
+    """The TLS layer between an application protocol and its TCP connection.
+
+    :ivar on_lost: called when the connection has closed.
+    """
 
     transport: Any
 
@@ -83,12 +87,17 @@ class _Transport(TLSMemoryBIOProtocol):
         super().__init__(*arguments)  # type: ignore[no-untyped-call]
         self._records = _RecordTracker()
         self._handshake_done = False
+        self.on_lost: Callable[[], None] = lambda: None
 
     def makeConnection(self, transport: Any) -> None:
         """Attach to the TCP transport and start the handshake."""
         super().makeConnection(transport)  # type: ignore[no-untyped-call]
         directlyProvides(self, providedBy(transport), ISSLTransport)  # Twisted would provide only ISSLTransport
         self.transport = _ImmediateWriter(transport)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        self.on_lost()
+        super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
     def dataReceived(self, data: bytes) -> None:
         """Decrypt received data with one OpenSSL call per TLS record.

@@ -12,13 +12,17 @@ import attrs
 from twisted.logger import Logger
 
 from txvbcast.errors import Forbidden, NoQuorum
+from txvbcast.runtime.callbacks import call_all
 from txvbcast.security.access import OPEN, Action, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
 from txvbcast.security.invitations import Invitations
 from txvbcast.security.log_once import LogOnce
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_PERMISSIONS, PermissionSet
 from txvbcast.security.sessions import Sessions
+from txvbcast.security.signed_sessions import SignedSessions
+from txvbcast.security.withdrawals import Withdrawals
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
+from txvbcast.wire.messages import SAFEGUARDS_LEVEL
 from txvbcast.wire.users import Permission
 
 log = Logger()
@@ -92,12 +96,15 @@ class _HeldPermission:
 class Users:
     """The cluster's users and roles. Implements :class:`~txvbcast.security.access.Access`.
 
-    Call :meth:`recheck_held` after changing users or roles.
+    Call :meth:`recheck_held` after changing users, roles, members or :attr:`withdrawals`.
 
     While the node is catching up, each check raises :class:`~txvbcast.errors.NoQuorum` instead of denying a user.
     A new disk passes through the cluster's past users, so until it has caught up, only admin's certificate is valid.
 
     :ivar progress: the node that applies the changes.
+    :ivar level: returns the cluster's feature level.
+    :ivar is_member: returns whether a node ID belongs to a current member.
+    :ivar on_change: functions that :meth:`recheck_held` calls.
     :ivar users: the users, by name.
     :ivar roles: the permissions of each role that is not built in, by role name.
     :ivar invitations: the invitations with which hosts can join the cluster.
@@ -107,6 +114,11 @@ class Users:
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
         self.progress: NodeProgress = _UpToDate()
+        self.level: Callable[[], int] = lambda: 0
+        self.is_member: Callable[[int], bool] = lambda node_id: True
+        self.on_change: list[Callable[[], None]] = []
+        self.withdrawals = Withdrawals()
+        self.signed_sessions = SignedSessions(self.withdrawals, lambda node_id: self.is_member(node_id), wall_s)
         self.users: dict[str, User] = dict(FIRST_USERS)
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.actions: dict[str, tuple[str, ...]] = {}
@@ -117,6 +129,7 @@ class Users:
         self._permissions: dict[str, PermissionSet] = {}
         self._owners: dict[bytes, str] = {}  # user names, by token digest
         self._held: dict[_HeldPermission, None] = {}
+        self._in_use: dict[object, tuple[AuthContext, Callable[[], None]]] = {}
         self._should_log = LogOnce()
 
     # --- changes --------------------------------------------------------------------------------
@@ -137,24 +150,58 @@ class Users:
         return self._owners.get(digest)
 
     def recheck_held(self) -> None:
-        """Recheck the permissions of long-running operations, such as watches, after users or roles have changed.
+        """End the connections and long-running operations that have lost their credential or their permission.
 
-        Each operation that has lost its permission is notified through the callback that it passed to :meth:`hold`.
+        Each is notified through the callback that it passed to :meth:`on_withdrawal` or :meth:`hold`.
         """
         self._permissions.clear()
         for held in tuple(self._held):
             if held in self._held and not self._may_hold(held):
                 del self._held[held]
                 held.lost(self._forbidden(held.auth, held.action, held.key_range))
+        withdrawn = [handle for handle, (auth, _) in self._in_use.items() if self.is_withdrawn(auth)]
+        call_all(self._in_use.pop(handle)[1] for handle in withdrawn if handle in self._in_use)
+        call_all(self.on_change)
+
+    # --- withdrawal -----------------------------------------------------------------------------
+
+    def is_withdrawn(self, auth: AuthContext) -> bool:
+        """Return whether the caller's credential has been withdrawn. Its expiry does not count."""
+        credential = auth.credential
+        if credential is None:
+            return False
+        if credential.kind is CredentialKind.TOKEN:
+            return self._owners.get(credential.digest) != auth.user
+        if credential.kind is CredentialKind.CERTIFICATE:
+            was_removed = bool(credential.node_id) and not self.is_member(credential.node_id)
+            return was_removed or self.withdrawals.is_revoked(credential.digest)
+        if credential.password != self._fingerprint(auth.user):
+            return True
+        return credential.kind is CredentialKind.SESSION and self.withdrawals.has_ended(auth.user, credential)
+
+    def on_withdrawal(self, auth: AuthContext, end: Callable[[], None]) -> Callable[[], None]:
+        """Call ``end`` when the caller's credential is withdrawn. Return a function that cancels this."""
+        if auth.credential is None:
+            return _release_nothing
+        handle = object()
+        self._in_use[handle] = auth, end
+
+        def release() -> None:
+            self._in_use.pop(handle, None)
+
+        return release
 
     # --- authorization --------------------------------------------------------------------------
 
     def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
         """Return whether the caller may perform ``action`` on every key in ``key_range``."""
-        if auth is OPEN or auth.has_all_permissions:
-            return True
-        granted = self._permissions.get(auth.user)
-        return (self._permissions_of(auth.user) if granted is None else granted).allow(action, key_range)
+        return auth is OPEN or self._has_all(auth) or self._granted(auth).allow(action, key_range)
+
+    def _has_all(self, auth: AuthContext) -> bool:
+        return auth.has_all_permissions and not self.is_withdrawn(auth)
+
+    def _granted(self, auth: AuthContext) -> PermissionSet:
+        return NO_PERMISSIONS if self.is_withdrawn(auth) else self._permissions_of(auth.user)
 
     def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
         """Require permission for ``action`` on every key in ``key_range``.
@@ -166,19 +213,19 @@ class Users:
 
     def readable(self, auth: AuthContext) -> Iterable[KeyRange]:
         """Return the disjoint key ranges that the caller may read, in order."""
-        return (EVERYTHING,) if auth.has_all_permissions else self._permissions_of(auth.user).read
+        return (EVERYTHING,) if self._has_all(auth) else self._granted(auth).read
 
     def check_some(self, auth: AuthContext, action: Action) -> None:
         """Require permission for ``action`` on at least one key.
 
         :raises Forbidden: if the caller lacks the permission.
         """
-        if not auth.has_all_permissions and not self._permissions_of(auth.user).allow_some(action):
+        if not self._has_all(auth) and not self._granted(auth).allow_some(action):
             raise self._deny(auth, action, None)
 
     def may_run(self, auth: AuthContext, name: str) -> bool:
         """Return whether the caller may run the cluster-wide action ``name``."""
-        return self.may(auth, Action.ADMIN) or name in self._permissions_of(auth.user).runnable
+        return self.may(auth, Action.ADMIN) or name in self._granted(auth).runnable
 
     def check_run(self, auth: AuthContext, name: str) -> None:
         """Require permission to run the cluster-wide action ``name``.
@@ -200,7 +247,7 @@ class Users:
 
         :raises Forbidden: if the caller has no permissions.
         """
-        if not auth.has_all_permissions and not self._permissions_of(auth.user):
+        if not self._has_all(auth) and not self._granted(auth):
             raise self._deny(auth, None, None)
 
     def hold(
@@ -211,7 +258,7 @@ class Users:
         :return: a function that stops monitoring the permission.
         :raises Forbidden: if the caller lacks the permission now.
         """
-        if auth.has_all_permissions:
+        if auth.has_all_permissions and auth.credential is None:
             return _release_nothing
         held = _HeldPermission(auth, action, key_range, lost)
         if not self._may_hold(held):
@@ -224,7 +271,7 @@ class Users:
 
     def _may_hold(self, held: _HeldPermission) -> bool:
         if held.action is None:
-            return bool(self._permissions_of(held.auth.user))
+            return self._has_all(held.auth) or bool(self._granted(held.auth))
         return self.may(held.auth, held.action, held.key_range)
 
     def _permissions_of(self, name: str) -> PermissionSet:
@@ -245,7 +292,8 @@ class Users:
         return self.progress.is_catching_up or not self.progress.has_caught_up
 
     def _deny(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden | NoQuorum:
-        return NoQuorum(_BEHIND) if auth.user and self._is_behind else self._forbidden(auth, action, key_range)
+        is_known = auth.user or auth.credential
+        return NoQuorum(_BEHIND) if is_known and self._is_behind else self._forbidden(auth, action, key_range)
 
     def _forbidden(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden:
         """Return the error for a denied request. The denial is logged, at most once an hour per user and action."""
@@ -256,6 +304,9 @@ class Users:
 
     def _reason(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> str:
         """Explain why a request was denied, and how to grant the permission."""
+        if self.is_withdrawn(auth) and (auth.user in self.users or not auth.user):
+            why = ", or its node is not a member" if auth.credential and auth.credential.node_id else ""
+            return f"authentication required: the {auth.credential} has been withdrawn{why}; use another credential"
         if not auth.user:
             return "authentication required; present a user certificate, a token, or a user name and password"
         name = shlex.quote(auth.user)
@@ -275,9 +326,25 @@ class Users:
         :raises Unauthenticated: if the token is invalid.
         """
         digest = sha256(token.encode(errors="surrogatepass")).digest()
-        name = self._owners.get(digest) or self._sessions.use(token)
-        credential = Credential(CredentialKind.TOKEN if digest in self._owners else CredentialKind.SESSION, digest)
-        return self._identity(name, credential, "invalid token: it has expired, was removed, or never existed")
+        if digest in self._owners:
+            auth: AuthContext | None = _named(self._owners[digest], Credential(CredentialKind.TOKEN, digest))
+        else:
+            auth = self.signed_sessions.use(token) or self._by_older_session(token, digest)
+        return self._accept(auth, "invalid token: it has expired, was removed, or never existed")
+
+    def _by_older_session(self, token: str, digest: bytes) -> AuthContext | None:
+        name = None if self.signs_sessions else self._sessions.use(token)
+        if name is None:
+            return None
+        return _named(name, Credential(CredentialKind.SESSION, digest, password=self._fingerprint(name)))
+
+    def by_viewer_token(self, token: str) -> AuthContext:
+        """Authenticate a viewer of the dashboard by a token that another node has signed.
+
+        :raises Unauthenticated: if the token is invalid.
+        """
+        reason = "the viewer token is invalid for this node or has expired; reload the dashboard"
+        return self._accept(self.signed_sessions.use(token, is_viewer=True), reason)
 
     async def by_password(self, name: str, password: str) -> AuthContext:
         """Authenticate a caller by user name and password. The CPU-intensive hashing runs in a thread.
@@ -289,22 +356,36 @@ class Users:
         is_valid = await self.passwords.compare(password, stored) and self._password_of(name) == stored
         if was_behind and not is_valid:  # the hash may have been outdated, even if the node has caught up since
             raise NoQuorum(_BEHIND)
-        return self._identity(
-            name if is_valid else None, Credential(CredentialKind.PASSWORD), "invalid user name or password"
-        )
+        auth = _named(name, Credential(CredentialKind.PASSWORD, password=self._fingerprint(name)))
+        return self._accept(auth if is_valid else None, "invalid user name or password")
 
-    def _identity(self, name: str | None, credential: Credential, reason: str) -> AuthContext:
-        """Return the identity of an authenticated user, or reject the caller with ``reason`` if ``name`` is None."""
-        if name is None or not self.progress.has_caught_up:
+    def _accept(self, auth: AuthContext | None, reason: str) -> AuthContext:
+        """Return ``auth``, or reject the caller with ``reason`` if it is None or has been withdrawn."""
+        if auth is None or self.is_withdrawn(auth) or not self.progress.has_caught_up:
             raise NoQuorum(_BEHIND) if self._is_behind else Unauthenticated(reason)
-        return AuthContext(Trust.NAMED, name, credential)
+        return auth
+
+    @property
+    def signs_sessions(self) -> bool:
+        """Whether every member can verify the tokens of :attr:`signed_sessions`, so that no others are accepted."""
+        return self.level() >= SAFEGUARDS_LEVEL
 
     def begin_session(self, name: str) -> str:
         """Issue a session token to a user whose password was just verified."""
+        if self.signs_sessions:
+            return self.signed_sessions.begin(name, self._fingerprint(name))
         return self._sessions.begin(name)
+
+    def _fingerprint(self, name: str) -> bytes:
+        """Return a value that changes with the user's password hash, and reveals nothing because that has a salt."""
+        return sha256(self._password_of(name)).digest()[:16]
 
     def _password_of(self, name: str) -> bytes:
         return self.users.get(name, User()).password
+
+
+def _named(name: str, credential: Credential) -> AuthContext:
+    return AuthContext(Trust.NAMED, name, credential)
 
 
 def _release_nothing() -> None:

@@ -393,6 +393,7 @@ class Service(service.Service):
         member_ids.clear()
         member_ids.update({member.name: member.id for member in started.node.network.members})
         if started.api is not None:
+            self._components.users.recheck_held()
             started.api.connections.send_node_list()
 
     def _cannot_start(self, failure: Failure) -> None:

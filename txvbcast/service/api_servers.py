@@ -81,7 +81,7 @@ class ApiContext:
             components.credentials,
             is_open=config.insecure,
             http_host=config.listen.http.host,
-            is_member=lambda node_id: any(member.id == node_id for member in node.network.members),
+            access=components.users,
             emit_event=node.driver.emit_event,
         )
         return cls(
@@ -95,7 +95,7 @@ class ApiContext:
             ],
             listeners=listeners,
             authenticator=Authenticator(components.users, components.clock),
-            user_admin=UserAdmin(node.driver, components.users, config.protocol.witness),
+            user_admin=UserAdmin(node.driver, components.users, config.protocol.witness, node.session_keys),
             responses=ResponseBudget(components.timeouts),
             reload=reload,
             recent_log=recent_log,

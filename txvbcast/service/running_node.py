@@ -24,7 +24,9 @@ from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
+from txvbcast.node.session_keys import SessionKeyPublisher
 from txvbcast.runtime.disk_calls import DiskCalls
+from txvbcast.security.users import Users
 from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
 from txvbcast.store.disk_monitor import DiskMonitor
@@ -73,6 +75,7 @@ class RunningNode:
     disk_monitor: DiskMonitor
     progress: ProgressMonitor
     viewer_tokens: ViewerTokens
+    session_keys: SessionKeyPublisher
     actions: ActionService
 
     def read_snapshot(self) -> Loaded | None:
@@ -94,6 +97,7 @@ class RunningNode:
         self.driver.start(self.store.entries(RESTORE_BYTES, restored_seq))
         for publisher in self.limits_publishers:
             publisher.start(config.kv)
+        self.session_keys.start()
         self.actions.start()
         warn_about_actions(action_problems(config.actions))
         self.disk_monitor.start()
@@ -139,7 +143,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
         network, driver = make_driver(components, store, stored, resource_managers, callbacks, page_key)
-        components.users.progress = driver
+        _connect_users(components.users, network, driver)
         leases = None
         if components.kv_managers:
             kv = components.kv_managers[0]
@@ -155,12 +159,23 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
             disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
             progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
-            viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver)),
+            viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver), users=components.users),
+            session_keys=SessionKeyPublisher(
+                driver, components.users, lambda: components.credentials, components.turn.at_end
+            ),
             actions=_action_service(components, driver),
         )
     except BaseException:
         store.close()
         raise
+
+
+def _connect_users(users: Users, network: Network, driver: Driver) -> None:
+    """Base the permission checks on this node's view of the cluster, and enforce revocations on its links."""
+    users.progress = driver
+    users.level = lambda: driver.view.table.level
+    users.is_member = lambda node_id: any(member.id == node_id for member in network.members)
+    users.on_change = [lambda: network.reject_keys(users.withdrawals.is_revoked)]
 
 
 def _action_service(components: Components, driver: Driver) -> ActionService:

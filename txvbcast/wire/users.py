@@ -21,7 +21,13 @@ NAME_CHARS_MAX: Final = 64
 NOTE_CHARS_MAX: Final = 200
 #: The maximum size of the start and of the end of a permission's key range.
 KEY_BYTES_MAX: Final = 4096
+#: The length of a key's ID, which is the start of its SHA-256, and the ID's form as text.
+KEY_ID_BYTES: Final = 8
+KEY_ID_PATTERN: Final = r"^[0-9a-fA-F]{16}\Z"
+#: The length of a session's random ID.
+SESSION_ID_BYTES: Final = 16
 
+_KeyId = Annotated[bytes, msgspec.Meta(min_length=KEY_ID_BYTES, max_length=KEY_ID_BYTES)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 _Record = Annotated[bytes, msgspec.Meta(max_length=200)]
 _Key = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX)]
@@ -154,6 +160,33 @@ class RevokeInvitation(_Message, frozen=True, tag="invitation-"):
     digest: _Digest
 
 
+class RevokeKey(_Message, frozen=True, tag="key-"):
+    """Revokes every certificate for a public key. Like the two session commands, it needs ``SAFEGUARDS_LEVEL``."""
+
+    key_id: _KeyId
+    note: Annotated[str, msgspec.Meta(max_length=NOTE_CHARS_MAX)] = ""
+
+
+class AddSessionKey(_Message, frozen=True, tag="session-key+"):
+    """Publishes the Ed25519 key that verifies the tokens which a node signs.
+
+    :ivar tls_key_id: the key in the node's certificate. Revoking it also invalidates this key.
+    """
+
+    node_id: Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
+    public_key: _Digest
+    tls_key_id: _KeyId
+
+
+class EndSession(_Message, frozen=True, tag="session-"):
+    """Ends the session of user ``name`` that began at the Unix time ``begun_ms``."""
+
+    name: _Name
+    session_id: Annotated[bytes, msgspec.Meta(max_length=SESSION_ID_BYTES)]
+    begun_ms: int
+
+
+SessionCommand = Union[AddSessionKey, EndSession]
 InvitationCommand = Union[AddInvitation, ClaimInvitation, RevokeInvitation]
 Command = Union[
     AddUser,
@@ -166,6 +199,8 @@ Command = Union[
     ChangeRoleActions,
     RemoveRole,
     InvitationCommand,
+    RevokeKey,
+    SessionCommand,
 ]
 
 

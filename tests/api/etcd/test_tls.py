@@ -25,7 +25,7 @@ from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.etcd.rpcs import UNARY
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet
-from txvbcast.security.access import NOBODY, OPEN, AuthContext, Trust
+from txvbcast.security.access import NOBODY, OPEN, AuthContext, Open, Trust
 
 reactor: Any = _reactor
 TIMEOUT_S = 30
@@ -57,7 +57,7 @@ class TlsCase(unittest.TestCase):
         by_token = Authenticator(Users(), Clock()).by_token  # the clock never advances
         port = EtcdPort(self.services.methods(), documents, reactor, by_token=by_token)
         credentials = shown(self.certs) if has_tls else None
-        listeners = ListenerSet(reactor, credentials, is_open, "127.0.0.1", lambda node_id: True)
+        listeners = ListenerSet(reactor, credentials, is_open, "127.0.0.1", Open())
         listening = reactor.listenTCP(0, listeners.for_etcd(port), interface="127.0.0.1")
         self.addCleanup(port.close)
         self.addCleanup(listening.stopListening)

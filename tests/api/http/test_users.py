@@ -14,6 +14,7 @@ from tests.api.http.test_app import HttpCase, until
 from tests.api.http.test_metrics import real_status
 from tests.api.native.test_protocol import FACTS, HELLO, submit
 from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.dashboard_login import OWN_SESSION
 from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.native.permissions import REQUIREMENTS
 from txvbcast.api.native.queries import _READS
@@ -85,6 +86,7 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/page/<name>"): ("/page/main.js", None),
     ("GET", "/page/session"): ("/page/session", None),
     ("POST", "/page/session"): ("/page/session", None),
+    ("DELETE", "/page/session"): ("/page/session", None),
     ("GET", "/page/keys"): ("/page/keys", None),
     ("GET", "/page/key"): ("/page/key?id=6b", None),
     ("GET", "/page/live"): ("/page/live?follow=0", None),
@@ -93,6 +95,8 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/users/<anything:name>"): ("/v1/users/eve", None),
     ("PUT", "/v1/users/<anything:name>"): ("/v1/users/eve", {}),
     ("DELETE", "/v1/users/<anything:name>"): ("/v1/users/bob", None),
+    ("GET", "/v1/revocations"): ("/v1/revocations", None),
+    ("POST", "/v1/revocations"): ("/v1/revocations", {"key_id": "00" * 8}),
     ("POST", "/v1/tokens"): ("/v1/tokens", {"user": "eve"}),
     ("DELETE", "/v1/tokens/<token_id>"): ("/v1/tokens/x", None),
     ("GET", "/v1/roles"): ("/v1/roles", None),
@@ -169,7 +173,7 @@ class RoutePermissionTests(UsersCase):
         needs = HttpApi.routes.needs
         of_keys, free = (
             {READ_KEYS, WRITE_KEYS, KEYS, KEEP, TRANSACTION},
-            {route for route, need in needs.items() if need in (NOTHING, INVITED)},
+            {route for route, need in needs.items() if need in (NOTHING, INVITED, OWN_SESSION)},
         )
         description = {route: need.description.partition(";")[0] for route, need in needs.items()}
         for path in ("/v1/actions/<name>/runs", "/v1/actions/<name>/dismiss"):

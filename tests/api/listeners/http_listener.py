@@ -21,6 +21,7 @@ from txvbcast.api.http.site import ApiSite
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet
 from txvbcast.security.client_credentials import ClientCredentials
+from txvbcast.security.users import Users as RealUsers
 
 reactor: Any = _reactor
 TIMEOUT_S = 30
@@ -47,7 +48,9 @@ class ListenerCase(unittest.TestCase):
 
     def listeners(self, has_tls: bool = True, is_open: bool = False, clock: Any = reactor) -> ListenerSet:
         credentials = shown(self.there) if has_tls else None
-        listeners = ListenerSet(clock, credentials, is_open, "alpha", lambda node_id: node_id <= 2)
+        access = RealUsers()
+        access.is_member = lambda node_id: node_id <= 2
+        listeners = ListenerSet(clock, credentials, is_open, "alpha", access)
         self.site.is_own_name = listeners.is_own_name
         return listeners
 

@@ -1,8 +1,11 @@
 """Viewer tokens, which let a dashboard served by one node fail over to another.
 
 A browser needs the other node's permission for cross-origin reads, and keeps a separate login for each node.  A node
-therefore gives each viewer one token for each other node.  The token is signed with a key that the other node has
-shared, is valid for an hour, and only allows viewing the dashboard.  Other sites cannot obtain one.
+therefore gives each viewer one token for each other node.  The token is valid for an hour, and only allows viewing
+the dashboard.  Other sites cannot obtain one.
+
+A user's token is signed with the node's session key, and ends with the credential that the user presented.  Other
+tokens, and all tokens below feature level 11, are signed with a key that the other node has shared.
 """
 
 from __future__ import annotations
@@ -14,8 +17,9 @@ from typing import Any
 import attrs
 
 from txvbcast.config.addresses import parse_address
-from txvbcast.security.access import AuthContext, Trust, Unauthenticated
+from txvbcast.security.access import AuthContext, Trust
 from txvbcast.security.sessions import Sessions
+from txvbcast.security.users import Users
 
 
 def _no_others() -> Mapping[int, tuple[str, str]]:
@@ -28,11 +32,13 @@ class ViewerTokens:
 
     :ivar own_key: the key that verifies tokens for this node.  If it is empty, no tokens are issued for this node.
     :ivar others: returns each other node's dashboard address and key, by node ID.
+    :ivar users: signs and verifies the tokens of users.
     """
 
     own_key: str = ""
     others: Callable[[], Mapping[int, tuple[str, str]]] = _no_others
     wall_s: Callable[[], float] = time.time
+    users: Users = attrs.field(factory=Users)
 
     def issue(self, auth: AuthContext) -> list[dict[str, Any]]:
         """Return each other node's dashboard address, with a token that lets the caller view the dashboard there.
@@ -44,11 +50,16 @@ class ViewerTokens:
             {
                 "node_id": node_id,
                 "address": address,
-                "pass": self._signed_with(key).begin(auth.user) if key else "",
+                "pass": self._sign(auth, key) if key else "",
             }
             for node_id, (address, key) in self.others().items()
             if address
         ]
+
+    def _sign(self, auth: AuthContext, key: str) -> str:
+        if self.users.signs_sessions and auth.user and auth.credential is not None:
+            return self.users.signed_sessions.begin_viewing(auth.user, auth.credential)
+        return self._signed_with(key).begin(auth.user)
 
     def verify(self, token: str, auth: AuthContext) -> AuthContext:
         """Return the identity of a caller that presents a token issued by another node.
@@ -57,9 +68,11 @@ class ViewerTokens:
         :raises Unauthenticated: if the token is invalid or has expired.
         """
         user = self._signed_with(self.own_key).use(token)
-        if user is None:
-            raise Unauthenticated("the viewer token is invalid for this node or has expired; reload the dashboard")
-        return AuthContext(Trust.NAMED, user) if user and not auth.has_all_permissions else auth
+        if user is None or (user and self.users.signs_sessions):
+            viewer = self.users.by_viewer_token(token)
+        else:
+            viewer = AuthContext(Trust.NAMED, user)
+        return viewer if viewer.user and not auth.has_all_permissions else auth
 
     def _signed_with(self, key: str) -> Sessions:
         """Return a signer that is used only once, so that using a token does not extend its lifetime."""

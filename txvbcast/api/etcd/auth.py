@@ -234,7 +234,10 @@ class AuthService:
             raise (AUTH_FAILED if is_current else TIMED_OUT) from error
         except Overloaded as error:
             raise TOO_MANY from error
-        return AuthenticateResponse(header=self._node.header(), token=users.begin_session(auth.user))
+        token = await self._admin.begin_session(auth)
+        if token is None:
+            raise AUTH_FAILED
+        return AuthenticateResponse(header=self._node.header(), token=token)
 
     # --- users ------------------------------------------------------------------------------------
 

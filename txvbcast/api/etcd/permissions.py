@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Final, assert_never
+from typing import Any, Final, assert_never
 
 import attrs
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import KeyRangeMessage, end_of
@@ -27,6 +29,7 @@ from txvbcast.api.etcd.proto.messages import (
     TxnRequest,
     UnlockRequest,
 )
+from txvbcast.api.grpc.callers import BAD_TOKEN
 from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamReceiver, invalid
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
@@ -54,7 +57,10 @@ def cancel_reason(auth: AuthContext) -> str:
 
 
 class PermissionGuard:
-    """A wrapper that passes a call to its service only if the caller has the required permission."""
+    """A wrapper that passes a call to its service only if the caller has the required permission.
+
+    It also ends the streams and the waits for a lock whose caller's credential is withdrawn.
+    """
 
     def __init__(self, node: Backend) -> None:
         self._node = node
@@ -65,12 +71,12 @@ class PermissionGuard:
             return method
         if isinstance(method, UnaryMethod):
             return attrs.evolve(method, call=partial(self._call, method))
-        return method if method.is_checked_by_service else attrs.evolve(method, open=partial(self._open, method))
+        return attrs.evolve(method, open=partial(self._open, method))
 
     def _call(self, method: UnaryMethod[Request, Response], request: Request, caller: CallInfo) -> object:
         assert method.call is not None
         auth = caller.auth
-        if auth is not OPEN and not auth.has_all_permissions:
+        if auth is not OPEN and (auth.credential is not None or not auth.has_all_permissions):
             if method.validate is not None:
                 method.validate(request)
             try:
@@ -79,16 +85,52 @@ class PermissionGuard:
                     method.check(self._node, auth, request)
             except Forbidden as error:
                 raise denial(auth, method.path) from error
+            if method.check is may_queue:
+                return self._until_withdrawn(auth, ensureDeferred(method.call(request, caller)))
         return method.call(request, caller)
 
-    def _open(self, method: Method, stream: CallStream) -> StreamReceiver:
+    async def _until_withdrawn(self, auth: AuthContext, waiting: Deferred[object]) -> object:
+        release = self._node.access.on_withdrawal(auth, waiting.cancel)
+        try:
+            return await waiting
+        except CancelledError:
+            if self._node.access.is_withdrawn(auth):
+                raise BAD_TOKEN from None
+            raise
+        finally:
+            release()
+
+    def _open(self, method: Any, stream: CallStream) -> StreamReceiver:
         assert method.open is not None
         auth = stream.caller.auth
         try:
-            method.requirement.check(self._node.access, auth)
+            if not method.is_checked_by_service:
+                method.requirement.check(self._node.access, auth)
         except Forbidden as error:
             raise denial(auth) from error
-        return method.open(stream)
+        receiver: StreamReceiver = method.open(stream)
+        return _Releasing(receiver, self._node.access.on_withdrawal(auth, lambda: stream.end(BAD_TOKEN)))
+
+
+class _Releasing:
+    """A :class:`StreamReceiver` that passes everything on, and calls ``release`` when its stream has ended."""
+
+    def __init__(self, receiver: StreamReceiver, release: Callable[[], None]) -> None:
+        self._receiver = receiver
+        self._release = release
+
+    def received(self, message: Any, /) -> None:
+        self._receiver.received(message)
+
+    def half_closed(self) -> None:
+        self._receiver.half_closed()
+
+    def ready(self) -> None:
+        self._receiver.ready()
+
+    def lost(self) -> None:
+        self._release()
+        self._receiver.lost()
 
 
 # --- per-request checks, which raise Forbidden ----------------------------------------------------

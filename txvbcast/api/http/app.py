@@ -32,6 +32,7 @@ from txvbcast.api.http.members import MemberRequests
 from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.operations import OperationRequests
 from txvbcast.api.http.problems import Problem, problem_from
+from txvbcast.api.http.revocations import RevocationRequests
 from txvbcast.api.http.routing import Routes, Unavailable
 from txvbcast.api.http.site import ApiSite, Authenticate, auth_of, problem_body
 from txvbcast.api.http.submit import Submitter
@@ -71,6 +72,7 @@ class HttpApi:
         LoginRequests,
         MemberRequests,
         OperationRequests,
+        RevocationRequests,
         Support,
         TransactionRequests,
         UserRequests,
@@ -121,6 +123,7 @@ class HttpApi:
             LoginRequests: LoginRequests(users),
             MemberRequests: MemberRequests(node),
             OperationRequests: OperationRequests(node, reload),
+            RevocationRequests: RevocationRequests(node, users) if users else Unavailable("this node stores no users"),
             Support: support or Unavailable("this node has no configuration to include in a diagnostic bundle"),
             TransactionRequests: TransactionRequests(node, kv, submitter, access),
             UserRequests: UserRequests(node, users),
@@ -134,6 +137,7 @@ class HttpApi:
             is_own_name=is_own_name,
             responses=responses,
         )
+        self.site.access = access
 
     def start(self) -> None:
         """Start recording the dashboard's timeline."""

@@ -22,7 +22,7 @@ from txvbcast.api.listeners.http_request import BoundedRequest, other_site
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import NoQuorum, Overloaded
-from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext, Open, Unauthenticated
+from txvbcast.security.access import OPEN, WITHOUT_TLS, Access, AuthContext, Open, Unauthenticated
 
 _log = Logger()
 
@@ -106,8 +106,12 @@ class ApiRequest(BoundedRequest):
             if not self._client_has_left:
                 self._reject(_authentication_problem(error))
             return
-        if not self._client_has_left:
-            super().process()  # type: ignore[no-untyped-call]
+        if self._client_has_left:
+            return
+        if self.method == b"GET":  # a backup or a stream can last long; a change may withdraw its own credential
+            release = site.access.on_withdrawal(self.auth, lambda: abort_connection(self))
+            self.notifyFinish().addBoth(lambda _: release())
+        super().process()  # type: ignore[no-untyped-call]
 
     def _failed(self, failure: Failure) -> None:
         _log.failure("unexpected error while authenticating an HTTP request", failure)
@@ -177,6 +181,7 @@ class ApiSite(Site):
     :ivar responses: the node's memory budget for large responses.
     :ivar by_authorization: identifies a caller from the ``Authorization`` header and the client's address, or raises
         :class:`~txvbcast.security.access.Unauthenticated`.
+    :ivar access: reports when a credential is withdrawn.
     :ivar is_own_name: returns whether a ``Host`` header is valid for this node.
     :ivar native_address: returns the ``HOST:PORT`` of the native port.
     """
@@ -204,6 +209,7 @@ class ApiSite(Site):
         self.budget = ReceiveBudget(reactor)
         self.responses = responses or ResponseBudget(reactor)
         self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_header
+        self.access: Access = Open()
         self.is_own_name = is_own_name
         self.native_address: Callable[[], str] = lambda: ""
 

@@ -13,7 +13,7 @@ from txvbcast.api.listeners import local_socket
 from txvbcast.api.listeners.http_request import is_own_name
 from txvbcast.api.listeners.tls_sniffer import TlsSniffer
 from txvbcast.config import Address
-from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, AuthContext
+from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
 from txvbcast.security.credentials import Credentials
@@ -48,7 +48,7 @@ class ListenerSet:
     :param credentials: the node's TLS credentials, or None if TLS is not configured.
     :param is_open: whether plaintext clients are accepted, with all permissions.
     :param http_host: the host of the node's HTTP address.
-    :param is_member: returns whether a node ID belongs to a current member.
+    :param access: decides whether a certificate has been withdrawn.
     :param emit_event: raises a node event, given its kind, reason and details.
     """
 
@@ -58,7 +58,7 @@ class ListenerSet:
         credentials: Credentials | None,
         is_open: bool,
         http_host: str,
-        is_member: Callable[[int], bool],
+        access: Access,
         emit_event: Callable[[str, str, Mapping[str, object]], None] = lambda kind, reason, facts: None,
     ) -> None:
         self._reactor = reactor
@@ -66,7 +66,7 @@ class ListenerSet:
         self._is_open = is_open
         self._http_host = http_host
         self._names = self._own_names()
-        self._is_member = is_member
+        self._access = access
         self._emit = emit_event
         self._is_new = LogOnce(reactor.seconds)
         self._contexts: list[PortTLS] = []
@@ -122,7 +122,7 @@ class ListenerSet:
 
         tls = PortTLS(self._credentials, protocols, tls12)
         self._contexts.append(tls)
-        return TlsSniffer(inner, self._reactor, plain, tls, is_member=self._is_member)
+        return TlsSniffer(inner, self._reactor, plain, tls, access=self._access)
 
     @property
     def _plain(self) -> AuthContext:

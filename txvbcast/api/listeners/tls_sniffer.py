@@ -19,11 +19,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.security.access import NOBODY, OPEN, AuthContext, Credential, CredentialKind, Trust
+from txvbcast.security.access import NOBODY, OPEN, Access, AuthContext, Credential, CredentialKind, Open, Trust
 from txvbcast.security.contexts import PortTLS, peer_key_of, peer_of
 from txvbcast.security.credentials import EXPIRY_WARNING, format_time
 from txvbcast.security.expiry import now
-from txvbcast.security.identity import Principal, UserIdentity
+from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity
 from txvbcast.security.log_once import LogOnce
 from txvbcast.security.tls_errors import TLS_ERRORS, explain
 from txvbcast.security.transport import start_tls
@@ -39,6 +39,10 @@ HANDSHAKE_S: Final = 10.0
 #: How long a client has to read the TLS alert and disconnect after a failed handshake.
 ALERT_TIMEOUT_S: Final = 1.0
 
+#: How long a connection whose certificate was withdrawn stays open, to deliver the response to the request that did it.
+#: The connection has no permissions meanwhile.
+FINAL_RESPONSE_S: Final = 0.05
+
 #: Maximum number of concurrent handshakes per address and port. A thousand clients may share a proxy's address.
 HANDSHAKES_MAX: Final = 1024
 
@@ -53,7 +57,7 @@ class TlsSniffer(Factory):
     :param plain: returns the identity of a plaintext client, given its transport.
     :param tls: the port's TLS configuration, or None if TLS is disabled.
     :param no_tls: the plaintext response to a handshake if TLS is disabled.  If empty, the inner protocol responds.
-    :param is_member: returns whether a node ID belongs to a current member.
+    :param access: decides whether a certificate has been withdrawn.
     """
 
     noisy = False
@@ -65,14 +69,14 @@ class TlsSniffer(Factory):
         plain: Callable[[Any], AuthContext] = lambda transport: OPEN,
         tls: PortTLS | None = None,
         no_tls: bytes = b"",
-        is_member: Callable[[int], bool] = lambda node_id: False,
+        access: Access | None = None,
     ) -> None:
         self.plain = plain
         self.tls = tls
         self.no_tls = no_tls
         self._inner = inner
         self._reactor = reactor
-        self._is_member = is_member
+        self._access = access or Open()
         self._handshakes: Counter[str] = Counter()  # by address
         self._is_new = LogOnce(reactor.seconds)
 
@@ -126,18 +130,34 @@ class TlsSniffer(Factory):
 
     def identify(self, peer: Principal | None, key: bytes, host: str) -> AuthContext:
         """Return the identity of a client at ``host`` whose certificate names ``peer``, and has the digest ``key``."""
-        if isinstance(peer, UserIdentity):
-            return AuthContext(Trust.NAMED, peer.name, Credential(CredentialKind.CERTIFICATE, key))
         if peer is None:
             return NOBODY
-        if self._is_member(peer.node_id):
-            return AuthContext(Trust.LOCAL, "", Credential(CredentialKind.CERTIFICATE, key, peer.node_id))
+        if isinstance(peer, UserIdentity):
+            auth = AuthContext(Trust.NAMED, peer.name, Credential(CredentialKind.CERTIFICATE, key))
+        else:
+            auth = AuthContext(Trust.LOCAL, "", Credential(CredentialKind.CERTIFICATE, key, peer.node_id))
+        if not self._access.is_withdrawn(auth):
+            return auth
         if self._is_new((host, peer)):
-            message = (
-                "ignoring the certificate of the client at {host}: it belongs to node {node_id}, which is not a member"
-            )
-            log.warn(message, host=host, node_id=peer.node_id)
-        return NOBODY
+            why = f"the key of {peer} is revoked"
+            if isinstance(peer, NodeIdentity) and not self._access.is_withdrawn(_with_key(key)):
+                why = f"it belongs to node {peer.node_id}, which is not a member"
+            log.warn("ignoring the certificate of the client at {host}: {why}", host=host, why=why)
+        return AuthContext(Trust.NONE, "", auth.credential)
+
+    def close_on_withdrawal(self, auth: AuthContext, tcp: Any) -> Callable[[], None]:
+        """Abort a connection when its certificate is withdrawn. Return a function that cancels this."""
+
+        def close() -> None:
+            tcp.stopReading()
+            self._reactor.callLater(FINAL_RESPONSE_S, tcp.abortConnection)
+
+        return self._access.on_withdrawal(auth, close)
+
+
+def _with_key(key: bytes) -> AuthContext:
+    """Return a caller whose credential is withdrawn only if this key is revoked."""
+    return AuthContext(Trust.NONE, "", Credential(CredentialKind.CERTIFICATE, key))
 
 
 @implementer(IHandshakeListener)
@@ -193,7 +213,10 @@ class _SniffingProtocol(Protocol):
         self.transport.wrappedProtocol = self._own
         peer = peer_of(self.transport)
         self._sniffer.check_expiry(self.transport.getPeerCertificate(), peer)
-        self._own.set_auth(self._sniffer.identify(peer, peer_key_of(self.transport), self._host))
+        auth = self._sniffer.identify(peer, peer_key_of(self.transport), self._host)
+        if auth != NOBODY:
+            self.transport.on_lost = self._sniffer.close_on_withdrawal(auth, self._below)
+        self._own.set_auth(auth)
 
     def _end_handshake(self) -> bool:
         """Cancel the handshake timeout.  Return whether a handshake was in progress."""

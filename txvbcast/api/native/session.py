@@ -212,6 +212,7 @@ class ClientConnection:
         self._nodes: tuple[NodeLine, ...] = ()  # the list last sent to the client
         self._batches: dict[int, SubmitSink] = {}
         self._outstanding = 0
+        self._release_token: Callable[[], None] = lambda: None
         self._last_number = {"batch": 0, "query": 0}
 
     # --- called by the port and the registry ---
@@ -279,6 +280,7 @@ class ClientConnection:
         if self.closed:
             return
         self.closed = True
+        self._release_token()
         self._connections.gone(self)
         self.queries.close()
         for ticket in self._batches:
@@ -339,9 +341,19 @@ class ClientConnection:
                 self.auth = self._connections.by_token(token, self._peer)
             except Unauthenticated as error:
                 return str(error)
+            self._release_token = self._connections.access.on_withdrawal(self.auth, self._on_token_withdrawn)
+        if self.auth == NOBODY and self.auth.credential is not None:
+            try:
+                self._connections.access.check_known(self.auth)
+            except Forbidden as error:
+                return error.reason
         if self.auth == NOBODY:
             return "authentication required: configure the client with a token or a certificate of this cluster"
         return ""
+
+    def _on_token_withdrawn(self) -> None:
+        # This node may be replaying old changes, so the client gets the final answer when it connects again.
+        self.reject(f"the client's {self.auth.credential} has been withdrawn")
 
     def _rejection_reason(self, hello: ClientHello) -> str:
         if not hello.version_min <= VERSION <= hello.version_max:

@@ -13,6 +13,7 @@ from cryptography import x509
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.access.renew import local_api, renew_node
+from txvbcast.cli.access.revoke import revoke, revoked
 from txvbcast.cli.hosts.host import Host, home_option, refusing
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command, text_argument
@@ -33,6 +34,7 @@ from txvbcast.security.credentials import (
     subject_of,
 )
 from txvbcast.security.files import read_certificates
+from txvbcast.security.signing_requests import key_id
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 _DAYS: Final = click.option(
@@ -45,7 +47,7 @@ _DAYS: Final = click.option(
 _STATE_TEXTS: Final = {"in order": "valid"}
 
 
-@click.group(short_help="Show, renew and issue certificates.")
+@click.group(short_help="Show, renew, issue and revoke certificates.")
 def cert() -> None:
     """Manage a cluster's certificates.
 
@@ -55,12 +57,16 @@ def cert() -> None:
     """
 
 
+cert.add_command(revoke)
+cert.add_command(revoked)
+
+
 @cert.command(short_help="List certificates with their owners and expiry dates.")
 @_DIRECTORY
 @json_command
 @refusing()
 def show(directory: Path, as_json: bool) -> None:
-    """List the certificates in DIR with their owners, expiry dates and any problems.
+    """List the certificates in DIR with their owners, expiry dates, key IDs and any problems.
 
     Exits with 1 if a certificate is unusable.
     """
@@ -73,10 +79,16 @@ def show(directory: Path, as_json: bool) -> None:
         click.echo(json.dumps({"certificates": found}))
     else:
         rows = [
-            (each["file"], each["whose"], each["until"], _STATE_TEXTS.get(each["state"], each["state"]))
+            (
+                each["file"],
+                each["whose"],
+                each["until"],
+                _STATE_TEXTS.get(each["state"], each["state"]),
+                each.get("key_id", ""),
+            )
             for each in found
         ]
-        console().print(table(("file", "owner", "valid until", "state"), rows))
+        console().print(table(("file", "owner", "valid until", "state", "key ID"), rows))
         for problem in problems:
             click.echo(printable(problem))
     if problems:
@@ -265,7 +277,8 @@ def _certificate(certs: CertDirectory, name: str, now: datetime.datetime) -> dic
             "state": "unusable",
             "problem": str(error),
         }
-    return _described(files.certificate.name, str(credentials.principal), credentials.first_to_expire, now)
+    described = _described(files.certificate.name, str(credentials.principal), credentials.first_to_expire, now)
+    return {**described, "key_id": key_id(credentials.chain[0].public_key()).hex()}
 
 
 def _described(file: str, owner: str, certificate: x509.Certificate, now: datetime.datetime) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from txvbcast.runtime.steps import finish
 from txvbcast.wire.actions import ACTIONS_MANAGER
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal
+from txvbcast.wire.users import USERS_MANAGER
 
 
 class Witness(ResourceManagers):
@@ -33,9 +34,9 @@ class Witness(ResourceManagers):
         return ()
 
     def check(self, labels: Iterable[Label], count: int) -> None:
-        """Accept only the commands of actions, so that a run can be started or retried through a witness."""
+        """Accept only the commands of actions and of users, so that runs and logins work through a witness."""
         labels = tuple(labels)
-        if any(label.rm != ACTIONS_MANAGER for label in labels):
+        if any(label.rm not in (ACTIONS_MANAGER, USERS_MANAGER) for label in labels):
             super().check(labels, count)
 
     def empty(self) -> Loaded:

@@ -3,12 +3,14 @@
 import { credentials, hasToken, logOut, request, setToken } from './api.js';
 import { find, setText } from './elements.js';
 
+const PROBLEM = 'logout-problem';
 const RETRY_MS = 2000;
 const RENEW_MS = 60_000; // a session ends after an hour without requests
 
 /** Resolve once the user may view the dashboard. Until then, show the login form. */
 export async function logIn() {
-  let problem = '';
+  let problem = sessionStorage.getItem(PROBLEM) ?? '';
+  sessionStorage.removeItem(PROBLEM);
   for (;;) {
     try {
       const session = await request('GET', '/page/session');
@@ -32,11 +34,21 @@ export async function logIn() {
 /** Return whether the node has rejected the user, as opposed to being unavailable. */
 export const isRejection = (error) => error.status === 401 || error.status === 403;
 
+/** End the session on all nodes. If that fails, say so, but still discard this browser's copy of the token. */
+async function endSession() {
+  try {
+    await request('DELETE', '/page/session');
+  } catch (error) {
+    if (!isRejection(error)) sessionStorage.setItem(PROBLEM, `Logged out in this browser only: ${error.message}`);
+  }
+  logOut();
+}
+
 function begin(user) {
   setText(find('user-name'), user);
   find('user').hidden = !user;
-  find('log-out').hidden = !hasToken(); // a certificate cannot be withdrawn
-  find('log-out').addEventListener('click', logOut);
+  find('log-out').hidden = !hasToken(); // a certificate has no session
+  find('log-out').addEventListener('click', endSession);
   find('dashboard').hidden = false;
   addEventListener('storage', () => location.reload()); // another tab has logged in or out
   if (hasToken()) setInterval(() => request('GET', '/page/session').catch((error) => isRejection(error) && location.reload()), RENEW_MS);
