@@ -18,6 +18,8 @@ from txvbcast.bench.load_etcd import PREFIX, PREFIX_END, put
 
 PUT_PATH = "/etcdserverpb.KV/Put"
 WATCH_PATH = "/etcdserverpb.Watch/Watch"
+#: The number of watches that are opened at once, so that a busy machine confirms each in time.
+OPENING_MAX = 1000
 
 
 @attrs.frozen
@@ -94,10 +96,12 @@ async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -
     :raises LoadFailed: if a watch is not confirmed in time.
     """
     group = WatcherGroup(clients)
-    group.expect(len(requests))
-    for number, request in enumerate(requests):
-        clients[number % len(clients)].open_stream(WATCH_PATH, request, group.on_message)
-    await group.complete()
+    for begin in range(0, len(requests), OPENING_MAX):
+        batch = requests[begin : begin + OPENING_MAX]
+        group.expect(len(batch))
+        for number, request in enumerate(batch, begin):
+            clients[number % len(clients)].open_stream(WATCH_PATH, request, group.on_message)
+        await group.complete()
     return group
 
 
