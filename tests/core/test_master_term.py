@@ -21,7 +21,7 @@ from tests.core.samples import (
 from tests.properties import given
 from txvbcast.core.context import COMMIT_NOTIFY, TURN
 from txvbcast.core.effects import Persist, Send, SetTimer
-from txvbcast.core.master_term import NOTIFY_BYTES_MAX, NOTIFY_INTERVAL_S, MasterTerm, accepted_part, fits
+from txvbcast.core.master_term import NEXT_ORDER_S, NOTIFY_BYTES_MAX, NOTIFY_INTERVAL_S, MasterTerm, accepted_part, fits
 from txvbcast.core.signals import Advanced
 from txvbcast.wire.messages import Committed, FlightId, Mode, Order, Run, Standing, Start
 
@@ -148,6 +148,21 @@ class OrderingTests(TermCase):
             self.commit()
             self.notified()
         self.assertEqual((self.fire_timer(), self.fire_timer()), ((True, []), (True, [1, 3])))
+
+    def test_back_to_back_writes_need_no_notification_until_the_last(self) -> None:
+        """Each write takes longer than the timer, and the next one follows at once."""
+        self.commit()
+        self.assertEqual(self.notified(), [1, 3])
+        for _ in range(3):
+            seq = self.journal.tail + 1
+            self.term.order_flight(flight(seq, origin=2), None)
+            self.assertEqual(self.fire_timer(), (False, []))
+            self.stored(n1=seq, n2=seq)
+            self.assertIn(SetTimer(COMMIT_NOTIFY, NEXT_ORDER_S), effects(self.context))
+            self.assertEqual(self.notified(), [])
+        self.assertEqual((self.fire_timer(), self.fire_timer()), ((True, [1, 3]), (False, [])))
+        self.commit()
+        self.assertEqual(self.notified(), [1, 3])
 
     def test_large_commit_is_notified_only_when_the_timer_fires(self) -> None:
         self.commit(NOTIFY_BYTES_MAX + 1)

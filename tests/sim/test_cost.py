@@ -43,9 +43,9 @@ class FormulaTests(unittest.SynchronousTestCase):
         for nodes in (3, 6, 12):
             cluster = QuietCluster(nodes)
             for mode, via_master, via_other in (
-                (Mode.BROADCAST, 5 * nodes, 6 * nodes - 1),
-                (Mode.TWO_PHASE, 8 * nodes - 1, 8 * nodes),
-                (Mode.THREE_PHASE, 8 * nodes, 8 * nodes + 2),
+                (Mode.BROADCAST, 4 * nodes + 1, 5 * nodes),
+                (Mode.TWO_PHASE, 7 * nodes, 7 * nodes + 1),
+                (Mode.THREE_PHASE, 7 * nodes + 1, 7 * nodes + 3),
             ):
                 cost = cluster.flight(mode, MASTER)
                 self.assertEqual(cost.steps, via_master, mode)

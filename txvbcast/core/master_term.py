@@ -26,6 +26,8 @@ ALL_MEMBERS = 0
 #: Minimum interval between commit notifications to members that have no client waiting for the commit, but may have key
 #: watchers. No notification is sent while ORDER messages carry the same information.
 NOTIFY_INTERVAL_S = 0.005
+#: While each commit is closely followed by another entry, its notification waits this long for that entry's ORDER.
+NEXT_ORDER_S = 0.002
 #: If more than this many bytes were newly committed, the commit notification is delayed. More entries probably follow,
 #: and followers should store those first.
 NOTIFY_BYTES_MAX = 16 << 10
@@ -46,6 +48,7 @@ class MasterTerm:
     :ivar at_everywhere: such pairs to notify when that seq is fully replicated.
     :ivar to_notify: the members to notify at the end of this reactor turn.
     :ivar notify_timer_seq: the commit watermark when the notification timer was armed, or None if it is not armed.
+    :ivar is_busy: whether an entry was ordered while that timer was last armed, so that more entries probably follow.
     """
 
     context: ReplicaContext
@@ -65,6 +68,7 @@ class MasterTerm:
     at_everywhere: deque[tuple[int, int]] = attrs.field(factory=deque)
     to_notify: set[int] = attrs.field(factory=set)
     notify_timer_seq: int | None = None
+    is_busy: bool = False
 
     def start_message(self) -> Start:
         """Return the START message, with which a new master describes the log that the other members must adopt."""
@@ -126,6 +130,7 @@ class MasterTerm:
 
     def _order(self, entry: Entry, order: Order) -> None:
         order = msgspec.structs.replace(order, parent=self.journal.chain.last or UNSET)
+        self.is_busy = self.notify_timer_seq is not None
         self.journal.append((entry,))
         self.context.send_others(order)
 
@@ -156,9 +161,7 @@ class MasterTerm:
         if rose:
             self.context.signal(Advanced())
             if self.notify_timer_seq is None:
-                self._arm_notify_timer()
-                if self.journal.bytes_above(self.sent_committed) <= NOTIFY_BYTES_MAX:
-                    self.notify_now(ALL_MEMBERS)
+                self._notify_idle_members()
             if self._is_awaited():
                 self.context.need_turn()
 
@@ -200,9 +203,19 @@ class MasterTerm:
         self.to_notify.add(node_id)
         self.context.need_turn()
 
-    def _arm_notify_timer(self) -> None:
-        self.notify_timer_seq = self.journal.committed
-        self.context.out.append(SetTimer(COMMIT_NOTIFY, NOTIFY_INTERVAL_S))
+    def _notify_idle_members(self) -> None:
+        """Notify the members that are not waiting for a commit at once, unless an ORDER is likely to do that soon."""
+        if self.journal.bytes_above(self.sent_committed) > NOTIFY_BYTES_MAX:
+            self._arm_notify_timer()
+        elif self.is_busy:
+            self._arm_notify_timer(NEXT_ORDER_S)
+        else:
+            self._arm_notify_timer()
+            self.notify_now(ALL_MEMBERS)
+
+    def _arm_notify_timer(self, delay_s: float = NOTIFY_INTERVAL_S) -> None:
+        self.notify_timer_seq, self.is_busy = self.journal.committed, False
+        self.context.out.append(SetTimer(COMMIT_NOTIFY, delay_s))
 
     def on_notify_timer(self) -> None:
         """Send the commit watermark to all members, unless they have already received it with a log entry.
@@ -226,6 +239,8 @@ class MasterTerm:
         if not self.to_notify and not self._is_awaited():
             return
         recipients, self.to_notify = self.to_notify, set()
+        if self.journal.committed == self.sent_committed:
+            recipients.clear()  # only those in ``at_everywhere`` wait for the other watermark
         for waiting, reached in self._awaited():
             while waiting and waiting[0][0] <= reached:
                 recipients.add(waiting.popleft()[1])

@@ -476,8 +476,6 @@ class Replica:
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
         self.liveness.on_tick(self.context.now_s)
         self._ticks += 1
-        if self.term is not None:
-            self.term.notify_all()
         self.absence.on_tick()
         self.proxy.on_tick()
         for node_id, peer in self.peers.items():

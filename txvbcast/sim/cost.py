@@ -131,11 +131,11 @@ def flight_messages(nodes: int, mode: Mode, coordinator: int) -> dict[str, int]:
     """Return the expected number of messages of each type for committing one log entry in a healthy cluster.
 
     A node never sends to itself. The master announces a commit to all members immediately. It sends the fully
-    replicated watermark immediately to a coordinator that waits for it, and to the other members after a delay (see
-    :class:`txvbcast.core.master_term.MasterTerm`). With two nodes, a committed entry is already fully replicated.
+    replicated watermark immediately to a coordinator that waits for it, and the others learn it from a heartbeat. With
+    two nodes, a committed entry is already fully replicated.
     """
     others = nodes - 1
-    messages = {"Order": others, "Stored": others, "Committed": others * min(2, others)}
+    messages = {"Order": others, "Stored": others, "Committed": others}
     if mode.voted or coordinator != MASTER:
         messages["Propose"] = others
     if mode.voted:
