@@ -17,7 +17,7 @@ from twisted.trial import unittest
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, load_on, tolerate_stalls
 from tests.node.test_backup_format import pieces, title
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
@@ -65,6 +65,7 @@ class BackupsCase(unittest.TestCase):
         return {item["key"]: (item["value"], item["version"]) for item in items}
 
 
+@sensitive
 @extended
 class RestoreTests(BackupsCase):
     def test_backup_under_load_restores_exactly_one_seq_to_clusters_of_other_sizes(self) -> None:

@@ -16,9 +16,9 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node
-from tests.cluster.running import ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
+from tests.cluster.running import WAIT_S, ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
 from tests.test_tap import TWISTD
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 from txvbcast import __version__
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
@@ -250,6 +250,7 @@ class WitnessTests(MembersCase):
         self.assertEqual(cluster[1].api.get("/v1/kv/key").content, b"value")
         self.assertEqual([cluster[k].status()["witness"] for k in (1, 3)], [False, True])
 
+    @sensitive
     @extended
     def test_witness_compacts_its_log_and_restores_all_data_as_the_only_survivor(self) -> None:
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
@@ -262,7 +263,7 @@ class WitnessTests(MembersCase):
         wait_for_lowest_master(cluster)
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
         with load_on(cluster, [cluster[1], cluster[2]], 400.0) as clients:
-            cluster.wait("the witness has compacted its log", lambda: self.log_begin(cluster[3]) > 0)
+            cluster.wait("the witness has compacted its log", lambda: self.log_begin(cluster[3]) > 0, WAIT_S)
             cluster[2].kill()
             clients.wait_committed(50)  # by the master and the witness
         cluster[1].api.send("PUT", "/v1/kv/last", body=b"1")

@@ -9,7 +9,7 @@ from random import Random
 from tests.cluster.load import Load
 from tests.cluster.running import ProgramNode, load_on
 from tests.cluster.test_backups import BackupsCase
-from tests.tiers import extended
+from tests.tiers import extended, sensitive
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import inspect
 
@@ -51,6 +51,7 @@ class SnapshotCase(BackupsCase):
             self.assertNotIn("#critical", node.log.read_text(errors="replace"))
 
 
+@sensitive
 @extended
 class CrashTests(SnapshotCase):
     def test_no_commit_is_lost_when_nodes_are_killed_at_random_times(self) -> None:
@@ -70,6 +71,7 @@ class CrashTests(SnapshotCase):
 
 
 class TransferTests(SnapshotCase):
+    @sensitive
     @extended
     def test_node_killed_while_receiving_a_snapshot_still_catches_up(self) -> None:
         rng = Random(SEED)

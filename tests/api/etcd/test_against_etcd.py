@@ -13,7 +13,7 @@ from tests.api.etcd.compare import LENGTH, PROTOCOLS, compare, side_by_side
 from tests.api.etcd.requests import Ago, AwaitExpiry, Call, LeaseOf, OpenWatch, Request
 from tests.api.etcd.servers import etcd, txvbcast
 from tests.sim.test_swarm import say
-from tests.tiers import FIRST_SEED, THOROUGH, extended
+from tests.tiers import FIRST_SEED, THOROUGH, extended, sensitive
 
 #: The number of requests sent per protocol.
 REQUESTS: Final = 50_000 if THOROUGH else 5_000
@@ -115,6 +115,7 @@ class AgainstEtcdTests(unittest.SynchronousTestCase):
             if difference := compare((self.etcd, address), seeds[k :: len(self.ours)], way):
                 self.fail(difference)
 
+    @sensitive
     def test_lease_expiry_deletes_its_keys_at_once_and_in_order(self) -> None:
         self.assert_same(EXPIRY)
 
