@@ -600,6 +600,14 @@ class SecurityConfig:
         "invited hosts.",
         reloadable=True,
     )
+    allowed_hosts: tuple[str, ...] = setting(
+        "allowed_hosts",
+        ListOf(TEXT),
+        (),
+        "The only names, `*.DOMAIN` patterns, addresses and networks that this signer puts into members' certificates.",
+        default_doc="any",
+        reloadable=True,
+    )
     auto_renew: bool = setting(
         "auto_renew",
         BOOLEAN,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from ipaddress import ip_network
 from operator import attrgetter
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ import attrs
 from txvbcast.config import value_types as types
 from txvbcast.config.actions import ACTION_NAME
 from txvbcast.config.actions import HOOK_TIMEOUT_S_MIN as HOOK_TIMEOUT_S_MIN
-from txvbcast.config.addresses import address_key, check_address, is_wildcard
+from txvbcast.config.addresses import address_key, check_address, check_host, is_wildcard
 from txvbcast.config.declaration import Section, Setting, dotted
 from txvbcast.config.names import check_name, short_repr
 from txvbcast.config.settings import ACTIONS_MAX as ACTIONS_MAX
@@ -271,6 +272,12 @@ def _security(config: Config) -> Iterator[ConfigProblem]:
         yield ConfigProblem("security", SECURITY_REQUIRED)
     if config.security is not None and config.security.ca_key is not None and config.protocol.witness:
         yield ConfigProblem("security.ca_key", "a witness cannot be a signer; give the key to another node")
+    for index, pattern in enumerate(() if config.security is None else config.security.allowed_hosts):
+        try:
+            ip_network(pattern) if "/" in pattern else check_host(pattern.removeprefix("*."))
+        except ValueError as error:
+            wanted = "expected a host name, *.DOMAIN, an address, or a network such as 192.0.2.0/24"
+            yield ConfigProblem(f"security.allowed_hosts[{index}]", f"{error}; {wanted}")
 
 
 def _log(config: Config) -> Iterator[ConfigProblem]:

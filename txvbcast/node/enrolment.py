@@ -9,7 +9,7 @@ import datetime
 import math
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
@@ -21,12 +21,14 @@ from txvbcast.config import Address
 from txvbcast.errors import Unsafe
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import NotChanged, UserAdmin
-from txvbcast.security.ca import CertificateAuthority, format_time
+from txvbcast.security.access import AuthContext
+from txvbcast.security.allowed_hosts import is_allowed
+from txvbcast.security.ca import LOCAL_HOSTS, CertificateAuthority, format_time
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.invitations import INVITATIONS_MAX, Invitation
 from txvbcast.security.join_token import SECRET_BYTES
-from txvbcast.security.signing_requests import key_digest
+from txvbcast.security.signing_requests import key_digest, key_id
 from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.messages import OPERATIONS_LEVEL, ChangeMember, MemberChange, Role, Standing
 from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand, RevokeInvitation
@@ -55,6 +57,7 @@ class Enrolment:
 
     :param credentials: returns the node's current TLS credentials, or None if TLS is not configured.
     :param wall_s: returns the Unix time.
+    :param allowed_hosts: returns the current ``security.allowed_hosts``.
     """
 
     def __init__(
@@ -63,7 +66,9 @@ class Enrolment:
         admin: UserAdmin,
         credentials: Callable[[], Credentials | None],
         wall_s: Callable[[], float] = time.time,
+        allowed_hosts: Callable[[], Sequence[str]] = tuple,
     ) -> None:
+        self._allowed_hosts = allowed_hosts
         self._node = node
         self._admin = admin
         self._invitations = admin.users.invitations
@@ -189,11 +194,17 @@ class Enrolment:
         self.issuer()
         digest, key = _digest(secret), key_digest(public_key)
         await self._node.read_barrier(MASTER_S)
-        if not self._usable(digest, key).key:
+        invitation = self._usable(digest, key)
+        self._check_certifiable(public_key, [peer.host])
+        if not invitation.key:
             await self._execute(ClaimInvitation(digest, key))
         await self._add_member(self._usable(digest, key), peer)
         invitation = self._usable(digest, key)  # it may have been revoked meanwhile
         return invitation, self.certify(invitation.node_id, public_key, [peer.host], lifetime)
+
+    def is_withdrawn(self, auth: AuthContext) -> bool:
+        """Return whether a caller's credential has been withdrawn since its request was admitted."""
+        return self._admin.users.is_withdrawn(auth)
 
     def certify(
         self, node_id: int, public_key: CertificatePublicKeyTypes, hosts: list[str], lifetime: datetime.timedelta | None
@@ -202,10 +213,22 @@ class Enrolment:
 
         :raises ConfigError: if the CA has expired.
         """
+        self._check_certifiable(public_key, hosts)
         node = NodeIdentity(self.credentials.principal.cluster_id, node_id)
         certificate = self.issuer().certify_node(node, public_key, _utc(self._wall_s()), hosts, lifetime)
         log.info("issued a certificate for node {node_id} at {hosts}", node_id=node_id, hosts=", ".join(hosts))
         return certificate
+
+    def _check_certifiable(self, public_key: CertificatePublicKeyTypes, hosts: Iterable[str]) -> None:
+        """Raise :class:`NotChanged` if the key is revoked, or this signer may not certify one of the hosts."""
+        if self._admin.users.withdrawals.is_revoked(key_digest(public_key)):
+            raise NotChanged(f"key {key_id(public_key).hex()} is revoked; request a certificate for a new key")
+        allowed = self._allowed_hosts()
+        for host in hosts:
+            if allowed and not is_allowed(host, (*allowed, *LOCAL_HOSTS)):
+                raise NotChanged(
+                    f"{host} is not in the signer's security.allowed_hosts; add it there, or use another name"
+                )
 
     def _usable(self, digest: bytes, key: bytes) -> Invitation:
         """Return the invitation with this digest, or raise :class:`InvalidToken` unless ``key`` may use it."""

@@ -239,7 +239,11 @@ def _native_connections(context: ApiContext, clients_max: int) -> ClientConnecti
 
 def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
     components, node, config = context.components, context.node, context.components.config
-    enrolment = Enrolment(node.driver, context.user_admin, lambda: components.credentials)
+
+    def allowed_hosts() -> tuple[str, ...]:
+        return () if components.config.security is None else components.config.security.allowed_hosts
+
+    enrolment = Enrolment(node.driver, context.user_admin, lambda: components.credentials, allowed_hosts=allowed_hosts)
     return HttpApi(
         node.driver,
         config.node_id,

@@ -114,7 +114,8 @@ def _write(contents: Iterator[Content], staging: Path, config: Config, small_jum
     connection, _ = database_open.open_for_writing(staging, config.node_id, config.qualified_cluster_id, {})
     path = staging / DATABASE_NAME
     with contextlib.closing(connection), database.store_errors(path):
-        log = RestoredLog(header, [member.id for member in config.members], small_jump)
+        members = [member.id for member in config.members]
+        log = RestoredLog(header, members, small_jump, keeps_id=header.cluster_id == config.cluster_id)
         restorer = _Restorer(header, staging, log, connection)
         for content in contents:
             restorer.take(content)

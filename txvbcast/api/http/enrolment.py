@@ -21,7 +21,7 @@ from txvbcast.api.http.members import MemberId, listed, reachable_address
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import body_of, respond
+from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.listeners.authentication import Attempts, Paused
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host, is_wildcard
@@ -216,6 +216,8 @@ class EnrolmentRequests:
         await self._node.read_barrier(MASTER_S)  # the node may have been removed since it connected
         if caller.node_id not in self._node.view.member_ids:
             raise Problem("forbidden", f"node {caller.node_id} is not a member")
+        if self._enrolment.is_withdrawn(auth_of(request)):
+            raise Problem("forbidden", f"the key of node {caller.node_id} is revoked")
         with _as_problems():
             certificate = self._enrolment.certify(caller.node_id, public_key, body.hosts, self._lifetime())
             return respond(request, self._issued(certificate))

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.formats.backup_format import BackupHeader, mark_without_quorum, unpack
+from txvbcast.node.formats.restored_log import membership_of
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
@@ -113,7 +114,7 @@ def restore(
     """Restore the backup in FILE, or on stdin (-), into a new cluster.
 
     With --host, this host becomes the cluster's only node, as with vbcast create; then invite the other hosts. If the
-    old cluster's CA is available, its client certificates remain valid.
+    old cluster's CA is available, its client certificates remain valid, and the ids of removed members are not reused.
 
     With DIR, a directory that vbcast init wrote and whose nodes have never run, the backup is written to one node's
     data directory. The cluster resumes once all its nodes are up.
@@ -137,7 +138,16 @@ def restore(
     host = Host.at(home)
     node, defaults = first_node(host, address, port)
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
-    with _restoring(file), _read_backup(file, defaults, not skip_hash_check) as (chunks, from_etcd):
+
+    def avoid_removed_id(chunks: Iterator[bytes]) -> None:
+        """Choose a new ID if node 1 was removed, because its certificate would otherwise be valid again."""
+        nonlocal node
+        table = membership_of(chunks)
+        if node.number in table.removed:
+            node, _ = first_node(host, address, port, max(*table.removed, *(m.node_id for m in table.members)) + 1)
+
+    first_pass = None if kept is None else avoid_removed_id
+    with _restoring(file), _read_backup(file, defaults, not skip_hash_check, first_pass) as (chunks, from_etcd):
         config, header = create_from_backup(chunks, host, node, kept, small_jump)
     details, text = _describe(header, from_etcd, end=".")
     about_ca = "The CA was kept, so existing client certificates remain valid."
@@ -242,11 +252,15 @@ def _check(chunks: Iterable[bytes]) -> BackupHeader:
 
 @contextmanager
 def _read_backup(
-    name: str, config: Config | None = None, checks_hash: bool = True
+    name: str,
+    config: Config | None = None,
+    checks_hash: bool = True,
+    first_pass: Callable[[Iterator[bytes]], None] | None = None,
 ) -> Iterator[tuple[Iterator[bytes], EtcdImport | None]]:
     """Provide the chunks of the backup in a file. If the file is an etcd snapshot, also provide its conversion.
 
     :param config: the node that the backup is for, if any.
+    :param first_pass: reads the backup beforehand, unless it is an etcd snapshot. A pipe is then copied to a file.
     """
     with ExitStack() as stack:
         from_etcd = None
@@ -255,6 +269,11 @@ def _read_backup(
             if is_snapshot(head):
                 snapshot = stack.enter_context(open_snapshot(stack.enter_context(seekable(file)), checks_hash))
                 from_etcd = EtcdImport(snapshot, config)
+            elif first_pass is not None:
+                file = stack.enter_context(seekable(file))
+                file.seek(0)
+                first_pass(_chunks(file))
+                file.seek(0)
         except OSError as error:
             raise StoreError(f"cannot read the backup: {error.strerror}") from error
         yield _chunks(file) if from_etcd is None else from_etcd.backup(), from_etcd

@@ -103,10 +103,10 @@ def _peek(chunks: Iterator[bytes]) -> tuple[BackupHeader, Iterator[bytes]]:
     return header, whole
 
 
-def first_node(host: Host, address: str, port: int | None) -> tuple[NodeSpec, Config]:
+def first_node(host: Host, address: str, port: int | None, number: int = 1) -> tuple[NodeSpec, Config]:
     """Check that the host can run a cluster's first node. Return that node, and its default configuration."""
     host.check_no_node()
-    node = node_at(1, bare(address), port or FIRST_PORT, is_signer=True)
+    node = node_at(number, bare(address), port or FIRST_PORT, is_signer=True)
     return node, host.check_free(node)
 
 

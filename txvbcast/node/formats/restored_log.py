@@ -22,8 +22,9 @@ from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.journal import INCARNATION_BITS, Journal
-from txvbcast.core.membership_table import RESTORED, initial
-from txvbcast.node.formats.backup_format import BackupHeader
+from txvbcast.core.membership_table import RESTORED, MembershipTable, initial
+from txvbcast.node.formats.backup_format import BackupHeader, unpack
+from txvbcast.node.formats.snapshot_format import DeltaHeader
 from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEntry, Standing
 
 
@@ -32,9 +33,14 @@ class RestoredLog:
 
     :param members: the IDs of the new cluster's nodes.
     :param small_jump: whether to make the small revision jump; None lets the data's feature level decide.
+    :param keeps_id: whether the new cluster has the ID of the old one, so that the old certificates name it. The IDs of
+        removed members then stay retired, unless ``members`` has them.
     """
 
-    def __init__(self, header: BackupHeader, members: Iterable[int], small_jump: bool | None = None) -> None:
+    def __init__(
+        self, header: BackupHeader, members: Iterable[int], small_jump: bool | None = None, keeps_id: bool = False
+    ) -> None:
+        self._keeps_id = keeps_id
         self._small_jump = defaults_to_small_jump(header.level) if small_jump is None else small_jump
         self._header = header
         self._members = sorted(members)
@@ -43,6 +49,11 @@ class RestoredLog:
         stored = StoredState(incarnation=1, disk_id="", promised_epoch=0, log_epoch=0, committed=0, last_seq=0)
         context = ReplicaContext(ProtocolConfig(header.node_id, old), stored)
         self._old = Journal(context, initial(header.members))
+
+    @property
+    def old_table(self) -> MembershipTable:
+        """The old cluster's membership table, as of the last converted entry."""
+        return self._old.applied_table
 
     def begin_with(self, prefix: CompactedPrefix) -> CompactedPrefix:
         """Continue from the backup's snapshot, and return that snapshot's metadata converted for the new cluster."""
@@ -75,5 +86,25 @@ class RestoredLog:
         rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL) for each in self._members)
         header = self._header
         reason = f"restored from a backup of cluster {header.cluster_name} ({header.cluster_id}) as of seq {header.seq}"
-        members = MembersEntry(rows, reason=reason, level=LEVEL, small_jump=self._small_jump or UNSET)
+        removed = tuple(each for each in self.old_table.removed if self._keeps_id and each not in self._members)
+        members = MembersEntry(
+            rows, reason=reason, removed=removed or UNSET, level=LEVEL, small_jump=self._small_jump or UNSET
+        )
         return Entry(self._old.tail + 1, epoch, members=members)
+
+
+def membership_of(chunks: Iterable[bytes]) -> MembershipTable:
+    """Read a whole backup, and return the membership table as of its end.
+
+    :raises StoreError: if the backup is corrupt.
+    """
+    contents = unpack(chunks)
+    header = next(contents)
+    assert isinstance(header, BackupHeader)
+    log = RestoredLog(header, header.members)
+    for content in contents:
+        if isinstance(content, DeltaHeader):
+            log.begin_with(content.prefix)
+        elif isinstance(content, Entry):
+            log.follow(content)
+    return log.old_table
