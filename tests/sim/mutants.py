@@ -1308,12 +1308,12 @@ def stand_in_not_followed() -> Iterator[None]:
 
 
 @mutant(8, profile="evacuations")
-def stand_in_does_not_vote() -> Iterator[None]:
-    """An inactive master does not wait for its own vote, so its flights commit without any."""
+def lone_coordinator_does_not_vote() -> Iterator[None]:
+    """A coordinator whose peers are all absent does not wait for its own vote either."""
     waited = Coordinator._waited
 
-    def without_inactive_self(self: Coordinator) -> frozenset[int]:
+    def without_own_vote(self: Coordinator) -> frozenset[int]:
         return waited(self) - {self.context.me} if len(self.absent_s) == len(self.context.others) else waited(self)
 
-    with replaced(Coordinator, "_waited", without_inactive_self):
+    with replaced(Coordinator, "_waited", without_own_vote):
         yield

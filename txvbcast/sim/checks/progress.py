@@ -35,7 +35,8 @@ class WritesCommit(Watcher):
             self.world.clock.post(COMMIT_TIMEOUTS * self.world.config.heartbeat.timeout_s, self._check, outcome)
 
     def on_read(self, read: ClientRead) -> None:
-        if read.failed and self._has_begun and not self._frozen_s:
+        has_halted = self.world.nodes[read.node_id].driver.halted  # the cause of that is reported instead
+        if read.failed and self._has_begun and not self._frozen_s and not has_halted:
             raise Violation(
                 f"invariant 24: a read on node {read.node_id} failed ({read.failed}), although all nodes were running; "
                 f"{self.world.describe()}"
