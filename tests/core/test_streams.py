@@ -52,6 +52,10 @@ class SourceTests(SourceCase):
     def test_each_acknowledgement_makes_room_for_as_much_again(self) -> None:
         self.assertEqual([self.fetch(first) for first in (1, 2, 5)], [[1, 2, 3], [4], [5, 6, 7]])
 
+    def test_one_read_of_the_log_serves_the_whole_window(self) -> None:
+        effects = self.step(Received(3, Fetch(FIRST, FIRST, 1, LAST, 4 * (ENTRY_OVERHEAD_BYTES + 1))))
+        self.assertEqual((len(only(ReadLog, effects)), len(self.sent(effects, Entries))), (1, 4))
+
     def test_stream_ends_at_the_latest_last(self) -> None:
         self.assertEqual([self.fetch(1, 2), self.fetch(2, 2), self.fetch(3, 3)], [[1, 2], [], [3]])
 

@@ -18,6 +18,7 @@ the entries after it replace the receiver's log atomically.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 import attrs
 from msgspec import UNSET, UnsetType
@@ -296,9 +297,12 @@ class FetchServer:
             self.context.reach(CoverageProbe.SNAPSHOT_SENT)
             self.context.out.append(ReadSnapshot(self._token, "", 0, stream_bytes))
         else:
-            count = self.window * max(1, stream_bytes // WINDOW_BYTES)
-            last = min(fetch.last, self.journal.tail, fetch.first + count - 1)
-            self.context.out.append(ReadLog(self._token, fetch.first, last, stream_bytes or WINDOW_BYTES))
+            responses = 1 if stream is None else stream.responses_per_read
+            last = min(fetch.last, self.journal.tail, fetch.first + responses * self._entries_max(stream_bytes) - 1)
+            self.context.out.append(ReadLog(self._token, fetch.first, last, responses * stream_bytes or WINDOW_BYTES))
+
+    def _entries_max(self, response_bytes: int) -> int:
+        return self.window * max(1, response_bytes // WINDOW_BYTES)
 
     def _read_again(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
         """Serve a request whose entries were compacted after it arrived."""
@@ -308,11 +312,16 @@ class FetchServer:
             self._read(peer, fetch)
 
     def _send_entries(self, peer: int, fetch: Fetch | FetchSnapshot, entries: tuple[Entry, ...]) -> None:
-        self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
-        if peer in self.streams:
-            size_bytes = sum(map(payload_bytes, entries)) + ENTRY_OVERHEAD_BYTES * len(entries)
-            self.streams[peer].on_entries_sent(entries[-1].seq, size_bytes, self.context.now_s)
-            self._continue_stream(peer)
+        stream = self.streams.get(peer)
+        if stream is None:
+            self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
+            return
+        for part, size_bytes in _split(entries, stream.response_bytes, self._entries_max(stream.response_bytes)):
+            self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, part))
+            stream.on_entries_sent(part[-1].seq, size_bytes, self.context.now_s)
+            if not stream.has_room:
+                break
+        self._continue_stream(peer)
 
     def _send_refusal(self, peer: int, refused: FetchRefused) -> None:
         self.end_stream(peer)
@@ -386,3 +395,15 @@ class FetchServer:
         )
         self._send_refusal(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason))
         return True
+
+
+def _split(entries: tuple[Entry, ...], bytes_max: int, count_max: int) -> Iterator[tuple[tuple[Entry, ...], int]]:
+    """Yield consecutive parts of ``entries`` with their sizes. A part exceeds ``bytes_max`` only if it is one entry."""
+    begin = total = 0
+    for index, entry in enumerate(entries):
+        size = payload_bytes(entry) + ENTRY_OVERHEAD_BYTES
+        if index > begin and (total + size > bytes_max or index - begin == count_max):
+            yield entries[begin:index], total
+            begin, total = index, 0
+        total += size
+    yield entries[begin:], total

@@ -27,6 +27,8 @@ IN_FLIGHT_RESPONSES_MAX = 64
 RESPONSES_PER_WINDOW = 4
 #: The maximum size of a response, unless a single entry is larger. Other messages on the link wait for it.
 RESPONSE_BYTES_MAX = 512 << 10
+#: The maximum size of one read of the log. A read waits for the source's current write, so it serves several responses.
+READ_BYTES_MAX = 4 << 20
 #: The queueing delay that a stream may cause, or the shortest round trip if that is longer.
 QUEUE_DELAY_S = 0.025
 #: The highest delivery rate counts for one to two such periods, so that a stall on either node does not slow a stream.
@@ -104,6 +106,12 @@ class Stream:
     def response_bytes(self) -> int:
         """The size limit of the next response."""
         return max(1, min(self._limit_bytes // RESPONSES_PER_WINDOW, RESPONSE_BYTES_MAX))
+
+    @property
+    def responses_per_read(self) -> int:
+        """The number of responses for which to read entries: as many as the window has room for."""
+        room_bytes = min(self._limit_bytes - self._in_flight_bytes, READ_BYTES_MAX)
+        return max(1, min(room_bytes // self.response_bytes, IN_FLIGHT_RESPONSES_MAX - len(self.in_flight)))
 
     @property
     def has_room(self) -> bool:
