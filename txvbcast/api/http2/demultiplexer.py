@@ -189,7 +189,8 @@ class Demultiplexer:
                 self._control_frames.add()
             if flags & frames.PADDED:
                 stream.refund_padding(len(body) - len(data))
-        stream.count_content(len(data), has_ended)
+        if stream.content_bytes is not None:  # gRPC clients send none, so spare them the call
+            stream.count_content(len(data), has_ended)
         stream.has_ended = has_ended
         stream.handler.received(data, has_ended)
 
