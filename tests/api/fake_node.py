@@ -92,6 +92,14 @@ class FakeAbsences:
     def end(self, change_id: int, outcome: str = "done") -> None:
         self._in_progress(change_id).update(outcome=outcome, actual_ms=7)
 
+    def end_from(self, member: int | None, source: str, outcome: str) -> bool:
+        found = [
+            each for each in self.in_progress() if (each["member"], each["source"]) == (self.known(member), source)
+        ]
+        for record in found:
+            self.end(record["change_id"], outcome)
+        return bool(found)
+
     def documents(self) -> list[dict[str, Any]]:
         return self.records
 

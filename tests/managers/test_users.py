@@ -32,6 +32,7 @@ from txvbcast.wire.users import (
     Allowed,
     ChangeRole,
     ChangeRoleActions,
+    ChangeRoleAnnouncing,
     ChangeUser,
     Command,
     Permission,
@@ -212,6 +213,18 @@ class ActionPermissionTests(unittest.SynchronousTestCase):
         member.do(AddRole("ci"))
         member.do(ChangeUser("eve", grant=("ci",)))
         self.assertEqual(runnable(), [])
+
+    def test_permission_to_announce_survives_a_snapshot(self) -> None:
+        member, restored = Member(), Member()
+        member.do(AddRole("host"))
+        member.do(ChangeRoleAnnouncing("host", allow_announce=(3, 2, 10)))
+        rejected = member.do(ChangeRoleAnnouncing("host", allow_announce=(4,), forbid_announce=(0,)))
+        self.assertEqual(rejected, UserOutcome(UserFailure.ANNOUNCING_NOT_ALLOWED, "all members"))
+        member.do(ChangeRoleAnnouncing("host", forbid_announce=(3,)))
+        rows = dict(member.manager.all_rows())
+        self.assertEqual(member.manager.changed_rows()["announce host"], rows["announce host"])
+        restored.manager.restore_rows(rows, 9)
+        self.assertEqual(restored.users.announceable, {"host": (2, 10)})
 
 
 class CommandTests(unittest.SynchronousTestCase):

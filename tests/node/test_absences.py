@@ -363,3 +363,58 @@ class LearningTests(AbsencesCase):
         held.update({"expected_s": 4.0})
         record = self.absences(2).documents()[-1]
         self.assertEqual((record["expected_ms"], record["basis"]), (10_000, "platform"))
+
+
+class EndBySourceTests(AbsencesCase):
+    """Ending node 3's absences by their source."""
+
+    def begin(self, through: int, source: str) -> None:
+        begun = self.absences(through).begin("snapshot", 300.0, source=source, member=3)
+        self.until(lambda: begun.called and self.standing(1, 3) == self.standing(2, 3) == "inactive", "the response")
+
+    def sources(self) -> list[object]:
+        return [each["source"] for each in self.absences(3).in_progress()]
+
+    def test_any_node_ends_what_any_node_has_announced(self) -> None:
+        for announcer in (1, 2, 3):
+            for ender in (1, 2, 3):
+                self.begin(announcer, "backup")
+                ended = self.absences(ender).end_from(3, "backup")
+                self.assertEqual(ended, None if announcer == 3 != ender else True, (announcer, ender))
+                self.until(lambda: self.world.quiet() and not self.absences(announcer).in_progress(), "the return")  # noqa: B023
+                self.assertEqual((self.sources(), self.standing(1, 3)), ([], "normal"))
+                self.assertIs(self.absences(ender).end_from(3, "backup"), False)
+        self.world.check()
+
+    def test_absences_from_other_sources_continue(self) -> None:
+        self.begin(2, "backup")
+        self.begin(3, "migration")
+        for source in ("up", "self", "backup [eve]"):
+            self.absences(1).end_from(3, source)
+        self.world.run(1)
+        self.assertEqual(self.sources(), ["node 2: backup", "migration"])
+        self.absences(1).end_from(3, "backup", "failed")
+        self.world.run(1)
+        self.assertEqual((self.sources(), self.standing(1, 3)), (["migration"], "inactive"))
+        self.assertEqual(self.absences(3).documents()[0]["outcome"], "failed")
+
+    def test_request_is_repeated_on_a_new_link_and_spares_a_later_absence(self) -> None:
+        self.begin(3, "backup")
+        self.world.freeze(3)
+        self.world.run(2)
+        self.absences(1).end_from(3, "backup")
+        self.world.run(3)
+        self.world.thaw(3)
+        self.until(lambda: self.standing(1, 3) == "normal" and self.world.quiet(), "the return")
+        self.begin(3, "backup")
+        self.world.freeze(3)
+        self.world.run(5)
+        self.world.thaw(3)
+        self.world.run(5)
+        self.assertEqual(self.sources(), ["backup"])
+
+    def test_queued_absence_is_never_announced(self) -> None:
+        self.begin(3, "backup")
+        queued = self.hold(2)
+        self.assertIs(self.absences(2).end_from(None, "test", "cancelled"), True)
+        self.assertEqual((queued.over, self.absences(2).held, self.absences(2).documents()), (True, [], []))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 import attrs
 
+from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.coverage import CoverageProbe
@@ -26,10 +27,11 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.signals import OwnStandingChanged
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
-from txvbcast.core.vm_changes import VmChanges
+from txvbcast.core.vm_changes import VmChanges, is_from
 from txvbcast.wire.messages import (
     AbsenceOver,
     Confirmed,
+    EndChanges,
     HandoverWhy,
     Heartbeat,
     Inactive,
@@ -138,6 +140,14 @@ class AbsenceProtocol:
         else:
             self.context.reach(CoverageProbe.PROXY_ENDED_BEFORE_RECEIVED)
             self._skip_to(key)
+
+    def on_end_changes(self, peer: int, message: EndChanges) -> None:
+        """End this node's VM changes from one source, on the request of another node."""
+        if message.incarnation != self.context.incarnation or message.outcome not in CHANGE_OUTCOMES:
+            return
+        for change in tuple(self.changes.in_progress.values()):
+            if change.number <= message.change_id and is_from(change.source, message.source):
+                self.end_change(change.change_id, message.outcome)
 
     def _skip_to(self, key: tuple[int, int]) -> None:
         """Advance this node's absence counter to the number in ``key``, so that the number is not reused."""

@@ -270,6 +270,14 @@ class ChangeEnded(msgspec.Struct, frozen=True):
     outcome: str
 
 
+class MemberChangesEnded(msgspec.Struct, frozen=True):
+    """The VM changes that ``source`` has reported for another member, through any other node, have ended."""
+
+    member: int
+    source: str
+    outcome: str
+
+
 class PauseSeen(msgspec.Struct, frozen=True):
     """An external detector found that this node had an unannounced pause of about ``pause_s`` seconds.
 
@@ -327,6 +335,7 @@ Input = Union[
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
+    MemberChangesEnded,
     WasBusy, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

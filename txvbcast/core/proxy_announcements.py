@@ -14,15 +14,18 @@ import attrs
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeOpened
-from txvbcast.core.inputs import MemberAbsent
+from txvbcast.core.inputs import MemberAbsent, MemberChangesEnded
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
-from txvbcast.core.vm_changes import estimate_of
-from txvbcast.wire.messages import AbsenceOver, Inactive, Standing, StandingEntry
+from txvbcast.core.vm_changes import estimate_of, is_from, proxy_source
+from txvbcast.wire.messages import SAFEGUARDS_LEVEL, SELF, AbsenceOver, EndChanges, Inactive, Standing, StandingEntry
 
 #: The ``revision`` of a proxy announcement. A member's own revisions start at 1, so they take precedence.
 REVISION = 0
+
+#: The maximum number of requests to end VM changes that are kept for repetition, per member.
+END_REQUESTS_MAX = 16
 
 
 @attrs.define(eq=False)
@@ -49,6 +52,7 @@ class ProxyAnnouncements:
     :ivar announcements: those still in effect, by the driver's change id.
     :ivar master: the node that orders transactions, or 0 if there is none.
     :ivar ended: for each member, the key of the last absence that this node has ended.
+    :ivar end_requests: for each member, the latest requests to end VM changes that this node did not announce.
     """
 
     context: ReplicaContext
@@ -57,12 +61,13 @@ class ProxyAnnouncements:
     announcements: dict[int, ProxyAnnouncement] = attrs.field(factory=dict)
     master: int = 0
     ended: dict[int, tuple[int, int]] = attrs.field(factory=dict)
+    end_requests: dict[int, list[EndChanges]] = attrs.field(factory=dict)
 
     def begin(self, event: MemberAbsent, change_id: int) -> None:
         """Announce to all members that another member is, or is about to be, away."""
         found = estimate_of(self.context, event.kind, event.source, event.facts, event.expected_s)
         overdue_s = self.context.now_s + found.expected_s * self.context.config.inactivity.margin
-        source = f"node {self.context.me}: {event.source}"
+        source = proxy_source(self.context.me, event.source)
         opened = ChangeOpened(
             event.ticket, change_id, event.member, event.kind, event.source, found.expected_s, found.basis
         )
@@ -107,10 +112,28 @@ class ProxyAnnouncements:
             self.context.send_all(AbsenceOver(announcement.member, *announcement.key))
             self.ended[announcement.member] = announcement.key
 
+    def end_for(self, event: MemberChangesEnded) -> None:
+        """End an inactive member's VM changes from one source, which the member or a third node has announced."""
+        member, core = event.member, self.peers[event.member].core
+        if core.standing is not Standing.INACTIVE or 0 in core.absence:
+            return
+        if self.journal.committed_table.level >= SAFEGUARDS_LEVEL:  # only the member knows all of its sources
+            request = EndChanges(*core.absence, event.source, event.outcome)
+            others = [each for each in self.end_requests.get(member, ()) if each != request]
+            self.end_requests[member] = [*others, request][-END_REQUESTS_MAX:]
+            self.context.send(member, request)
+        if core.source != SELF and is_from(core.source, event.source):
+            self.context.send_all(AbsenceOver(member, *core.absence))
+            self.ended[member] = core.absence
+
     def on_link(self, peer: int) -> None:
-        """Repeat ABSENCE_OVER to a member that is still inactive. It resets its links when it resumes from a pause."""
+        """Repeat the end of an absence to a member that is still inactive. It resets its links after a pause."""
         core = self.peers[peer].core
-        if core.standing is Standing.INACTIVE and self.ended.get(peer) == core.absence:
+        if core.standing is not Standing.INACTIVE:
+            return
+        for request in self.end_requests.get(peer, ()):
+            self.context.send(peer, request)
+        if self.ended.get(peer) == core.absence:
             self.context.send(peer, AbsenceOver(peer, *core.absence))
 
     def on_tick(self) -> None:

@@ -217,6 +217,10 @@ class ReplicaView:
         """Return the kind of VM change of a member's latest absence, or an empty string."""
         return self._replica.peers[member].core.kind
 
+    def absence_source_of(self, member: int) -> str:
+        """Return the source of a member's latest absence: ``self``, or that of a proxy announcement."""
+        return self._replica.peers[member].core.source
+
     def absence_of(self, member: int) -> str:
         """Return the ID of a member's latest absence, or an empty string."""
         return absence_of(self._replica, member)

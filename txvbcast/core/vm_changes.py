@@ -5,6 +5,7 @@ A VM change (the patent's "configuration change") is a hypervisor operation that
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 import attrs
@@ -21,6 +22,20 @@ from txvbcast.wire.messages import SELF
 FROM_NOW_ON = ("platform", "formula", "learned")
 #: A new estimate is announced only if it moves the end by at least this fraction of the remaining time.
 REFINE_RATIO = 0.2
+
+_PROXY_PREFIX = re.compile(r"node \d+: ")
+
+
+def proxy_source(proxy: int, source: str) -> str:
+    """Return the ``source`` of a proxy announcement, which names the announcing node."""
+    return f"node {proxy}: {source}"
+
+
+def is_from(recorded: str, source: str) -> bool:
+    """Return whether the recorded source of an absence is ``source``, with or without a proxy's prefix."""
+    return recorded.endswith(source) and (
+        recorded == source or _PROXY_PREFIX.fullmatch(recorded.removesuffix(source)) is not None
+    )
 
 
 @attrs.define(eq=False)

@@ -24,6 +24,7 @@ from txvbcast.security.users import FIRST_USERS, Token, User, Users
 from txvbcast.security.withdrawals import REVOKED_MAX
 from txvbcast.wire.messages import OPERATIONS_LEVEL, USERS_LEVEL
 from txvbcast.wire.users import (
+    ALL_MEMBERS,
     USERS_MANAGER,
     AddInvitation,
     AddRole,
@@ -33,6 +34,7 @@ from txvbcast.wire.users import (
     Allowed,
     ChangeRole,
     ChangeRoleActions,
+    ChangeRoleAnnouncing,
     ChangeUser,
     ClaimInvitation,
     Command,
@@ -65,14 +67,16 @@ _REVOKED: Final = "revoked "
 _SESSION_KEYS: Final = "session keys "
 _LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
+_ANNOUNCE: Final = "announce "
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
     """The snapshot row of a user, a role or an invitation.
 
     A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``. A role that may
-    run actions has a second row, which lists them in ``roles``. An invitation is encoded in ``password``, because
-    another field would keep nodes from comparing their checksums with those of earlier versions.
+    run actions or announce absences has a further row for each, which lists the actions or members in ``roles``. An
+    invitation is encoded in ``password``, because another field would keep nodes from comparing their checksums with
+    those of earlier versions.
 
     A revoked key's row has its note in ``roles``. A node's session keys and a user's logouts are encoded in
     ``password``.
@@ -115,6 +119,7 @@ class UsersManager:
             AddRole: self._add_role,
             ChangeRole: self._change_role,
             ChangeRoleActions: self._change_role_actions,
+            ChangeRoleAnnouncing: self._change_role_announcing,
             RemoveRole: self._remove_role,
             RevokeKey: self._revoke_key,
             AddSessionKey: self._add_session_key,
@@ -200,7 +205,8 @@ class UsersManager:
         invitations = [
             (f"{_INVITATION}{node_id}", _encoded(each)) for node_id, each in self._users.invitations.by_node.items()
         ]
-        return chain(users, roles, revision, actions, invitations, self._withdrawal_rows())
+        announce = ((_ANNOUNCE + name, _members_row(ids)) for name, ids in self._users.announceable.copy().items())
+        return chain(users, roles, revision, actions, announce, invitations, self._withdrawal_rows())
 
     def _withdrawal_rows(self) -> list[tuple[str, AccountRow]]:
         table = self._users.withdrawals
@@ -235,6 +241,11 @@ class UsersManager:
         )
         users.revision = int(rows[_REVISION].roles[0]) if _REVISION in rows else 0
         users.actions = {key.removeprefix(_ACTIONS): row.roles for key, row in rows.items() if key.startswith(_ACTIONS)}
+        users.announceable = {
+            key.removeprefix(_ANNOUNCE): tuple(map(int, row.roles))
+            for key, row in rows.items()
+            if key.startswith(_ANNOUNCE)
+        }
         invitations = [_invitation(row) for key, row in rows.items() if key.startswith(_INVITATION)]
         users.invitations.by_node = {each.node_id: each for each in invitations}
         self._restore_withdrawals(rows)
@@ -357,6 +368,25 @@ class UsersManager:
         elif self._users.actions.pop(role, None):
             self._changed[_ACTIONS + role] = None
 
+    def _change_role_announcing(self, command: ChangeRoleAnnouncing) -> None:
+        self._check_role(command.name)
+        had = set(self._users.announceable.get(command.name, ()))
+        for member in command.forbid_announce:
+            if member not in had:
+                name = "all members" if member == ALL_MEMBERS else f"exactly node {member}"
+                raise _Rejected(UserFailure.ANNOUNCING_NOT_ALLOWED, name)
+        members = tuple(sorted(had.difference(command.forbid_announce).union(command.allow_announce)))
+        _check_limit(len(members) - 1, PERMISSIONS_MAX, "members in the role")
+        self._change_role_actions(command)
+        self._put_announceable(command.name, members)
+
+    def _put_announceable(self, role: str, members: tuple[int, ...]) -> None:
+        if members:
+            self._users.announceable[role] = members
+            self._changed[_ANNOUNCE + role] = _members_row(members)
+        elif self._users.announceable.pop(role, None):
+            self._changed[_ANNOUNCE + role] = None
+
     def _remove_role(self, command: RemoveRole) -> None:
         self._check_role(command.name)
         for name, user in tuple(self._users.users.items()):
@@ -364,6 +394,7 @@ class UsersManager:
                 left = tuple(role for role in user.roles if role != command.name)
                 self._put_user(name, attrs.evolve(user, roles=left))
         self._put_actions(command.name, ())
+        self._put_announceable(command.name, ())
         del self._users.roles[command.name]
         self._changed[_ROLE + command.name] = None
 
@@ -421,6 +452,10 @@ def _row(user: User) -> AccountRow:
 
 def _role_row(permissions: Iterable[Permission]) -> AccountRow:
     return AccountRow(permissions=tuple((each.allowed.value, each.key, each.end) for each in permissions))
+
+
+def _members_row(members: Iterable[int]) -> AccountRow:
+    return AccountRow(tuple(map(str, members)))
 
 
 def _revision_row(revision: int) -> AccountRow:

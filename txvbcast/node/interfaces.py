@@ -7,6 +7,7 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred
 
 from txvbcast.data_node import DataNode
+from txvbcast.node.absence.absence_records import ChangeRecord
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.messages import ChangeMember
@@ -47,6 +48,12 @@ class AbsenceControl(Protocol):
 
     def end(self, change_id: int, outcome: str = "done", /) -> None:
         """End an absence with the given outcome."""
+
+    def end_from(self, member: int | None, source: str, outcome: str, /) -> bool | None:
+        """End a member's absences from ``source``. Return whether there were any, or None if only the member knows."""
+
+    def record_of(self, change_id: int, /) -> ChangeRecord:
+        """Return the record of an absence in progress."""
 
     def refusal(self, member: int | None = None, expected_s: float | None = None, /) -> str:
         """Return the reason why ``member`` cannot safely be absent now, or an empty string if it can."""

@@ -17,6 +17,7 @@ from txvbcast.wire.users import (
     AddToken,
     AddUser,
     ChangeRoleActions,
+    ChangeRoleAnnouncing,
     ChangeUser,
     Command,
     EndSession,
@@ -75,6 +76,8 @@ class UserAdmin:
         has_bcrypt = isinstance(command, AddUser | ChangeUser) and is_bcrypt(command.password or b"")
         if has_bcrypt and (behind := self._node.missing_level_reason(OPERATIONS_LEVEL)):
             raise NotChanged(f"bcrypt password hashes cannot be stored yet: {behind}")
+        if isinstance(command, ChangeRoleAnnouncing) and (behind := self._node.missing_level_reason(SAFEGUARDS_LEVEL)):
+            raise NotChanged(f"roles cannot permit announcements yet: {behind}")
         if isinstance(command, ChangeRoleActions) and (behind := self._node.missing_level_reason(OPERATIONS_LEVEL)):
             raise NotChanged(f"roles cannot permit actions yet: {behind}")
         if isinstance(command, RevokeKey | EndSession) and (

@@ -137,6 +137,12 @@ class Access(Protocol):
         :raises Forbidden: if the caller lacks the permission.
         """
 
+    def check_announce(self, auth: AuthContext, member: int | None) -> None:
+        """Require permission to announce absences of ``member`` or, if that is None, of at least one member.
+
+        :raises Forbidden: if the caller lacks the permission.
+        """
+
     def check_known(self, auth: AuthContext) -> None:
         """Require at least one permission of any kind, which is enough to see the node's status.
 
@@ -200,6 +206,9 @@ class Open:
 
     def check_run(self, auth: AuthContext, name: str) -> None:
         """Permit every cluster-wide action."""
+
+    def check_announce(self, auth: AuthContext, member: int | None) -> None:
+        """Permit every announcement."""
 
     def check_known(self, auth: AuthContext) -> None:
         """Accept every caller."""

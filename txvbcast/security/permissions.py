@@ -8,7 +8,7 @@ from typing import Final
 
 from txvbcast.security.access import Action
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
-from txvbcast.wire.users import Allowed, Permission
+from txvbcast.wire.users import ALL_MEMBERS, Allowed, Permission
 
 #: The built-in roles, and the action that each permits. ``read`` and ``write`` apply to all keys.
 BUILT_IN: Final[Mapping[str, Action]] = {action.value: action for action in Action}
@@ -70,15 +70,21 @@ class PermissionSet:
     :param built_in: the actions that the user's built-in roles permit, on all keys.
     :param permissions: the key range permissions of the user's other roles.
     :param runnable: the names of the cluster-wide actions that those roles may run.
+    :param announceable: the IDs of the members whose absences those roles may announce, or ``ALL_MEMBERS``.
     """
 
-    __slots__ = ("may_admin", "may_operate", "read", "runnable", "write")
+    __slots__ = ("announceable", "may_admin", "may_operate", "read", "runnable", "write")
 
     def __init__(
-        self, built_in: Iterable[Action], permissions: Sequence[Permission], runnable: Iterable[str] = ()
+        self,
+        built_in: Iterable[Action],
+        permissions: Sequence[Permission],
+        runnable: Iterable[str] = (),
+        announceable: Iterable[int] = (),
     ) -> None:
         everywhere = set(built_in)
         self.runnable = frozenset(runnable)
+        self.announceable = frozenset(announceable)
         self.may_admin = Action.ADMIN in everywhere
         self.may_operate = self.may_admin or Action.OPERATE in everywhere
         writes = self.may_admin or Action.WRITE in everywhere
@@ -93,7 +99,7 @@ class PermissionSet:
 
     def __bool__(self) -> bool:
         """Return whether the user has any permission at all."""
-        return self.may_operate or bool(self.read) or bool(self.write) or bool(self.runnable)
+        return self.may_operate or bool(self.read) or bool(self.write) or bool(self.runnable or self.announceable)
 
     def allow(self, action: Action, key_range: KeyRange) -> bool:
         """Return whether ``action`` is permitted on every key in ``key_range``."""
@@ -102,6 +108,12 @@ class PermissionSet:
         if action is _WRITE:
             return self.write.covers(key_range)
         return self.may_operate if action is _OPERATE else self.may_admin
+
+    def allow_announcing(self, member: int | None) -> bool:
+        """Return whether the user may announce absences of ``member`` or, if that is None, of at least one member."""
+        if self.may_operate or ALL_MEMBERS in self.announceable:
+            return True
+        return bool(self.announceable) if member is None else member in self.announceable
 
     def allow_some(self, action: Action) -> bool:
         """Return whether ``action`` is permitted on at least one key."""

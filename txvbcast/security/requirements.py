@@ -59,6 +59,10 @@ ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.de
 ALARM: Final = Requirement(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
 OUTCOME: Final = Requirement(f"{ANY.description}; for another user's transaction, {WRITE_ALL.description}", ANY.check)
 RUN: Final = Requirement("`run` on the action", ANY.check)
+ANNOUNCE: Final = Requirement(
+    f"`announce` on the member; for another caller's absence, {OPERATE.description}",
+    lambda access, auth: access.check_announce(auth, None),
+)
 SEE_RUNS: Final = Requirement(f"{RUN.description}, or {OPERATE.description}", ANY.check)
 OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
 OWN_PASSWORD: Final = Requirement(

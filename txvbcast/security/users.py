@@ -6,7 +6,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
-from typing import Final, Protocol
+from typing import Final, NoReturn, Protocol
 
 import attrs
 from twisted.logger import Logger
@@ -110,6 +110,7 @@ class Users:
     :ivar invitations: the invitations with which hosts can join the cluster.
     :ivar revision: a number that increases with each change, or 0 below the feature level that replicates it.
     :ivar actions: the names of the cluster-wide actions that each role may run. Roles without any are omitted.
+    :ivar announceable: likewise, the IDs of the members whose absences each role may announce.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
@@ -122,6 +123,7 @@ class Users:
         self.users: dict[str, User] = dict(FIRST_USERS)
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.actions: dict[str, tuple[str, ...]] = {}
+        self.announceable: dict[str, tuple[int, ...]] = {}
         self.invitations = Invitations()
         self.passwords = passwords or Passwords()
         self.revision = 0
@@ -233,14 +235,28 @@ class Users:
         :raises Forbidden: if the caller lacks the permission.
         """
         if not self.may_run(auth, name):
-            self.check_known(auth)
-            if self._is_behind:
-                raise NoQuorum(_BEHIND)
-            quoted = repr(name[:_QUOTED_CHARS_MAX])
-            reason = f"user {auth.user} may not run action {quoted}"
-            if self._should_log((auth.user, "run")):
-                log.warn("permission denied: {reason}", reason=reason)
-            raise Forbidden(f"{reason}: permit one of the user's roles with 'vbcast role allow ROLE run ACTION'")
+            self._deny_named(auth, "run", f"run action {name[:_QUOTED_CHARS_MAX]!r}", "ACTION")
+
+    def check_announce(self, auth: AuthContext, member: int | None) -> None:
+        """Require permission to announce absences of ``member`` or, if that is None, of at least one member.
+
+        :raises Forbidden: if the caller lacks the permission.
+        """
+        if not self._has_all(auth) and not self._granted(auth).allow_announcing(member):
+            what = "announce absences" if member is None else f"announce absences of node {member}"
+            self._deny_named(auth, "announce", what, "[MEMBER]")
+
+    def _deny_named(self, auth: AuthContext, permission: str, what: str, argument: str) -> NoReturn:
+        """Deny a request for a permission that roles grant by name."""
+        self.check_known(auth)
+        if self._is_behind:
+            raise NoQuorum(_BEHIND)
+        reason = f"user {auth.user} may not {what}"
+        if self._should_log((auth.user, permission)):
+            log.warn("permission denied: {reason}", reason=reason)
+        raise Forbidden(
+            f"{reason}: permit one of the user's roles with 'vbcast role allow ROLE {permission} {argument}'"
+        )
 
     def check_known(self, auth: AuthContext) -> None:
         """Require at least one permission of any kind, which is enough to see the node's status.
@@ -284,7 +300,8 @@ class Users:
         built_in = [BUILT_IN[role] for role in user.roles if role in BUILT_IN]
         permissions = [each for role in user.roles for each in self.roles.get(role, ())]
         runnable = [each for role in user.roles for each in self.actions.get(role, ())]
-        found = self._permissions[name] = PermissionSet(built_in, permissions, runnable)
+        announceable = [each for role in user.roles for each in self.announceable.get(role, ())]
+        found = self._permissions[name] = PermissionSet(built_in, permissions, runnable, announceable)
         return found
 
     @property

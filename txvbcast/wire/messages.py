@@ -1079,6 +1079,21 @@ class AbsenceOver(msgspec.Struct, frozen=True):
     change_id: Positive
 
 
+class EndChanges(msgspec.Struct, frozen=True):
+    """Asks an absent member to end the VM changes that one source has reported. Sent from feature level 11 on.
+
+    :ivar incarnation: the receiver's incarnation.
+    :ivar change_id: the number of the receiver's latest absence that the sender knows. Later VM changes continue.
+    :ivar source: the source, as it was given to the node that announced the change.
+    :ivar outcome: ``done``, ``cancelled`` or ``failed``.
+    """
+
+    incarnation: Positive
+    change_id: Positive
+    source: str
+    outcome: str
+
+
 class Normal(msgspec.Struct, frozen=True):
     """Reports that a member is serving again (the third message of an absence). Timeouts return to their defaults.
 
@@ -1361,7 +1376,7 @@ Message = Union[
     Forward, ForwardRefused, ForwardCommitted, ForwardFailed,
     Probe, ProbeReply, Claim, Grant, Refuse, Start, WantStart, Fetch, Entries, FetchRefused, Handoff,
     MoveMaster, MoveRefused, Doubt, FetchSnapshot, SnapshotChunk, ChangeMember, ChangeRefused,
-    Inactive, Confirmed, Unsafe, Resumed, Normal, AbsenceOver, Heartbeat, HeartbeatReply,
+    Inactive, Confirmed, Unsafe, Resumed, Normal, AbsenceOver, EndChanges, Heartbeat, HeartbeatReply,
     QuorumCheck, QuorumCheckReply, Read, ReadAt, KeepLeases, LeasesKept, LeaseDeadlines, Draining, Clients,
 ]  # fmt: skip
 
@@ -1374,7 +1389,7 @@ OPCODES: dict[int, type[Message]] = {
     30: Probe, 31: ProbeReply, 32: Claim, 33: Grant, 34: Refuse, 35: Start, 36: WantStart,
     37: Fetch, 38: Entries, 39: FetchRefused, 40: Handoff, 41: MoveMaster, 42: MoveRefused,
     43: Doubt, 44: FetchSnapshot, 45: SnapshotChunk, 46: ChangeMember, 47: ChangeRefused,
-    50: Inactive, 51: Confirmed, 52: Unsafe, 53: Resumed, 54: Normal, 55: AbsenceOver,
+    50: Inactive, 51: Confirmed, 52: Unsafe, 53: Resumed, 54: Normal, 55: AbsenceOver, 56: EndChanges,
     60: Heartbeat, 61: HeartbeatReply, 62: QuorumCheck, 63: QuorumCheckReply, 64: Read, 65: ReadAt,
     70: KeepLeases, 71: LeasesKept, 72: LeaseDeadlines,
     80: Draining, 81: Clients,

@@ -26,8 +26,11 @@ KEY_ID_BYTES: Final = 8
 KEY_ID_PATTERN: Final = r"^[0-9a-fA-F]{16}\Z"
 #: The length of a session's random ID.
 SESSION_ID_BYTES: Final = 16
+#: Stands for all present and future members in the permission to announce absences.
+ALL_MEMBERS: Final = 0
 
 _KeyId = Annotated[bytes, msgspec.Meta(min_length=KEY_ID_BYTES, max_length=KEY_ID_BYTES)]
+_Member = Annotated[int, msgspec.Meta(ge=ALL_MEMBERS, le=NODE_ID_MAX)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 _Record = Annotated[bytes, msgspec.Meta(max_length=200)]
 _Key = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX)]
@@ -125,6 +128,16 @@ class ChangeRoleActions(ChangeRole, frozen=True, tag="role-actions"):
     forbid_actions: tuple[_Name, ...] = ()
 
 
+class ChangeRoleAnnouncing(ChangeRoleActions, frozen=True, tag="role-announcing"):
+    """A :class:`ChangeRoleActions` that also grants and revokes the permission to announce the absences of members.
+
+    It needs feature level 11.
+    """
+
+    allow_announce: tuple[_Member, ...] = ()
+    forbid_announce: tuple[_Member, ...] = ()
+
+
 class RemoveRole(_Message, frozen=True, tag="role-"):
     """Removes a role, and revokes it from all users."""
 
@@ -197,6 +210,7 @@ Command = Union[
     AddRole,
     ChangeRole,
     ChangeRoleActions,
+    ChangeRoleAnnouncing,
     RemoveRole,
     InvitationCommand,
     RevokeKey,
@@ -217,6 +231,7 @@ class UserFailure(StrEnum):
     NOT_GRANTED = "not-granted"
     NOT_ALLOWED = "not-allowed"
     ACTION_NOT_ALLOWED = "action-not-allowed"
+    ANNOUNCING_NOT_ALLOWED = "announcing-not-allowed"
     LAST_ADMIN = "last-admin"
     TOO_MANY = "too-many"
     MALFORMED = "malformed"
@@ -242,6 +257,7 @@ _REASONS: Final = {
     UserFailure.NOT_GRANTED: "the user does not have the role {name}; see 'vbcast user list'",
     UserFailure.NOT_ALLOWED: "role {name} has no permission for exactly these keys; see 'vbcast role list'",
     UserFailure.ACTION_NOT_ALLOWED: "the role has no permission to run action {name}; see 'vbcast role list'",
+    UserFailure.ANNOUNCING_NOT_ALLOWED: "the role has no permission to announce for {name}; see 'vbcast role list'",
     UserFailure.LAST_ADMIN: "user {name} is the last one with the role admin; grant it to another user first",
     UserFailure.TOO_MANY: "limit reached: {name}",
 }

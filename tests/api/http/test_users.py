@@ -21,7 +21,7 @@ from txvbcast.api.native.queries import _READS
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, AuthContext, Trust
-from txvbcast.security.requirements import INVITED, KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
+from txvbcast.security.requirements import ANNOUNCE, INVITED, KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
 from txvbcast.security.users import User
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
@@ -54,6 +54,7 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("DELETE", "/v1/leases/<int:lease>"): ("/v1/leases/7", None),
     ("GET", "/v1/inactive"): ("/v1/inactive", None),
     ("POST", "/v1/inactive"): ("/v1/inactive", {"kind": "freeze"}),
+    ("DELETE", "/v1/inactive"): ("/v1/inactive?source=backup", None),
     ("GET", "/v1/inactive/history"): ("/v1/inactive/history", None),
     ("PATCH", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", {"expected_ms": 5}),
     ("DELETE", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", None),
@@ -178,6 +179,7 @@ class RoutePermissionTests(UsersCase):
         description = {route: need.description.partition(";")[0] for route, need in needs.items()}
         for path in ("/v1/actions/<name>/runs", "/v1/actions/<name>/dismiss"):
             description["POST", path] = "`admin`"  # none of these roles names the action
+        description |= {route: "`operate`" for route, need in needs.items() if need is ANNOUNCE}
         refused = {route for route, status in (await self.statuses()).items() if status == 403}
         self.assertEqual(refused, set(needs) - free)
         refused = {route for route, status in (await self.statuses("elsewhere")).items() if status == 403}

@@ -1,4 +1,8 @@
-"""The HTTP handlers for absences, under ``/v1/inactive``."""
+"""The HTTP handlers for absences, under ``/v1/inactive``.
+
+A caller with ``announce`` but without ``operate`` may change only its own absences. Its user name is appended to their
+source, as in ``backup [eve]``, so that every node knows their owner.
+"""
 
 from __future__ import annotations
 
@@ -7,21 +11,56 @@ from typing import Any
 from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
+from txvbcast.api.http.members import member_id
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import body_of, respond
+from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.config import CHANGE_OUTCOMES
+from txvbcast.config.names import NAME_CHARS_MAX, short_repr
+from txvbcast.errors import Forbidden, Unsafe
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.interfaces import AdminNode
-from txvbcast.security.requirements import ANY, OPERATE
+from txvbcast.security.access import Access, Action
+from txvbcast.security.requirements import ANNOUNCE, ANY
 
 
 class AbsenceRequests:
     """The handlers that announce, update, end and list absences."""
 
-    def __init__(self, node: AdminNode) -> None:
+    def __init__(self, node: AdminNode, access: Access) -> None:
         self._node = node
+        self._access = access
+
+    def _permitted_member(self, request: Request, given: int | str | None) -> int | None:
+        """Resolve a member's ID or name, and check that the caller may announce for it. None stands for this node."""
+        member = None if given is None else member_id(self._node, given, "member")
+        auth = auth_of(request)
+        if not self._access.may(auth, Action.OPERATE):
+            self._access.check_announce(auth, self._node.view.node_id if member is None else member)
+        return member
+
+    def _source(self, request: Request, given: str) -> str:
+        """Return the source under which the caller's absences are recorded."""
+        auth = auth_of(request)
+        if self._access.may(auth, Action.OPERATE):
+            return given
+        if "[" in given:  # user names can contain any character, so the first bracket must mark their start
+            raise bad_field("source", "expected a source without '['; the node appends your user name to it")
+        return f"{given} [{auth.user}]"
+
+    def _check_own(self, request: Request, change_id: int) -> None:
+        """Check that the caller may change an absence.
+
+        :raises KeyError: if the absence is not in progress.
+        """
+        auth = auth_of(request)
+        if self._access.may(auth, Action.OPERATE):
+            return
+        record = self._node.absences.record_of(change_id)
+        self._access.check_announce(auth, record.member)
+        if record.source.partition("[")[2] != f"{auth.user}]":
+            raise Forbidden(f"{auth} may not change absence {change_id}, which another caller has announced")
 
     @route("GET", "/v1/inactive", ANY)
     def list_all(self, request: Request) -> bytes:
@@ -29,17 +68,18 @@ class AbsenceRequests:
         read_query(request.uri)
         return respond(request, {"changes": self._node.absences.documents()})
 
-    @route("POST", "/v1/inactive", OPERATE)
+    @route("POST", "/v1/inactive", ANNOUNCE)
     async def announce(self, request: Request) -> bytes:
         """Announce an absence and wait for the cluster's response, or only check whether it would be safe."""
         read_query(request.uri)
         body = read_body(body_of(request), parsing.InactiveBody)
         expected_s = None if body.expected_ms is None else body.expected_ms / 1000
+        member, source = self._permitted_member(request, body.member), self._source(request, body.source)
         try:
             if body.dry_run:
-                return respond(request, _admission(self._node.absences.refusal(body.member, expected_s)))
+                return respond(request, _admission(self._node.absences.refusal(member, expected_s)))
             hold_s = body.wait_ms / 1000
-            notice = Notice(body.kind, body.facts, body.source, True, hold_s, body.member, expected_s)
+            notice = Notice(body.kind, body.facts, source, True, hold_s, member, expected_s)
             handle = self._node.absences.hold(notice)
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error
@@ -58,12 +98,13 @@ class AbsenceRequests:
         read_query(request.uri)
         return respond(request, self._node.history())
 
-    @route("PATCH", "/v1/inactive/<int:change_id>", OPERATE)
+    @route("PATCH", "/v1/inactive/<int:change_id>", ANNOUNCE)
     def estimate(self, request: Request, change_id: int) -> bytes:
         """Set the expected remaining time of an absence."""
         read_query(request.uri)
         body = read_body(body_of(request), parsing.EstimateBody)
         try:
+            self._check_own(request, change_id)
             self._node.absences.update(change_id, body.expected_ms / 1000)
         except KeyError:
             raise _no_such_change(change_id) from None
@@ -71,16 +112,35 @@ class AbsenceRequests:
             raise bad_field("expected_ms", str(error)) from error
         return respond(request, {"change_id": change_id, "expected_ms": body.expected_ms})
 
-    @route("DELETE", "/v1/inactive/<int:change_id>", OPERATE)
+    @route("DELETE", "/v1/inactive/<int:change_id>", ANNOUNCE)
     def end(self, request: Request, change_id: int) -> bytes:
         """End an absence."""
         query = read_query(request.uri, "outcome")
         outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
         try:
+            self._check_own(request, change_id)
             self._node.absences.end(change_id, outcome)
         except KeyError:
             raise _no_such_change(change_id) from None
         return respond(request, {"change_id": change_id, "outcome": outcome})
+
+    @route("DELETE", "/v1/inactive", ANNOUNCE)
+    def end_from(self, request: Request) -> bytes:
+        """End a member's absences from one source, whichever node has announced them. There need not be any."""
+        query = read_query(request.uri, "member", "source", "outcome")
+        outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
+        given = query.get("source", "operator")
+        if not 1 <= len(given) <= parsing.SOURCE_CHARS_MAX + NAME_CHARS_MAX + len(" []"):
+            raise bad_field("source", f"expected the source of an absence, got {short_repr(given)}")
+        member, source = self._permitted_member(request, query.get("member")), self._source(request, given)
+        try:
+            ended = self._node.absences.end_from(member, source, outcome)
+        except ValueError as error:
+            raise bad_field("member", str(error)) from error
+        except Unsafe as error:
+            raise Problem("aborted", str(error)) from error
+        document = {"member": member or self._node.view.node_id, "source": source, "outcome": outcome, "ended": ended}
+        return respond(request, document)
 
 
 def _admission(unsafe_reason: str) -> dict[str, Any]:

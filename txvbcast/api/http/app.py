@@ -110,7 +110,7 @@ class HttpApi:
         self._health = HealthRequests(node, Metrics(node, clock), access, stalled)
         self._keys = KeyRequests(node, kv, submitter, limits, clock, access)
         self.handlers: Mapping[type, object] = {
-            AbsenceRequests: AbsenceRequests(node),
+            AbsenceRequests: AbsenceRequests(node, access),
             ActionRequests: ActionRequests(node, actions, access),
             BackupRequests: self._backups,
             DashboardRequests: self._dashboard,

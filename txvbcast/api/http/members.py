@@ -13,7 +13,7 @@ from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import body_of, respond
 from txvbcast.config import Address
 from txvbcast.config.addresses import is_wildcard, parse_address
-from txvbcast.config.names import check_name
+from txvbcast.config.names import check_name, short_repr
 from txvbcast.errors import Unsafe
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import ADMIN, ANY, OPERATE
@@ -169,3 +169,18 @@ def listed(status: NodeStatus) -> dict[str, Any]:
     settings: Final = ("generation", "removed", "level", "heartbeat_interval_ms", "heartbeat_timeout_ms")
     identity = {"cluster": status["cluster"], "cluster_id": status["cluster_id"]}
     return {**identity, "members": members, **{name: status[name] for name in settings}}
+
+
+def member_id(node: AdminNode, given: int | str, field: str) -> int:
+    """Return the ID that a request gives as a number, as digits or as a member's name.
+
+    :raises Problem: if no member has that name.
+    """
+    if isinstance(given, int):
+        return given
+    if given.isascii() and given.isdecimal() and len(given) <= len(str(NODE_ID_MAX)):
+        return int(given)
+    names = {member.name: member.id for member in node.view.members}
+    if given not in names:
+        raise bad_field(field, f"no member is named {short_repr(given)}; the members are: {', '.join(names)}")
+    return names[given]

@@ -49,7 +49,7 @@ class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expected_ms: ExpectedMs | None = None
     facts: dict[str, bool | int | float | str | None] = {}
     source: Source = "operator"
-    member: int | None = None
+    member: int | str | None = None
     dry_run: bool = False
     wait_ms: TimeoutMs = TIMEOUT_MS_DEFAULT
 

@@ -10,6 +10,7 @@ from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import is_local
+from txvbcast.api.http.members import MemberId, member_id
 from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
@@ -25,13 +26,16 @@ from txvbcast.security.requirements import ADMIN, OWN_PASSWORD
 from txvbcast.security.users import Token, User, Users
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
+from txvbcast.wire.limits import NODE_ID_MAX
 from txvbcast.wire.users import (
+    ALL_MEMBERS,
     NOTE_CHARS_MAX,
     AddRole,
     AddUser,
     Allowed,
     ChangeRole,
     ChangeRoleActions,
+    ChangeRoleAnnouncing,
     ChangeUser,
     Command,
     Permission,
@@ -42,6 +46,9 @@ from txvbcast.wire.users import (
 )
 
 Note = Annotated[str, msgspec.Meta(max_length=NOTE_CHARS_MAX)]
+
+#: Stands for all members in a role's ``announce``.
+_ALL: Final = "*"
 
 _MISSING: Final = (UserFailure.NO_SUCH_USER, UserFailure.NO_SUCH_ROLE, UserFailure.NO_SUCH_TOKEN)
 
@@ -123,17 +130,24 @@ class RoleChangeBody(_Body, frozen=True):
     forbid: tuple[KeyRangeBody, ...] = ()
     allow_actions: tuple[str, ...] = ()
     forbid_actions: tuple[str, ...] = ()
+    allow_announce: tuple[MemberId | str, ...] = ()
+    forbid_announce: tuple[MemberId | str, ...] = ()
 
-    def command(self, role: str) -> ChangeRole:
+    def command(self, role: str, node: AdminNode) -> ChangeRole:
         """Convert the body to a command for ``role``.
 
-        :raises Problem: if a key range or the name of an action is invalid.
+        :raises Problem: if a key range, the name of an action or a member is invalid.
         """
         forbid = tuple(each.key_range(f"forbid[{index}].") for index, each in enumerate(self.forbid))
         for field in ("allow_actions", "forbid_actions"):
             for name in getattr(self, field):
                 if not ACTION_NAME.match(name):
                     raise bad_field(field, f"expected names of {ACTION_NAME_WANTED}, got {name[:80]!r}")
+        if self.allow_announce or self.forbid_announce:
+            allowed = tuple(_member(node, each, "allow_announce") for each in self.allow_announce)
+            forbidden = tuple(_member(node, each, "forbid_announce") for each in self.forbid_announce)
+            actions = self.allow_actions, self.forbid_actions
+            return ChangeRoleAnnouncing(role, _allowed(self.allow), forbid, *actions, allowed, forbidden)
         if self.allow_actions or self.forbid_actions:
             return ChangeRoleActions(role, _allowed(self.allow), forbid, self.allow_actions, self.forbid_actions)
         return ChangeRole(role, _allowed(self.allow), forbid)
@@ -278,7 +292,7 @@ class UserRequests:
     @route("PUT", "/v1/roles/<anything:name>", ADMIN)
     async def change_role(self, request: Request, name: str) -> bytes:
         """Grant or revoke a role's permissions."""
-        await self._submit(request, read_body(body_of(request), RoleChangeBody).command(name))
+        await self._submit(request, read_body(body_of(request), RoleChangeBody).command(name, self._node))
         return self._respond_role(request, name)
 
     @route("DELETE", "/v1/roles/<anything:name>", ADMIN)
@@ -290,6 +304,15 @@ class UserRequests:
 
 def _allowed(bodies: tuple[PermissionBody, ...]) -> tuple[Permission, ...]:
     return tuple(each.permission(f"allow[{index}].") for index, each in enumerate(bodies))
+
+
+def _member(node: AdminNode, given: int | str, field: str) -> int:
+    if given == _ALL:
+        return ALL_MEMBERS
+    member = member_id(node, given, field)
+    if not 1 <= member <= NODE_ID_MAX:
+        raise bad_field(field, f"expected a member's name, an id from 1 to {NODE_ID_MAX} or {_ALL}, got {member}")
+    return member
 
 
 def _problem(error: NotChanged) -> Problem:
@@ -320,7 +343,9 @@ def _role(name: str, users: Users) -> dict[str, Any]:
         {"right": each.allowed.value, **_key_range_json(KeyRange(each.key, each.end))} for each in permissions
     ]
     actions = {"actions": users.actions[name]} if name in users.actions else {}
-    return {"name": name, "built_in": name in BUILT_IN, "allows": allows, **actions}
+    members = [_ALL if each == ALL_MEMBERS else each for each in users.announceable.get(name, ())]
+    announce = {"announce": members} if members else {}
+    return {"name": name, "built_in": name in BUILT_IN, "allows": allows, **actions, **announce}
 
 
 def _key_range_json(key_range: KeyRange) -> dict[str, str]:

@@ -13,9 +13,10 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.absences.absence_end import end_change, run_command
 from txvbcast.cli.child.kill_after import kill_after_option
 from txvbcast.cli.output.tables import console, percent, short_duration, table
-from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, single_node_command, to_ms
+from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, single_node_command, text_argument, to_ms
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.config.units import format_duration
+from txvbcast.runtime.text import printable
 
 PAST_HEADINGS = ("began", ">node", "kind", "source", ">announced", ">took", "basis", "verdict", "outcome")
 PREDICTION_HEADINGS = ("kind", "source", ">absences", ">overdue", ">median", ">on time", ">in margin", ">needed")
@@ -34,6 +35,23 @@ wait_option = click.option(
 )
 
 
+def _member(context: click.Context, option: click.Parameter, given: str | None) -> int | str | None:
+    if given is None:
+        return None
+    return NODE_ID.convert(given, option, context) if given.isdecimal() else text_argument(given, "member")
+
+
+member_option = click.option(
+    "--member", metavar="MEMBER", callback=_member, help="Id or name of the absent member. Default: the contacted node."
+)
+source_option = click.option(
+    "--source",
+    metavar="NAME",
+    callback=lambda context, option, given: None if given is None else text_argument(given, "source"),
+    help="Name of the tool or job that announces the absence. Default: operator.",
+)
+
+
 @click.group()
 def inactive() -> None:
     """Announce, update, end and list absences."""
@@ -44,7 +62,8 @@ def inactive() -> None:
 @expect_option
 @fact_option
 @wait_option
-@click.option("--member", type=NODE_ID, help="Announce on behalf of another member (a proxy announcement).")
+@member_option
+@source_option
 @click.option("--force", is_flag=True, help="Keep the announcement even if it is unsafe or not confirmed.")
 @click.option("--dry-run", is_flag=True, help="Only check whether the absence would be safe now.")
 @single_node_command
@@ -54,7 +73,8 @@ def begin(
     expect: float | None,
     facts: tuple[str, ...],
     wait: float,
-    member: int | None,
+    member: int | str | None,
+    source: str | None,
     force: bool,
     dry_run: bool,
 ) -> None:
@@ -66,22 +86,46 @@ def begin(
     if dry_run:
         _dry_run(session, kind, expect, member)
         return
-    change = announce(session, kind, expect, facts, wait, force, member)
+    change = announce(session, kind, expect, facts, wait, force, member, source)
     expected = format_duration(change["expected_ms"] / 1000)
     verdict = "confirmed" if change["confirmed"] else "NOT confirmed"
-    who = "" if member is None else f" of node {member}"
+    who = "" if member is None else f" of node {change.get('member', member)}"
     session.emit(change, f"change {change['change_id']}{who} is announced and {verdict}, expected to take {expected}")
 
 
 @inactive.command()
-@click.argument("change_id", type=click.IntRange(1))
+@click.argument("change_id", type=click.IntRange(1), required=False)
+@member_option
+@source_option
 @click.option(
     "--outcome", type=click.Choice(CHANGE_OUTCOMES), default="done", show_default=True, help="How the change ended."
 )
 @single_node_command
-def end(session: CommandSession, change_id: int, outcome: str) -> None:
-    """End an absence, so that the node catches up and rejoins."""
-    session.emit(end_change(session, change_id, outcome), f"change {change_id} ended: {outcome}")
+def end(
+    session: CommandSession, change_id: int | None, member: int | str | None, source: str | None, outcome: str
+) -> None:
+    """End an absence, so that the node catches up and rejoins.
+
+    CHANGE_ID is known only to the node that announced the absence, and the exit code is 1 if it is not in progress.
+    Alternatively, --member and --source select absences through any node, and it is no error if there are none.
+    """
+    if (change_id is None) == (member is None and source is None):
+        raise click.UsageError("specify either CHANGE_ID, or --member and --source")
+    if change_id is not None:
+        session.emit(end_change(session, change_id, outcome), f"change {change_id} ended: {outcome}")
+        return
+    query = {"member": member, "source": source, "outcome": outcome}
+    if member is None:
+        document = session.api.send("DELETE", "/v1/inactive", query).to_json()
+    else:
+        document = session.nodes.send("DELETE", "/v1/inactive", query).to_json()
+    node, whose = f"node {document.get('member')}", f"from {document.get('source')}"
+    texts = {
+        True: f"the absence of {node} {whose} ended: {outcome}",
+        False: f"{node} has no absence {whose}",
+        None: f"{node} is asked to end any absence {whose}",
+    }
+    session.emit(document, printable(texts[document.get("ended")]))
 
 
 @inactive.command()
@@ -141,6 +185,8 @@ def history(session: CommandSession, last: int) -> None:
 @expect_option
 @fact_option
 @wait_option
+@member_option
+@source_option
 @click.option("--force", is_flag=True, help="Run the command even if the absence is unsafe or not confirmed.")
 @kill_after_option
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
@@ -151,6 +197,8 @@ def run(
     expect: float | None,
     facts: tuple[str, ...],
     wait: float,
+    member: int | str | None,
+    source: str | None,
     force: bool,
     kill_after: float,
     command: tuple[str, ...],
@@ -162,7 +210,7 @@ def run(
     Exits with CMD's exit code if CMD ran. Without --force, CMD is not run if the absence is unsafe (exit code 1) or the
     cluster does not respond (3). With --json, CMD's output goes to stderr.
     """
-    change = announce(session, kind, expect, facts, wait, force)
+    change = announce(session, kind, expect, facts, wait, force, member, source)
     code = run_command(session, change["change_id"], command, kill_after)
     if session.json:
         session.emit({**change, "command": list(command), "exit_code": code}, "")
@@ -176,7 +224,8 @@ def announce(
     facts: Iterable[str],
     wait_s: float,
     force: bool,
-    member: int | None = None,
+    member: int | str | None = None,
+    source: str | None = None,
 ) -> dict[str, Any]:
     """Announce a VM change. Cancel it if the cluster does not confirm it, unless ``force`` is set.
 
@@ -184,7 +233,7 @@ def announce(
     :raises CommandError: if the absence is unsafe, or not confirmed within ``wait_s``.
     """
     body: dict[str, Any] = {"kind": kind, "facts": dict(map(_fact, facts)), "wait_ms": max(to_ms(wait_s), 1)}
-    body |= _optional_fields(expect_s, member)
+    body |= _optional_fields(expect_s, member) | ({} if source is None else {"source": source})
     try:
         response = session.api.send("POST", "/v1/inactive", body=body, wait_s=wait_s)
     except CommandError as failed:
@@ -213,12 +262,12 @@ def _cancel(session: CommandSession, change_id: int) -> None:
             raise
 
 
-def _optional_fields(expect_s: float | None, member: int | None) -> dict[str, Any]:
+def _optional_fields(expect_s: float | None, member: int | str | None) -> dict[str, Any]:
     expected = {} if expect_s is None else {"expected_ms": to_ms(expect_s)}
     return expected if member is None else {**expected, "member": member}
 
 
-def _dry_run(session: CommandSession, kind: str, expect_s: float | None, member: int | None) -> None:
+def _dry_run(session: CommandSession, kind: str, expect_s: float | None, member: int | str | None) -> None:
     body = {"kind": kind, "dry_run": True, **_optional_fields(expect_s, member)}
     response = session.api.send("POST", "/v1/inactive", body=body, changes=False)
     if not response.field("safe", bool):

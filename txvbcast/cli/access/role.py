@@ -33,7 +33,7 @@ def role() -> None:
     """Manage roles and their permissions.
 
     The built-in roles read, write, operate and admin always exist and apply to all keys. Custom roles grant access to
-    specific keys or prefixes, and permit actions. Assign a role to a user with vbcast user grant.
+    specific keys or prefixes, and permit actions and announcements. Assign a role to a user with vbcast user grant.
     """
 
 
@@ -65,15 +65,22 @@ def remove(session: CommandSession, name: str, timeout: float) -> None:
 
 @role.command()
 @name_argument
-@click.argument("right", type=click.Choice(["read", "write", "run"]))
+@click.argument("right", type=click.Choice(["read", "write", "run", "announce"]))
 @_keys
 @timeout_option
 @node_command
 def allow(session: CommandSession, name: str, right: str, key: str | None, prefix: str | None, timeout: float) -> None:
     """Grant a role access to KEY, or to all keys with --prefix.
 
-    The write permission includes read. With run, KEY is the name of an action that the role may run.
+    The write permission includes read. With run, KEY is the name of an action that the role may run. With announce,
+    KEY is the id or name of a member whose absences the role may announce; omit it for all members.
     """
+    if right == "announce":
+        if prefix is not None:
+            raise click.UsageError("specify one member after announce, or none for all members")
+        member = "*" if key is None else text_argument(key, "member")
+        _ROLES.change(session, name, {"allow_announce": [member]}, timeout)
+        return
     if right == "run":
         if key is None or prefix is not None:
             raise click.UsageError("specify the name of one action after run")
@@ -86,12 +93,30 @@ def allow(session: CommandSession, name: str, right: str, key: str | None, prefi
 @name_argument
 @_keys
 @click.option("--action", metavar="ACTION", help="Revoke the permission to run this action.")
+@click.option(
+    "--announce",
+    metavar="[MEMBER]",
+    is_flag=False,
+    flag_value="*",
+    help="Revoke the permission to announce for this member, or that for all members.",
+)
 @timeout_option
 @node_command
 def forbid(
-    session: CommandSession, name: str, key: str | None, prefix: str | None, action: str | None, timeout: float
+    session: CommandSession,
+    name: str,
+    key: str | None,
+    prefix: str | None,
+    action: str | None,
+    announce: str | None,
+    timeout: float,
 ) -> None:
-    """Revoke a role's permission for exactly this KEY, --prefix or --action."""
+    """Revoke a role's permission for exactly this KEY, --prefix, --action or --announce."""
+    if announce is not None:
+        if (key, prefix, action) != (None, None, None):
+            raise click.UsageError("cannot combine --announce with KEY, --prefix or --action")
+        _ROLES.change(session, name, {"forbid_announce": [text_argument(announce, "member")]}, timeout)
+        return
     if action is not None:
         if key is not None or prefix is not None:
             raise click.UsageError("specify only one of KEY, --prefix and --action")
@@ -112,7 +137,9 @@ def _allows(document: Mapping[str, Any]) -> str:
     if document.get("built_in"):
         return _BUILT_IN.get(str(document.get("name")), "")
     keys = [f"{each.get('right')} {_describe_range(each)}" for each in document.get("allows", ())]
-    return "; ".join([*keys, *(f"run {action}" for action in document.get("actions", ()))]) or "nothing"
+    actions = [f"run {action}" for action in document.get("actions", ())]
+    members = ["all members" if each == "*" else f"node {each}" for each in document.get("announce", ())]
+    return "; ".join([*keys, *actions, *(f"announce for {each}" for each in members)]) or "nothing"
 
 
 def _describe_range(key_range: Mapping[str, Any]) -> str:

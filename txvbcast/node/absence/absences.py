@@ -24,12 +24,13 @@ from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.membership_table import leave_step, unsafe_now
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
 from txvbcast.core.view import ReplicaView
+from txvbcast.core.vm_changes import is_from
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, ChangeReceipt, ChangeRecord
 from txvbcast.node.absence.deferrable_changes import WAIT_S, DeferrableChange, Notice, cancel, check_outcome
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
-from txvbcast.wire.messages import Standing
+from txvbcast.wire.messages import SAFEGUARDS_LEVEL, SELF, Standing
 
 log = Logger("txvbcast.node.absences")
 
@@ -168,7 +169,7 @@ class Absences:
         :raises KeyError: no such change is in progress.
         :raises ValueError: the expected time is not positive.
         """
-        self._in_progress(change_id)
+        self.record_of(change_id)
         if expected_s is not None:
             arguments.seconds("the expected time", expected_s)
         self._step(inputs.ChangeUpdated(change_id, expected_s, dict(facts or {})))
@@ -180,8 +181,38 @@ class Absences:
         :raises ValueError: the outcome is unknown.
         """
         check_outcome(outcome)
-        self._in_progress(change_id)
+        self.record_of(change_id)
         self._step(inputs.ChangeEnded(change_id, outcome))
+
+    def end_from(self, member: int | None, source: str, outcome: str = "done") -> bool | None:
+        """End a member's queued and announced changes from ``source``, whichever node has announced them.
+
+        :param member: the member, or None for this node.
+        :returns: whether there was such a change, or None if only the member knows, and the request was sent to it.
+        :raises ValueError: the member or the outcome is unknown.
+        :raises Unsafe: only the member knows, and it may not understand the request.
+        """
+        check_outcome(outcome)
+        view, node = self._view, self._known_member(member)
+        queued = [each for each in self.held if each.member == node and each.notice.source == source]
+        for held in queued:
+            held.end(outcome)
+        begun = [each for each in self._records if each.member == node and each.outcome is None]
+        matching = [each for each in begun if is_from(each.source, source)]
+        for record in matching:
+            self._step(inputs.ChangeEnded(record.change_id, outcome))
+        if queued or matching or node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
+            return bool(queued or matching)
+        announced = view.absence_source_of(node)
+        is_known = announced != SELF and is_from(announced, source)
+        if not is_known and view.applied_table.level < SAFEGUARDS_LEVEL:
+            if announced != SELF:
+                return False
+            raise errors.Unsafe(
+                f"node {node} has announced its absence itself; until all members are upgraded, end it on that node"
+            )
+        self._step(inputs.MemberChangesEnded(node, source, outcome))
+        return is_known or None
 
     def is_in_progress(self, change_id: int) -> bool:
         """Return whether the change has begun and not ended."""
@@ -191,7 +222,11 @@ class Absences:
         """Return the expected total duration of a change in seconds, or 0 if there is no record of it."""
         return next((record.expected_s for record in self._records if record.change_id == change_id), 0.0)
 
-    def _in_progress(self, change_id: int) -> ChangeRecord:
+    def record_of(self, change_id: int) -> ChangeRecord:
+        """Return the record of a change in progress.
+
+        :raises KeyError: no such change is in progress.
+        """
         for record in self._records:
             if record.change_id == change_id and record.outcome is None:
                 return record
