@@ -52,7 +52,7 @@ CONTESTS = attrs.evolve(
 RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
     CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
-    CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 26),
+    CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 6),
     CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK: (LOSSES, 30),
 }
 #: Maximum number of seeds to try for each of those probes. About one run in a few dozen hits it.
