@@ -126,8 +126,33 @@ groups:
           action: "run vbcast action list for the reason, then vbcast action retry"
 
       - alert: TxvbcastCertificateExpires
-        expr: txvbcast_certificate_valid_seconds < 30 * 86400
+        # A short-lived certificate is normally renewed before its last quarter.
+        expr: >
+          txvbcast_certificate_valid_seconds < 30 * 86400
+          unless txvbcast_certificate_valid_seconds > txvbcast_certificate_lifetime_seconds / 4
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          action: "run vbcast cert renew, then vbcast reload"
+          action: "run vbcast cert renew on its host"
+
+      - alert: TxvbcastCertificateNotUpdated
+        expr: txvbcast_certificate_problems > 0
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} cannot renew its certificate or use new files"
+          action: "run vbcast doctor on that node for the reason"
+
+      - alert: TxvbcastCaExpires
+        expr: min by (job) (txvbcast_ca_valid_seconds) < 90 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the CA expires in {{ $value | humanizeDuration }}"
+          action: "replace it with vbcast cert rotate, or with your own CA's tools"
+
+      - alert: TxvbcastClientCertificateExpires
+        expr: min by (job) (txvbcast_client_certificate_valid_seconds) < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a client's certificate expires in {{ $value | humanizeDuration }}"
+          action: "find the user in the nodes' logs, then run vbcast cert renew DIR USER"

@@ -206,6 +206,11 @@ tests:
     input_series:
       - {series: 'txvbcast_certificate_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '1296000x10'}
       - {series: 'txvbcast_certificate_valid_seconds{job="txvbcast",instance="192.0.2.2:8422"}', values: '5184000x10'}
+      - {series: 'txvbcast_certificate_valid_seconds{job="txvbcast",instance="192.0.2.3:8432"}', values: '43200x10'}
+      - {series: 'txvbcast_certificate_lifetime_seconds{job="txvbcast",instance="192.0.2.3:8432"}', values: '86400x10'}
+      - {series: 'txvbcast_certificate_problems{job="txvbcast",instance="192.0.2.1:8412"}', values: '1x600'}
+      - {series: 'txvbcast_ca_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '5184000x10'}
+      - {series: 'txvbcast_client_certificate_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '1296000x10'}
     alert_rule_test:
       - alertname: TxvbcastCertificateExpires
         eval_time: 1m
@@ -213,7 +218,28 @@ tests:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
               summary: 'txvbcast: the certificate of 192.0.2.1:8412 expires in 15d 0h 0m 0s'
-              action: 'run vbcast cert renew, then vbcast reload'
+              action: 'run vbcast cert renew on its host'
+      - alertname: TxvbcastCertificateNotUpdated
+        eval_time: 125m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: "txvbcast: 192.0.2.1:8412 cannot renew its certificate or use new files"
+              action: "run vbcast doctor on that node for the reason"
+      - alertname: TxvbcastCaExpires
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast'}
+            exp_annotations:
+              summary: "txvbcast: the CA expires in 60d 0h 0m 0s"
+              action: "replace it with vbcast cert rotate, or with your own CA's tools"
+      - alertname: TxvbcastClientCertificateExpires
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast'}
+            exp_annotations:
+              summary: "txvbcast: a client's certificate expires in 15d 0h 0m 0s"
+              action: "find the user in the nodes' logs, then run vbcast cert renew DIR USER"
   # an announced absence must not fire any alert
   - interval: 15s
     input_series:

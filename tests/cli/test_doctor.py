@@ -206,6 +206,10 @@ class SecurityTests(DoctorCase):
         self.change("tls")
         await self.expect(OK, "security", "nodes must present a certificate")
 
+    async def test_failing_renewal_is_reported(self) -> None:
+        self.change_status(security={"mode": "tls", "problems": ["cannot renew node1.pem"]})
+        await self.expect(WARNING, "certificate", "cannot renew node1.pem", "keeps trying")
+
     async def test_expiring_ca_and_missing_address_are_reported_with_their_remedies(self) -> None:
         document = {"mode": "tls", "valid_until": "2030-01-01", "valid_ms": 86_400_000}
         self.change_status(security={**document, "expiring_ca": "CN=below"})

@@ -59,6 +59,8 @@ class ExpiryMonitorTests(unittest.TestCase):
     def test_json_reports_the_expiry_time_and_remaining_validity(self) -> None:
         with self.at(self.end - DAY):
             validity = {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000}
+            ca_left = ONE.authorities[0].not_valid_after_utc - self.end + DAY
+            validity |= {"lifetime_ms": 730 * 86_400_000, "ca_valid_ms": ca_left.total_seconds() * 1000}
             self.assertEqual(self.monitor.to_json(), {**validity, "expiring_ca": None, "missing_hosts": []})
         with self.at(self.end + DAY):
             self.assertEqual(self.monitor.to_json()["valid_ms"], -86_400_000)

@@ -40,12 +40,13 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
         unit=shlex.quote(str(config.with_name(unit_name(node_name)))),
     )
     command = " ".join([_quoted(words[0]), *(_quoted(word).replace("$", "$$") for word in words[1:])])
-    return head + _UNIT.format(name=node_name, user=USER, command=command, removed=REMOVED)
+    return head + _UNIT.format(name=node_name, user=USER, command=command, removed=REMOVED, wants="")
 
 
 def package_unit(twistd: Path, configs: Path, user: str) -> str:
     """Return the text of a template unit, whose instance NAME runs the node configured in ``configs/NAME.yaml``."""
-    return _UNIT.format(name="%i", user=user, command=f"{twistd} -n vbcast --config {configs}/%i.yaml", removed=REMOVED)
+    command = f"{twistd} -n vbcast --config {configs}/%i.yaml"
+    return _UNIT.format(name="%i", user=user, command=command, removed=REMOVED, wants=" txvbcast-renew@%i.timer")
 
 
 def _quoted(word: str) -> str:
@@ -69,7 +70,7 @@ _HEAD: Final = """\
 _UNIT: Final = """\
 [Unit]
 Description=txvbcast {name}
-Wants=network-online.target
+Wants=network-online.target{wants}
 After=network-online.target
 
 [Service]

@@ -33,6 +33,8 @@ from txvbcast.net.tls import Encryption, revoked_reason
 from txvbcast.runtime import version
 from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.security.contexts import peer_chain_of
+from txvbcast.security.files import encode_certificates
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import check_hello, members_digest
 from txvbcast.wire.messages import (
@@ -124,6 +126,7 @@ class LinkManager:
     :ivar page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
     :ivar book: the addresses of the other members.
     :ivar settings: the cluster-wide settings of this node and of the linked members.
+    :ivar certificates: the PEM chain that each member has last presented or reported; empty for a plaintext link.
     :ivar on_peer_up: called when a link has come up, after the receiver was notified.
     :ivar is_absent: returns whether a member, which may be this node, is in an announced absence.
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
@@ -169,6 +172,7 @@ class LinkManager:
         self.page_key = ""
         self.book = AddressBook(config.members)
         self.settings = SettingsComparison()
+        self.certificates: dict[int, str] = {}
         self._own_settings = PeerSettings(())
         self._diallers: dict[int, Dialler] = {}
         self._prober = ConnectProber(self.timeouts, self._on_connection_refused)
@@ -220,6 +224,7 @@ class LinkManager:
     def _forget_if_gone(self, peer: int) -> None:
         """Discard a removed member's keys and identity once its link is closed."""
         if peer not in self.book.listed and peer not in self._up:
+            self.certificates.pop(peer, None)
             self.encryption.forget(peer)
             self._stopped.discard(peer)
             self._greeted.pop(peer, None)
@@ -282,18 +287,27 @@ class LinkManager:
 
     def share_settings(self, settings: Mapping[str, str]) -> None:
         """Report this node's cluster-wide settings to the linked members, and on each new link."""
-        self._own_settings = PeerSettings(tuple(Setting(key, value) for key, value in settings.items()))
-        self.settings.reported(self.node_id, self._own_settings)
+        self._share(PeerSettings(tuple(Setting(*each) for each in settings.items()), self._own_settings.certificate))
+
+    def share_certificate(self, chain: str) -> None:
+        """Report this node's new PEM certificate chain, which established links have not seen in a handshake."""
+        self._share(PeerSettings(self._own_settings.settings, chain))
+
+    def _share(self, own: PeerSettings) -> None:
+        self._own_settings = own
+        self.settings.reported(self.node_id, own)
         for peer in tuple(self._up):
             self._send_settings(peer)
 
     def _send_settings(self, peer: int) -> None:
-        if self._own_settings.settings and self._greeted[peer].level >= SAFEGUARDS_LEVEL:
+        if self._own_settings != PeerSettings(()) and self._greeted[peer].level >= SAFEGUARDS_LEVEL:
             self.send(peer, self._own_settings)
 
     def settings_reported(self, peer: int, message: PeerSettings) -> None:
         """Keep a member's settings for as long as its link is up."""
         self.settings.reported(peer, message)
+        if message.certificate:
+            self.certificates[peer] = message.certificate
 
     # --- lifecycle ---------------------------------------------------------------------
 
@@ -546,6 +560,7 @@ class LinkManager:
         self._update_dialler(link.peer)
         self.addresses_reported(set(self._newer_members(hello)).difference(self._members))
         self.encryption.linked(link.peer, link)
+        self.certificates[link.peer] = encode_certificates(peer_chain_of(link.transport) if link.shown else ())
         self._linked(link.peer, link.host)
         self._send_settings(link.peer)
         self.receiver.peer_up(link.peer, identity, hello.vms)

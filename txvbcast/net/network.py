@@ -20,6 +20,7 @@ from txvbcast.net.self_probe import SelfProbe
 from txvbcast.net.tls import Encryption
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.credentials import Credentials
+from txvbcast.security.files import encode_certificates
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import MemberLine, Message
 from txvbcast.wire.status import SettingsStatus
@@ -184,6 +185,11 @@ class Network:
     def use(self, credentials: Credentials) -> None:
         """Use ``credentials`` for new links. Established links are not affected."""
         self._links.encryption.use(credentials)
+        self._links.share_certificate(encode_certificates(credentials.chain))
+
+    def certificates(self) -> dict[int, str | None]:
+        """Return each other member's latest PEM certificate chain: empty without TLS, and None before any link."""
+        return {peer: self._links.certificates.get(peer) for peer in sorted(self._links.links())}
 
     def reject_keys(self, is_revoked: Callable[[bytes], bool]) -> None:
         """Cut off the peers whose public key has a SHA-256 for which ``is_revoked`` is true, and reject new ones."""

@@ -48,6 +48,13 @@ def peer_of(transport: Any) -> Principal | None:
     return None if certificate is None else principal_of(certificate)
 
 
+def peer_chain_of(transport: Any) -> list[x509.Certificate]:
+    """Return the certificates that the other end has presented, starting with its own. It must have presented one."""
+    own: x509.Certificate = transport.getPeerCertificate().to_cryptography()
+    others = transport.getHandle().get_peer_cert_chain() or ()  # OpenSSL includes the leaf only for a server
+    return list(dict.fromkeys([own, *(each.to_cryptography() for each in others)]))
+
+
 def peer_key_of(transport: Any) -> bytes:
     """Return the SHA-256 of the public key in the other end's certificate, or empty bytes if it presented none."""
     certificate = transport.getPeerCertificate()

@@ -11,11 +11,14 @@ from twisted.logger import Logger
 from txvbcast.config import Config
 from txvbcast.config.addresses import is_wildcard
 from txvbcast.runtime.callbacks import periodic
+from txvbcast.security.ca import life_of
 from txvbcast.security.credentials import Credentials, format_time, subject_of
 from txvbcast.wire.status import CertificateStatus
 
 #: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
+
+_MS: Final = datetime.timedelta(milliseconds=1)
 
 
 def now() -> datetime.datetime:
@@ -91,9 +94,11 @@ class ExpiryMonitor:
         end = first.not_valid_after_utc
         return {
             "valid_until": end.isoformat(),
-            "valid_ms": (end - now()) // datetime.timedelta(milliseconds=1),
+            "valid_ms": (end - now()) // _MS,
             "expiring_ca": None if first == self._credentials.chain[0] else subject_of(first),
             "missing_hosts": self._credentials.missing_hosts(self._hosts),
+            "lifetime_ms": life_of(self._credentials.chain[0]) // _MS,
+            "ca_valid_ms": (self._credentials.ca_end - now()) // _MS,
         }
 
     def _check(self) -> None:

@@ -31,6 +31,7 @@ from txvbcast.runtime.clock import check_thread
 from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.security.requirements import check_manager
 from txvbcast.service.api_servers import ApiContext, ApiServers
+from txvbcast.service.certificates import FileWatcher, Renewer
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started, shut_down
 from txvbcast.service.reload import ConfigFiles, apply_files, read_files
@@ -85,13 +86,16 @@ class Service(service.Service):
             reactor = default
         self._components = Components(config, managers, reactor)
         self._reloads = DiskCalls(reactor)
+        self._certificate_tasks = [kind(self._components, self._started) for kind in (FileWatcher, Renewer)]
         self._has_on_halt = on_halt is not None
         self._on_halt = on_halt or (lambda error: reactor.callWhenRunning(reactor.stop))
         self._callbacks = NodeCallbacks(
             halted=self._halted,
             store_failed=self._store_failed,
             members_changed=self._members_changed,
-            status_details=lambda with_output: status_details(self._components, self._started(), with_output),
+            status_details=lambda with_output: status_details(
+                self._components, self._started(), with_output, [task.problem for task in self._certificate_tasks]
+            ),
         )
         self._running: Started | None = None
         self.corruption: errors.CorruptStore | None = None
@@ -171,20 +175,23 @@ class Service(service.Service):
         :return: a Deferred that fires when the node has stopped.
         """
         super().stopService()  # type: ignore[no-untyped-call]
+        for task in self._certificate_tasks:
+            task.stop()
         return Deferred.fromCoroutine(shut_down(self._components, self._running))
 
-    def reload(self) -> Reloaded:
+    def reload(self, drop_ca: bool = False) -> Reloaded:
         """Reload the configuration and the TLS credentials, and apply the settings that can change at run time.
 
         This blocks the reactor while it reads the files. :meth:`reload_in_background` does not.
 
+        :param drop_ca: whether to stop trusting a CA that has left ``security.ca`` even if a member still needs it.
         :return: the settings that have changed, and those that take effect only at the next start.
-        :raises ConfigError: if the configuration or the credentials are invalid, or would lock out a plaintext
-            connection. Nothing is changed in that case.
+        :raises ConfigError: if the configuration or the credentials are invalid, or would lock out a member or a
+            plaintext connection. Nothing is changed in that case.
         """
-        return self._apply(read_files(self.config), self._running)
+        return self._apply(read_files(self.config), self._running, drop_ca)
 
-    def reload_in_background(self) -> Deferred[Reloaded]:
+    def reload_in_background(self, drop_ca: bool = False) -> Deferred[Reloaded]:
         """Reload as :meth:`reload` does, but read the files in a thread. Reloads take effect in order.
 
         :return: a Deferred with the result or the error of :meth:`reload`.
@@ -192,10 +199,10 @@ class Service(service.Service):
         if self._reloads.waiting >= RELOADS_WAITING_MAX:
             return fail(errors.ConfigError(f"{self.config.file}: earlier reloads are still reading it; check its disk"))
         reading = self._reloads.run(lambda: read_files(self.config))
-        return reading.addCallback(lambda files: self._apply(files, self._running if self.running else None))
+        return reading.addCallback(lambda files: self._apply(files, self._running if self.running else None, drop_ca))
 
-    def _apply(self, files: ConfigFiles, started: Started | None) -> Reloaded:
-        result = apply_files(self._components, started, files)
+    def _apply(self, files: ConfigFiles, started: Started | None, drop_ca: bool) -> Reloaded:
+        result = apply_files(self._components, started, files, drop_ca)
         self.reloaded(self.config)
         log.info(
             "reloaded the configuration; changed: {changed}; needs a restart: {waiting}",
@@ -377,6 +384,8 @@ class Service(service.Service):
         await api.listen()
         if not self.running:
             return
+        for task in self._certificate_tasks:
+            task.start()
         listen = self.config.listen
         log.info(
             "listening for peers at {peer}, clients at {client}, HTTP at {http}",

@@ -67,12 +67,12 @@ class ApiContext:
     authenticator: Authenticator
     user_admin: UserAdmin
     responses: ResponseBudget
-    reload: Callable[[], Deferred[Reloaded]]
+    reload: Callable[[bool], Deferred[Reloaded]]
     recent_log: Callable[[], str]
 
     @classmethod
     def for_node(
-        cls, node: RunningNode, reload: Callable[[], Deferred[Reloaded]], recent_log: Callable[[], str]
+        cls, node: RunningNode, reload: Callable[[bool], Deferred[Reloaded]], recent_log: Callable[[], str]
     ) -> ApiContext:
         """Create the context for the ports of ``node``."""
         components, config = node.components, node.components.config

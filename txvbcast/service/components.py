@@ -57,6 +57,7 @@ class Components:
     :ivar config: the configuration in effect; a reload replaces it.
     :ivar timeouts: the reactor for timeouts that judge a peer or connection, which leaves out this node's pauses.
     :ivar credentials: the TLS credentials in effect, or None if TLS is not configured.
+    :ivar reloaded_credentials: the credentials as of the last reload, which reports later changes.
     :ivar expiry_monitor: monitors the expiry of ``credentials``, or None if TLS is not configured.
     :ivar memory_bytes: the memory that the process could use when the node was created.
     :ivar member_ids: node IDs by member name.  Adapters and hooks share this dictionary, so it is updated in place.
@@ -73,7 +74,7 @@ class Components:
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
         self.memory_bytes = memory_limit_bytes()
-        self.credentials = load_credentials(config)
+        self.credentials = self.reloaded_credentials = load_credentials(config)
         self.expiry_monitor = (
             None if self.credentials is None else ExpiryMonitor(self.credentials, reactor, client_hosts(config))
         )

@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import attrs
+from cryptography import x509
 
 from txvbcast import errors
 from txvbcast.actions.machine import action_problems
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded, differences, with_reloadable
+from txvbcast.net.network import Network
 from txvbcast.node.processes.hooks import check_programs
-from txvbcast.security.credentials import Credentials
+from txvbcast.security.credentials import Credentials, is_trusted_by, subject_of
+from txvbcast.security.expiry import now
+from txvbcast.security.files import decode_certificates
 from txvbcast.service.components import Components, load_credentials, protocol_config
 from txvbcast.service.lifecycle import Started
 from txvbcast.service.running_node import RunningNode, trace_flights, warn_about_actions
@@ -46,22 +50,32 @@ def read_files(before: Config) -> ConfigFiles:
     return ConfigFiles(on_disk, config, load_credentials(config), *problems)
 
 
-def apply_files(components: Components, started: Started | None, files: ConfigFiles) -> Reloaded:
+def apply_files(components: Components, started: Started | None, files: ConfigFiles, drop_ca: bool) -> Reloaded:
     """Apply the settings that can change at run time, without using the disk.
 
-    :raises ConfigError: if they would lock out a connected plaintext member or client. The node then keeps its current
-        settings.
+    :param drop_ca: whether to stop trusting a CA even if members need it, and to disconnect those members.
+    :raises ConfigError: if the settings would lock out a member or a connected plaintext client. The node then keeps
+        its current settings.
     """
     before, config, credentials = components.config, files.config, files.credentials
     if started is not None and before.insecure and not config.insecure:
         _check_all_use_tls(before, started)
+    lockout = ""
+    if started is not None and components.credentials is not None and credentials is not None:
+        _, lockout = needed_authorities(components.credentials, credentials, started.node.network)
+    if lockout and not drop_ca:
+        raise errors.ConfigError(lockout)
 
     changed = differences(before, config)
-    if credentials != components.credentials and "security" not in changed:
+    if credentials != components.reloaded_credentials and "security" not in changed:
         changed = ("security", *changed)  # The files have the same names but new contents.
+    components.reloaded_credentials = credentials
     if credentials is not None:
-        _use_credentials(components, started, credentials, config.insecure)
+        use_credentials(components, started, credentials)
+        _accept_plaintext(started, config.insecure)
     if started is not None:
+        if lockout:
+            started.node.network.reset_links("a CA is no longer trusted")
         started.node.driver.reconfigure(protocol_config(config))
         trace_flights(started.node.driver, config)
         for publisher in started.node.limits_publishers if isinstance(started.node, RunningNode) else ():
@@ -76,17 +90,55 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
     return Reloaded(changed, differences(config, files.on_disk))
 
 
-def _use_credentials(components: Components, started: Started | None, credentials: Credentials, insecure: bool) -> None:
-    """Use ``credentials`` for new connections, and accept plaintext ones only if ``insecure`` is set."""
+def needed_authorities(before: Credentials, after: Credentials, network: Network) -> tuple[list[x509.Certificate], str]:
+    """Return the CAs that ``after`` lacks although members need them, and an error message if there are any.
+
+    A member whose certificate this node has not seen may need any CA.
+    """
+    kept = [each.public_key() for each in after.authorities]
+    dropped = [
+        each for each in before.authorities if each.public_key() not in kept and each.not_valid_after_utc > now()
+    ]
+    needed, reasons = [], []
+    for node_id, text in network.certificates().items() if dropped else ():
+        if text == "":
+            continue
+        try:
+            chain = decode_certificates((text or "").encode())
+        except ValueError:
+            needed += dropped
+            reasons.append(f"node {node_id} has not presented its certificate since this node started")
+            continue
+        issuers = [each for each in dropped if is_trusted_by(chain, [each])]
+        if issuers and not is_trusted_by(chain, after.authorities):
+            needed += issuers
+            reasons.append(f"node {node_id} still has a certificate from it")
+    needed = list(dict.fromkeys(needed))
+    if not needed:
+        return [], ""
+    return needed, (
+        f"{after.files.ca}: cannot stop trusting the CA {subject_of(needed[0])} yet: {', '.join(reasons)}; start each "
+        "such node and run 'vbcast cert renew' on its host, or lock it out with 'vbcast reload --drop-ca'"
+    )
+
+
+def use_credentials(components: Components, started: Started | None, credentials: Credentials) -> None:
+    """Use ``credentials`` for new connections."""
     components.credentials = credentials
     if components.expiry_monitor is not None:
         components.expiry_monitor.use(credentials)
     if started is None:
         return
     started.node.network.use(credentials)
-    started.node.network.accept_plaintext(insecure)
     if started.api is not None:
         started.api.listeners.use(credentials)
+
+
+def _accept_plaintext(started: Started | None, insecure: bool) -> None:
+    if started is None:
+        return
+    started.node.network.accept_plaintext(insecure)
+    if started.api is not None:
         started.api.listeners.accept_plaintext(insecure)
 
 

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from txvbcast.net.network import Network
+import datetime
+from collections.abc import Iterable
+
 from txvbcast.runtime.version import VERSION
+from txvbcast.security.expiry import now
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started
 from txvbcast.service.running_node import RunningNode, dashboards
 from txvbcast.wire.status import NodeDetails, SecurityStatus
 
 
-def status_details(components: Components, started: Started, with_output: bool) -> NodeDetails:
+def status_details(
+    components: Components, started: Started, with_output: bool, certificate_problems: Iterable[str]
+) -> NodeDetails:
     """Return the status fields for the configuration, plugins, disk, network and client-facing ports.
 
     :param with_output: whether to quote the output of failed hooks.
+    :param certificate_problems: why each task that updates the certificate fails, or an empty string.
     """
     config, node, api = components.config, started.node, started.api
     network, pages = node.network, dashboards(node.network, node.driver)
@@ -40,13 +46,21 @@ def status_details(components: Components, started: Started, with_output: bool) 
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.link_problems().items()],
         "http": [{"node_id": peer, "address": address} for peer, (address, _) in pages.items() if address],
         "plain_programs": [] if api is None else api.listeners.plain_programs(),
-        "security": _security(components, network),
+        "security": _security(components, started, certificate_problems),
         "clients": {} if api is None else api.connection_counts(),
     }
 
 
-def _security(components: Components, network: Network) -> SecurityStatus:
+def _security(components: Components, started: Started, problems: Iterable[str]) -> SecurityStatus:
+    network = started.node.network
     if components.expiry_monitor is None:
         return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
     mode = "both" if components.config.insecure else "tls"
-    return {"mode": mode, "plain_members": network.plain(), **components.expiry_monitor.to_json()}
+    client_end = None if started.api is None else started.api.listeners.certificates.earliest_end()
+    return {
+        "mode": mode,
+        "plain_members": network.plain(),
+        **components.expiry_monitor.to_json(),
+        "client_valid_ms": None if client_end is None else (client_end - now()) // datetime.timedelta(milliseconds=1),
+        "problems": [problem for problem in problems if problem],
+    }

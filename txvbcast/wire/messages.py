@@ -515,9 +515,11 @@ class PeerSettings(msgspec.Struct, frozen=True):
     """Reports the sender's cluster-wide settings, from feature level 11 on.
 
     :ivar settings: all of them, without secrets. They replace those that the sender has reported before.
+    :ivar certificate: the PEM certificate chain that the sender presents on new links, if it has reloaded that.
     """
 
     settings: tuple[Setting, ...]
+    certificate: str = ""
 
 
 # --- flights ---------------------------------------------------------------------------

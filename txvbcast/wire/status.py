@@ -256,6 +256,8 @@ class CertificateStatus(TypedDict):
     valid_ms: int | None
     expiring_ca: NotRequired[str | None]
     missing_hosts: NotRequired[list[str]]
+    lifetime_ms: NotRequired[int | None]
+    ca_valid_ms: NotRequired[int | None]
 
 
 class SecurityStatus(CertificateStatus):
@@ -263,6 +265,8 @@ class SecurityStatus(CertificateStatus):
 
     mode: str
     plain_members: list[int]
+    client_valid_ms: NotRequired[int | None]
+    problems: NotRequired[list[str]]
 
 
 class NodeDetails(TypedDict):

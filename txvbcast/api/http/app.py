@@ -92,7 +92,7 @@ class HttpApi:
         users: UserAdmin | None = None,
         actions: ActionService | None = None,
         enrolment: EnrolmentRequests | None = None,
-        reload: Callable[[], Deferred[Reloaded]] | None = None,
+        reload: Callable[[bool], Deferred[Reloaded]] | None = None,
         viewer_tokens: ViewerTokens | None = None,
         support: Support | None = None,
         by_authorization: Authenticate | None = None,

@@ -28,6 +28,7 @@ from txvbcast.wire.status import (
     LeasesStatus,
     MemberStatus,
     NodeStatus,
+    SecurityStatus,
 )
 
 #: Number of samples to encode per reactor turn, which takes less than half a millisecond.
@@ -111,6 +112,10 @@ def _status(name: str, help: str, read: Callable[[NodeStatus], float | None], pe
 
 def _of_disk(name: str, help: str, read: Callable[[DiskStatus], float | None], per: float = 1) -> MetricSpec:
     return _status(name, help, lambda status: None if status["disk"] is None else read(status["disk"]), per)
+
+
+def _of_security(name: str, help: str, read: Callable[[SecurityStatus], float | None], per: float = 1) -> MetricSpec:
+    return _status(name, help, lambda status: read(status["security"]) if status["security"] else None, per)
 
 
 def _scaled(value: float | None, per: float) -> float | None:
@@ -337,8 +342,17 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         lambda sample: ((each["adapter"], int(each["state"] == "connected")) for each in sample.status["adapters"]),
     ),
     MetricSpec("txvbcast_hook_runs_total", "Hook runs and dropped hook events, by outcome", ("outcome",), _hook_runs),
-    _status("txvbcast_certificate_valid_seconds", "Time until this node's certificate expires",
-            lambda status: status["security"]["valid_ms"] if status["security"] else None, per=1000),
+    _of_security("txvbcast_certificate_valid_seconds", "Time until this node's certificate expires",
+                 lambda security: security["valid_ms"], per=1000),
+    _of_security("txvbcast_certificate_lifetime_seconds", "Whole lifetime of this node's certificate",
+                 lambda security: security.get("lifetime_ms"), per=1000),
+    _of_security("txvbcast_certificate_problems", "Problems that keep this node from renewing or loading a certificate",
+                 lambda security: len(security["problems"]) if "problems" in security else None),
+    _of_security("txvbcast_ca_valid_seconds", "Time until the CA of this node's certificate expires",
+                 lambda security: security.get("ca_valid_ms"), per=1000),
+    _of_security("txvbcast_client_certificate_valid_seconds",
+                 "Time until the first certificate expires, among clients connected now or in the last hour",
+                 lambda security: security.get("client_valid_ms"), per=1000),
 )  # fmt: skip
 
 

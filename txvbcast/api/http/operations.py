@@ -24,10 +24,10 @@ CHECK_TIMEOUT_MS = 60_000
 class OperationRequests:
     """The handlers that run maintenance tasks.
 
-    :param reload: reloads the configuration file, or None if the node has none.
+    :param reload: reloads the configuration, given whether to drop a CA that members need; None without a file.
     """
 
-    def __init__(self, node: AdminNode, reload: Callable[[], Deferred[Reloaded]] | None) -> None:
+    def __init__(self, node: AdminNode, reload: Callable[[bool], Deferred[Reloaded]] | None) -> None:
         self._node = node
         self._reload = reload
 
@@ -40,11 +40,13 @@ class OperationRequests:
     @route("POST", "/v1/reload", OPERATE)
     async def reload(self, request: Request) -> bytes:
         """Reload this node's configuration."""
-        read_query(request.uri)
+        drop_ca = parsing.choice(
+            "drop_ca", read_query(request.uri, "drop_ca").get("drop_ca", "false"), ("true", "false")
+        )
         if self._reload is None:
             raise Problem("not-found", "this node has no configuration file to reload")
         try:
-            found = await self._reload()
+            found = await self._reload(drop_ca == "true")
         except ConfigError as error:
             raise Problem("aborted", str(error)) from error
         return respond(request, {"changed": list(found.changed), "waiting": list(found.waiting)})

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 from twisted.internet.error import CannotListenError
 
 from txvbcast.api.listeners import local_socket
+from txvbcast.api.listeners.client_certificates import ClientCertificates
 from txvbcast.api.listeners.http_request import is_own_name
 from txvbcast.api.listeners.tls_sniffer import TlsSniffer
 from txvbcast.config import Address
@@ -50,6 +51,7 @@ class ListenerSet:
     :param http_host: the host of the node's HTTP address.
     :param access: decides whether a certificate has been withdrawn.
     :param emit_event: raises a node event, given its kind, reason and details.
+    :ivar certificates: the expiry times of the clients' certificates on all ports.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class ListenerSet:
         access: Access,
         emit_event: Callable[[str, str, Mapping[str, object]], None] = lambda kind, reason, facts: None,
     ) -> None:
+        self.certificates = ClientCertificates(reactor.seconds)
         self._reactor = reactor
         self._credentials = credentials
         self._is_open = is_open
@@ -122,7 +125,7 @@ class ListenerSet:
 
         tls = PortTLS(self._credentials, protocols, tls12)
         self._contexts.append(tls)
-        return TlsSniffer(inner, self._reactor, plain, tls, access=self._access)
+        return TlsSniffer(inner, self._reactor, plain, tls, access=self._access, certificates=self.certificates)
 
     @property
     def _plain(self) -> AuthContext:

@@ -12,13 +12,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from OpenSSL import crypto
 from twisted.internet.interfaces import IAddress, IDelayedCall, IHandshakeListener
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from txvbcast.api.listeners.client_certificates import ClientCertificates
 from txvbcast.security.access import NOBODY, OPEN, Access, AuthContext, Credential, CredentialKind, Open, Trust
 from txvbcast.security.contexts import PortTLS, peer_key_of, peer_of
 from txvbcast.security.credentials import EXPIRY_WARNING, format_time
@@ -58,6 +58,7 @@ class TlsSniffer(Factory):
     :param tls: the port's TLS configuration, or None if TLS is disabled.
     :param no_tls: the plaintext response to a handshake if TLS is disabled.  If empty, the inner protocol responds.
     :param access: decides whether a certificate has been withdrawn.
+    :param certificates: records when the users' certificates expire.
     """
 
     noisy = False
@@ -70,6 +71,7 @@ class TlsSniffer(Factory):
         tls: PortTLS | None = None,
         no_tls: bytes = b"",
         access: Access | None = None,
+        certificates: ClientCertificates | None = None,
     ) -> None:
         self.plain = plain
         self.tls = tls
@@ -77,6 +79,7 @@ class TlsSniffer(Factory):
         self._inner = inner
         self._reactor = reactor
         self._access = access or Open()
+        self._certificates = certificates or ClientCertificates(reactor.seconds)
         self._handshakes: Counter[str] = Counter()  # by address
         self._is_new = LogOnce(reactor.seconds)
 
@@ -119,11 +122,12 @@ class TlsSniffer(Factory):
         if self._is_new((host, reason)):
             log.warn("TLS handshake with the client at {host} failed: {reason}", host=host, reason=reason)
 
-    def check_expiry(self, certificate: crypto.X509 | None, peer: Principal | None) -> None:
-        """Log a warning if a user's certificate expires soon, so that the operator can renew it."""
-        if certificate is None or not isinstance(peer, UserIdentity):
+    def check_expiry(self, transport: Any, peer: Principal | None) -> None:
+        """Record when a user's certificate expires, and warn if that is soon, so that the operator can renew it."""
+        if not isinstance(peer, UserIdentity):
             return
-        end = certificate.to_cryptography().not_valid_after_utc
+        end = transport.getPeerCertificate().to_cryptography().not_valid_after_utc
+        self._certificates.add(end, transport)
         if end <= now() + EXPIRY_WARNING and self._is_new((peer, end)):
             message = "the certificate of user {name} expires on {end}; renew it with vbcast cert renew"
             log.warn(message, name=peer.name, end=format_time(end))
@@ -212,7 +216,7 @@ class _SniffingProtocol(Protocol):
         self.transport.transport = self._below
         self.transport.wrappedProtocol = self._own
         peer = peer_of(self.transport)
-        self._sniffer.check_expiry(self.transport.getPeerCertificate(), peer)
+        self._sniffer.check_expiry(self.transport, peer)
         auth = self._sniffer.identify(peer, peer_key_of(self.transport), self._host)
         if auth != NOBODY:
             self.transport.on_lost = self._sniffer.close_on_withdrawal(auth, self._below)

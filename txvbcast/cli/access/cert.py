@@ -12,7 +12,7 @@ import click
 from cryptography import x509
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.cli.access.renew import local_api, renew_node
+from txvbcast.cli.access.renew import local_api, renew_if_due, renew_node
 from txvbcast.cli.access.revoke import revoke, revoked
 from txvbcast.cli.hosts.host import Host, home_option, refusing
 from txvbcast.cli.output.tables import console, table
@@ -52,8 +52,8 @@ def cert() -> None:
     """Manage a cluster's certificates.
 
     DIR is the certs directory that vbcast create or vbcast init wrote. Commands with a DIR work on local files and do
-    not contact any node. Copy the files that they write to the machines that need them. A node reads them when it
-    starts, or on vbcast reload.
+    not contact any node. Copy the files that they write to the machines that need them. A running node uses them
+    within seconds.
     """
 
 
@@ -104,6 +104,8 @@ def show(directory: Path, as_json: bool) -> None:
 @click.option(
     "--signer", metavar="HOST:PORT", help="The signer's HTTP address. Default: look for it among the members."
 )
+@click.option("--if-due", is_flag=True, help="Renew only when and as the node would by itself. For timers.")
+@click.option("--config", metavar="FILE", type=click.Path(path_type=Path), help="The node's file, instead of --home.")
 @home_option
 @json_command
 @refusing()
@@ -114,6 +116,8 @@ def renew(
     hosts: tuple[str, ...],
     with_new_key: bool,
     signer: str | None,
+    if_due: bool,
+    config: Path | None,
     home: Path | None,
     as_json: bool,
 ) -> None:
@@ -126,13 +130,20 @@ def renew(
 
     Each certificate keeps its identity, and the old one stays valid until it expires.
     """
+    if if_due and (directory or hosts or with_new_key or signer):
+        raise click.UsageError("--if-due cannot be combined with DIR, --host, --new-key or --signer")
     if directory is None:
         if days is not None:
             raise click.UsageError("--days requires DIR")
-        _renew_own(Host.at(home).config(), hosts, with_new_key, signer, as_json)
+        own = Host.at(home).config() if config is None else load_config(config)
+        if if_due:
+            renewed = renew_if_due(own)
+            _print_files(renewed, "Renewed:" if renewed else "Nothing to renew.", as_json)
+        else:
+            _renew_own(own, hosts, with_new_key, signer, as_json)
         return
-    if signer is not None:
-        raise click.UsageError("--signer applies only without DIR")
+    if signer is not None or config is not None:
+        raise click.UsageError(f"{'--config' if signer is None else '--signer'} applies only without DIR")
     certs = CertDirectory(directory)
     if hosts and len(names) != 1:
         raise click.UsageError("--host applies to a single node: specify exactly one NAME")
@@ -167,9 +178,7 @@ def _renew_own(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
         click.echo(json.dumps({"files": [str(path) for path in written], "until": until, "reloaded": not problem}))
         return
     click.echo(printable(f"Renewed {config.security.cert} until {until}, for {', '.join(hosts_of(renewed.chain[0]))}."))
-    click.echo(
-        printable(f"The node will use it from its next start or reload: {problem}" if problem else "The node uses it.")
-    )
+    click.echo(printable(f"The node has not reloaded it yet: {problem}" if problem else "The node uses it."))
 
 
 @cert.command("add-client", short_help="Issue a certificate for an operator or an application.")
@@ -222,15 +231,16 @@ def rotate(directory: Path, finish: bool, as_json: bool) -> None:
 
     \b
     1. vbcast cert rotate DIR: adds a new CA to ca.pem, next to the old one.
-       Copy ca.pem to all machines, and reload all nodes.
+       Copy ca.pem to all machines.
     2. vbcast cert renew DIR: reissues every certificate with the new CA.
-       Copy the certificates, and reload all nodes.
+       Copy the certificates.
     3. vbcast cert rotate DIR --finish: removes the old CA from ca.pem.
-       Copy ca.pem to all machines, and reload all nodes.
+       Copy ca.pem to all machines.
 
     In a cluster with a signer, run steps 1 and 3 on the signer and reload it. After each, run vbcast cert renew on
-    every host, last on the signer, instead of copying files to the nodes. Clients need the new ca.pem before any
-    node is renewed.
+    every host, instead of copying files to the nodes. Give clients the new ca.pem before any node is renewed.
+
+    A running node keeps trusting the old CA while a member needs it, unless you run vbcast reload --drop-ca.
     """
     certs = CertDirectory(directory)
     if finish:

@@ -16,9 +16,10 @@ from txvbcast.cli.access.invite import WAIT_S
 from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.config import Address, Config, SecurityConfig
 from txvbcast.errors import ConfigError
+from txvbcast.security import renewal
 from txvbcast.security.ca import format_time, hosts_of, new_key
 from txvbcast.security.client_credentials import ClientCredentials
-from txvbcast.security.credentials import load_authority, read_authorities
+from txvbcast.security.credentials import CredentialFiles, load, load_authority, read_authorities
 from txvbcast.security.expiry import client_hosts, now
 from txvbcast.security.files import (
     PrivateKey,
@@ -65,6 +66,22 @@ def renew_node(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
     return written
 
 
+def renew_if_due(config: Config) -> list[Path]:
+    """Renew a node's certificate under the same conditions as the node itself would. Return the replaced files.
+
+    :raises ConfigError: if a file is unusable, or the certificate is due and cannot be renewed.
+    """
+    files = config.security
+    if files is None:
+        return []
+    credentials = load(CredentialFiles(files.ca, files.cert, files.key, files.ca_key), now())
+    if not renewal.is_due(config, credentials):
+        return []
+    if not renewal.renew(config, credentials, _known_addresses(config) or _guessed_addresses(config)):
+        return []
+    return [files.cert] if read_authorities(files.ca) == credentials.authorities else [files.cert, files.ca]
+
+
 def local_api(config: Config) -> Api:
     """Return a client for the local socket of the node that has this configuration."""
     http, host = config.listen.http, "127.0.0.1"
@@ -88,7 +105,8 @@ def _from_signer(
             "certificates' in docs/operations/security.md"
         )
     credentials = ClientCredentials(files.ca, files.cert, files.key)
-    api = Api(f"https://{signer or find_signer(_member_addresses(config), read_authorities(files.ca))}", credentials)
+    signer = signer or find_signer(_known_addresses(config) + _guessed_addresses(config), read_authorities(files.ca))
+    api = Api(f"https://{signer}", credentials)
     body = {"csr": signing_request(key), "hosts": hosts}
     try:
         response = api.send("POST", "/v1/certificates", body=body, wait_s=WAIT_S, changes=False)
@@ -100,11 +118,16 @@ def _from_signer(
     return certificates_in(response, "certificate"), certificates_in(response, "ca")
 
 
-def _member_addresses(config: Config) -> list[str]:
-    """Return the other members' HTTP addresses: as the running node knows them, and as its configuration suggests."""
-    known = []
-    with suppress(CommandError):
-        members = read_status(local_api(config))["members"]
-        known = list(http_addresses(each for each in members if each["linked"] and each["node_id"] != config.node_id))
+def _known_addresses(config: Config) -> list[str]:
+    """Return the other members' HTTP addresses as the running node knows them, those of linked members first."""
+    try:
+        members = sorted(read_status(local_api(config))["members"], key=lambda each: not each["linked"])
+    except CommandError:
+        return []
+    return list(http_addresses(each for each in members if each["node_id"] != config.node_id))
+
+
+def _guessed_addresses(config: Config) -> list[str]:
+    """Return the other members' HTTP addresses as the node's configuration suggests them."""
     hosts = [member.peer.host for member in config.members if member.id != config.node_id]
-    return [*known, *(str(Address(host, config.listen.http.port)) for host in hosts)]
+    return [str(Address(host, config.listen.http.port)) for host in hosts]

@@ -314,6 +314,8 @@ def _security(document: SecurityStatus | None) -> list[Finding]:
         if document["expiring_ca"]:
             detail, advice = f"its CA, {document['expiring_ca']}, {detail}", REPLACE_CA
         found.append(Finding(PROBLEM if has_expired else WARNING, "certificate", detail, advice))
+    for problem in document["problems"]:
+        found.append(Finding(WARNING, "certificate", problem, "the node keeps trying; see docs/operations/security.md"))
     if missing := document["missing_hosts"]:
         detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject this node"
         found.append(Finding(WARNING, "certificate", detail, renewal_advice(missing)))
