@@ -143,7 +143,7 @@ class PartsTests(unittest.SynchronousTestCase):
         return [part for part in LOG_PARTS if Level("info", {part: "error"})(event) is PredicateResult.no]
 
     def test_every_logger_belongs_to_exactly_one_part(self) -> None:
-        used = {"core"}  # node/flight_trace.py logs under this name
+        used = {"core", "audit"}  # node/flight_trace.py and security/audit.py log under these names
         for path in (ROOT / "txvbcast").rglob("*.py"):
             if re.search(r"= Logger\(\)", path.read_text()):
                 parts = self.parts_that_silence(".".join(path.relative_to(ROOT).with_suffix("").parts))

@@ -634,6 +634,7 @@ class SecurityConfig:
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 #: The keys of ``log.levels``, each with the logger namespaces below ``txvbcast`` that it controls.
 LOG_PARTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "audit": ("audit",),
     "client": ("client",),
     "control": ("api.http", "api.native", "api.dashboard", "api.fd_limits"),
     "core": ("core",),

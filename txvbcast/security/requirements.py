@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from typing import Final
 
 import attrs
@@ -24,22 +25,27 @@ class Requirement:
 
     :ivar description: the human-readable requirement, as listed in ``docs/reference/permissions.md``.
     :ivar check: raises :class:`~txvbcast.errors.Forbidden` if the caller lacks the permission.
+    :ivar is_administrative: whether the request is recorded in the audit trail.
     """
 
     description: str
     check: Callable[[Access, AuthContext], None]
+    is_administrative: bool = False
 
+
+_administrative: Final = partial(Requirement, is_administrative=True)
 
 NOTHING: Final = Requirement("nothing", lambda access, auth: None)
 ANY: Final = Requirement("any permission", lambda access, auth: access.check_known(auth))
 WATCH: Final = Requirement(f"{ANY.description}, on this node or on the node that served the dashboard", NOTHING.check)
-OPERATE: Final = Requirement("`operate`", lambda access, auth: access.check(auth, Action.OPERATE))
-ADMIN: Final = Requirement("`admin`", lambda access, auth: access.check(auth, Action.ADMIN))
-INVITED: Final = Requirement("the secret of an invitation", NOTHING.check)
-NODE: Final = Requirement(
+OPERATE: Final = _administrative("`operate`", lambda access, auth: access.check(auth, Action.OPERATE))
+ADMIN: Final = _administrative("`admin`", lambda access, auth: access.check(auth, Action.ADMIN))
+INVITED: Final = _administrative("the secret of an invitation", NOTHING.check)
+NODE: Final = _administrative(
     f"{ADMIN.description}; the caller must also be a member, with its own certificate", ADMIN.check
 )
 READ_ALL: Final = Requirement("`read` on all keys", lambda access, auth: access.check(auth, Action.READ))
+SNAPSHOT: Final = _administrative(READ_ALL.description, READ_ALL.check)
 WRITE_ALL: Final = Requirement("`write` on all keys", lambda access, auth: access.check(auth, Action.WRITE))
 WRITE_SOME: Final = Requirement(
     "`write` on at least one key", lambda access, auth: access.check_some(auth, Action.WRITE)
@@ -56,16 +62,16 @@ TRANSACTION: Final = Requirement(
 )
 KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check)
 ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.description}", ANY.check)
-ALARM: Final = Requirement(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
+ALARM: Final = _administrative(f"{ANY.description}; to raise or clear an alarm, {OPERATE.description}", ANY.check)
 OUTCOME: Final = Requirement(f"{ANY.description}; for another user's transaction, {WRITE_ALL.description}", ANY.check)
-RUN: Final = Requirement("`run` on the action", ANY.check)
-ANNOUNCE: Final = Requirement(
+RUN: Final = _administrative("`run` on the action", ANY.check)
+ANNOUNCE: Final = _administrative(
     f"`announce` on the member; for another caller's absence, {OPERATE.description}",
     lambda access, auth: access.check_announce(auth, None),
 )
 SEE_RUNS: Final = Requirement(f"{RUN.description}, or {OPERATE.description}", ANY.check)
-OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
-OWN_PASSWORD: Final = Requirement(
+OWN: Final = _administrative("`admin`, unless the caller is that user or has that role", ANY.check)
+OWN_PASSWORD: Final = _administrative(
     f"{ADMIN.description}; to change your own password, the current password is enough", NOTHING.check
 )
 

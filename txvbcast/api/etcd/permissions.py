@@ -9,6 +9,7 @@ from typing import Any, Final, assert_never
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
+from txvbcast.api.etcd.audit import audited
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import KeyRangeMessage, end_of
 from txvbcast.api.etcd.method import EtcdMethod, Request, Response, UnaryMethod
@@ -34,6 +35,7 @@ from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamR
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import OPEN, Action, AuthContext
+from txvbcast.security.audit import AuditTrail
 from txvbcast.security.requirements import NOTHING, check_lease
 from txvbcast.wire.key_range import KeyRange
 
@@ -64,14 +66,15 @@ class PermissionGuard:
 
     def __init__(self, node: Backend) -> None:
         self._node = node
+        self._trail = AuditTrail()
 
     def guard(self, method: EtcdMethod) -> Method:
-        """Return ``method`` wrapped with its permission check."""
+        """Return ``method`` wrapped with its permission check and, if it is administrative, its audit record."""
         if method.requirement is NOTHING:
             return method
         if isinstance(method, UnaryMethod):
-            return attrs.evolve(method, call=partial(self._call, method))
-        return attrs.evolve(method, open=partial(self._open, method))
+            return audited(self._trail, attrs.evolve(method, call=partial(self._call, method)))
+        return audited(self._trail, attrs.evolve(method, open=partial(self._open, method)))
 
     def _call(self, method: UnaryMethod[Request, Response], request: Request, caller: CallInfo) -> object:
         assert method.call is not None

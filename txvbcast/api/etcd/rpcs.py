@@ -203,7 +203,7 @@ SNAPSHOT: Final = streaming(
     pb.SnapshotRequest,
     pb.SnapshotResponse,
     "/v3/maintenance/snapshot",
-    needs.READ_ALL,
+    needs.SNAPSHOT,
     is_checked_by_service=False,
 )
 MOVE_LEADER: Final = unary(

@@ -10,6 +10,7 @@ from klein import Klein
 from twisted.web.server import Request
 from werkzeug.routing import BaseConverter
 
+from txvbcast.api.http.audit import audit
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import auth_of
 from txvbcast.security.access import OPEN, Access
@@ -81,6 +82,8 @@ class Routes:
 
     def _add(self, owner: type, name: str, declared: _Route) -> None:
         def checked(api: RoutedApi, request: Request, /, **variables: Any) -> Any:
+            if declared.need.is_administrative:
+                audit(request)
             auth = auth_of(request)
             if auth is not OPEN:
                 declared.need.check(api.access, auth)

@@ -23,6 +23,7 @@ from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.errors import NoQuorum, Overloaded
 from txvbcast.security.access import OPEN, WITHOUT_TLS, Access, AuthContext, Open, Unauthenticated
+from txvbcast.security.audit import AuditTrail
 
 _log = Logger()
 
@@ -54,9 +55,12 @@ class ApiRequest(BoundedRequest):
     """An HTTP request that is validated and authenticated before it is routed.  Cross-site writes are rejected.
 
     :ivar auth: the authenticated caller.
+    :ivar document: the JSON value of the response, if ``is_audited`` is set.
     """
 
     auth: AuthContext = OPEN
+    is_audited = False
+    document: object = None
     _client_has_left = False
 
     def too_large(self) -> tuple[bytes, bytes]:
@@ -210,6 +214,7 @@ class ApiSite(Site):
         self.responses = responses or ResponseBudget(reactor)
         self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_header
         self.access: Access = Open()
+        self.trail = AuditTrail()
         self.is_own_name = is_own_name
         self.native_address: Callable[[], str] = lambda: ""
 
@@ -251,7 +256,7 @@ def respond(request: Request, document: object, status: int = 200, headers: Mapp
 
     :returns: the body, for the route to return.
     """
-    return _respond(request, encode(document), b"application/json", status, headers or {})
+    return _respond_json(request, document, b"application/json", status, headers or {})
 
 
 def respond_bytes(request: Request, body: bytes, headers: Mapping[str, int]) -> bytes:
@@ -268,6 +273,12 @@ def respond_text(request: Request, body: bytes, kind: str) -> bytes:
     :returns: the body, for the route to return.
     """
     return _respond(request, body, kind.encode(), 200, {})
+
+
+def _respond_json(request: Any, document: object, kind: bytes, status: int, headers: Mapping[str, Any]) -> bytes:
+    if request.is_audited:  # other documents can be large, and would outlive their encoding
+        request.document = document
+    return _respond(request, encode(document), kind, status, headers)
 
 
 def _respond(request: Request, body: bytes, kind: bytes, status: int, headers: Mapping[str, Any]) -> bytes:
@@ -288,7 +299,7 @@ def problem_body(request: Request, problem: Problem) -> bytes:
     headers = {} if retry_s is None else {"Retry-After": retry_s}
     if problem.status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = 'Basic realm="txvbcast", charset="UTF-8"'
-    return _respond(request, encode(problem.to_json()), _PROBLEM_KIND, problem.status, headers)
+    return _respond_json(request, problem.to_json(), _PROBLEM_KIND, problem.status, headers)
 
 
 def _authentication_problem(error: Unauthenticated | Overloaded | NoQuorum) -> Problem:
