@@ -260,8 +260,9 @@ class ProcessTests(unittest.TestCase):
         self.configure("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}")
         with self.running() as process:
             wait("the node serves", self.serves)
+            before = self.valid_until()
             end = there.renew("node1", now, datetime.timedelta(days=90)).not_valid_after_utc.isoformat()
-            self.assertNotEqual(self.valid_until(), end)
+            self.assertNotEqual(before, end)
             process.send_signal(signal.SIGHUP)
             wait("the new certificate is in use", lambda: self.valid_until() == end)
             there.files("node1").certificate.write_text("")

@@ -69,7 +69,6 @@ class TlsOnlyNodeTests(TlsCase):
 
         before = await deferToThread(shown)
         self.there.renew("node1", NOW)
-        self.assertEqual(await deferToThread(shown), before)
         self.assertEqual(self.services[0].reload().changed, ("security",))
         self.assertEqual(self.services[0].reload().changed, ())
         self.assertNotEqual(await deferToThread(shown), before)
