@@ -22,11 +22,23 @@ from tests.blackbox.workloads.logins import Logins
 from tests.blackbox.workloads.managers import Managers
 from tests.blackbox.workloads.progress import Progress, await_commits
 from tests.blackbox.workloads.watches import Watches
+from tests.blackbox.workloads.withdrawals import Withdrawals
 from tests.cluster.test_upgrade import unpack_earlier
 from txvbcast.sim import history_check, linearizability
 
 #: The workloads that run beside :class:`Progress`, which also runs during an upgrade.
-WORKLOADS: Final = (Watches, Leases, Locks, Logins, Connections, Managers, Actions, Backups, CorruptionChecks)
+WORKLOADS: Final = (
+    Watches,
+    Leases,
+    Locks,
+    Logins,
+    Withdrawals,
+    Connections,
+    Managers,
+    Actions,
+    Backups,
+    CorruptionChecks,
+)
 
 
 class WholeSession(Session):

@@ -31,7 +31,7 @@ from txvbcast.cli.hosts.host import Host
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import claim_base_port
-from txvbcast.errors import ConfigError
+from txvbcast.errors import ConfigError, NodeRemoved
 from txvbcast.security import files
 from txvbcast.security.ca import AUTHORITY_LIFETIME, NODE_LIFETIME, hosts_of, new_key
 from txvbcast.security.client_credentials import ClientCredentials
@@ -39,7 +39,7 @@ from txvbcast.security.credentials import read_authorities
 from txvbcast.security.files import read_certificates, write_certificates
 from txvbcast.security.identity import NodeIdentity, principal_of
 from txvbcast.security.join_token import parse_token
-from txvbcast.security.signing_requests import signing_request
+from txvbcast.security.signing_requests import key_id, signing_request
 from txvbcast.service.components import load_credentials
 from txvbcast.wire.messages import OPERATIONS_LEVEL
 
@@ -71,8 +71,11 @@ class JoinCase(unittest.TestCase):
             file.write(f"snapshot_every: 3MiB\nheartbeat: {{timeout: {LONG_TIMEOUT_S}s}}\n")
         self.signer = await self.start(name)
 
+    def on_halt(self, error: BaseException) -> None:
+        self.fail(error)
+
     async def start(self, name: str) -> Service:
-        service = Service(self.host(name).config(), on_halt=self.fail)
+        service = Service(self.host(name).config(), on_halt=self.on_halt)
         service.startService()
         self.addCleanup(lambda: service.running and service.stopService())
         await service.listening
@@ -312,6 +315,57 @@ class SignerTests(JoinCase):
         self.assertEqual(
             (await self.post(self.client("h2", "node2"), "/v1/certificates", body)).kind, "unauthenticated"
         )
+
+
+class RestrictionTests(JoinCase):
+    async def test_signer_certifies_only_allowed_hosts_and_no_revoked_key(self) -> None:
+        file = self.host("h1").config().file
+        settings = msgspec.yaml.decode(file.read_text())
+        settings["security"]["allowed_hosts"] = ["127.0.0.1/8"]
+        file.write_bytes(msgspec.yaml.encode(settings))
+        self.assertIn("security.allowed_hosts[0]", str(self.assertRaises(ConfigError, self.signer.reload)))
+        settings["security"]["allowed_hosts"] = ["127.0.0.2", "*.db.example"]
+        file.write_bytes(msgspec.yaml.encode(settings))
+        self.signer.reload()
+        token = await self.invite()
+        result = await self.on("h3", "join", token, "--host", "127.0.0.3", code=ExitCode.REFUSED)
+        self.assertIn("127.0.0.3 is not in", str(result.exception))
+        self.assertEqual(await self.states(), {2: "open"})
+        await self.join("h2", token)
+        self.assertIn("allowed_hosts", await self.rejected("h2", "cert", "renew", "--host", "bank.example"))
+        await self.on("h2", "cert", "renew", "--host", "two.db.example")
+        await self.vbcast("cert", "revoke", key_id((key := new_key()).public_key()).hex())
+        body = {"csr": signing_request(key), "hosts": []}
+        self.assertIn("is revoked", str(await self.post(self.client("h2", "node2"), "/v1/certificates", body)))
+        await self.vbcast("cert", "revoke", self.host("h2").certs.files("node2").certificate)
+        self.assertIn("its key is revoked", await self.rejected("h2", "cert", "renew", "--new-key"))
+
+
+@extended
+class RestoredAccessTests(JoinCase):
+    def on_halt(self, error: BaseException) -> None:
+        self.assertIsInstance(error, NodeRemoved)
+
+    async def test_restore_revives_neither_revoked_keys_nor_removed_members(self) -> None:
+        certs, backup = self.host("h1").certs, self.folder / "today.backup"
+        await self.vbcast("cert", "revoke", certs.files("admin").certificate)
+        await self.join("h2", await self.invite())
+        second = await self.start("h2")
+        await until(lambda: second.status()["quorum"]["voters"] == [1, 2])
+        first_address, self.address = self.address, str(second.config.listen.http)
+        await self.vbcast("members", "remove", 1)
+        await self.vbcast("backup", backup)
+        await second.stopService()
+        await self.signer.stopService()
+        self.address = first_address
+        restore = ("restore", "-", "--host", "127.0.0.1", "--port", self.port, "--certs", certs.path)
+        await self.on("new", *restore, stdin=backup.read_bytes())
+        self.signer = await self.start("new")
+        self.assertEqual(self.signer.config.node_id, 3)
+        for name in ("node1", "admin"):
+            self.assertEqual((await self.post(self.client("h1", name), "/v1/users", {})).kind, "unauthenticated")
+        result = await self.vbcast("members", "invite", "--id", 1, code=ExitCode.REFUSED)
+        self.assertIn("cannot be reused", str(result.exception))
 
 
 class RestoreTests(JoinCase):

@@ -332,6 +332,22 @@ class PermissionTests(SynchronousTestCase):
         self.assertEqual([(each.canceled, len(each.events)) for each in result], [(False, 0), (False, 1), (True, 0)])
         self.assertEqual([each.message for each in observed], [DENIED[1]])
 
+    def test_waiting_lock_and_lease_stream_end_when_their_session_does(self) -> None:
+        self.ours.call_json("auth/user/grant", {"user": "eve", "role": "write"}, OPEN)
+        self.ours.call_json("auth/user/changepw", {"name": "eve", "password": "first"}, OPEN)
+        users, lock = self.ours.driver.users, self.ours.by_json["/v3/lock/lock"]
+        eve = users.by_token(users.begin_session("eve"))
+        self.ours.driver.submit("kv", encode_command(GrantLease(LEASE + 1, 60)))
+        self.ours.driver.submit("kv", encode_command(PutOp(b"lock/1", b"")))
+        waiting = Deferred.fromCoroutine(lock.call(lock.request(name=b"lock", lease=LEASE + 1), CallInfo({}, "", eve)))
+        renewals = self.stream("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveRequest(ID=LEASE), eve)
+        self.ours.clock.pump([0.0] * 20)
+        self.assertNoResult(waiting)
+        self.ours.call_json("auth/user/changepw", {"name": "eve", "password": "second"}, OPEN)
+        self.ours.clock.pump([0.0] * 20)
+        errors = (self.failureResultOf(waiting, CallError).value, renewals[-1])
+        self.assertEqual({error.message for error in errors}, {"etcdserver: invalid auth token"})
+
     def test_role_name_and_permission_beyond_the_limits_are_rejected_with_the_limit(self) -> None:
         for path, body, limit in (
             ("auth/role/add", {"name": "r" * 65}, "64 characters"),

@@ -113,8 +113,10 @@ def _from_signer(
     except CommandError as failed:
         if failed.kind != "unauthenticated":
             raise
-        advice = "to join again, run 'vbcast reset' and 'vbcast join'"
-        raise failed.with_detail(f"node {config.node_id} is not a member of the signer's cluster; {advice}") from failed
+        raise failed.with_detail(
+            f"node {config.node_id} is not a member of the signer's cluster, or its key is revoked; "
+            "to join again, remove the member if it still is one, and run 'vbcast reset' and 'vbcast join'"
+        ) from failed
     return certificates_in(response, "certificate"), certificates_in(response, "ca")
 
 
