@@ -233,3 +233,49 @@ class BuiltInTests(unittest.SynchronousTestCase):
 
     def test_built_in_adapters_are_not_twisted_plugins(self) -> None:
         self.assertEqual([found.plugin for found in getPlugins(IChangeAdapterFactory) if found.plugin in BUILT_IN], [])
+
+
+class ReloadTests(unittest.SynchronousTestCase):
+    """Replacing the adapters of a running node."""
+
+    setUp = SupervisorTests.setUp
+    started = SupervisorTests.started
+
+    def test_only_added_and_changed_adapters_are_started(self) -> None:
+        adapters = self.started(wanted(a=1), wanted(a=2))
+        adapters.use(adapters.prepare([wanted(a=1), wanted(a=3), wanted(a=4)]))
+        found = [(each.options["a"], len(each.sinks), each.stops) for each in self.factory.made]
+        self.assertEqual(found, [(1, 1, 0), (2, 1, 1), (3, 1, 0), (4, 1, 0)])
+        self.assertEqual([each["adapter"] for each in adapters.documents()], ["told", "told-2", "told-3"])
+
+    def test_invalid_adapter_changes_nothing(self) -> None:
+        adapters = self.started(wanted())
+        self.assertRaises(ConfigError, adapters.prepare, [wanted(refused=True)])
+        self.assertEqual((self.factory.made[0].stops, len(adapters.documents())), (0, 1))
+
+    def test_changes_of_a_removed_adapter_are_ended(self) -> None:
+        adapters = self.started(wanted())
+        (sink,) = self.factory.made[0].sinks
+        sink.begin("freeze", {}, "first", False)
+        self.assertEqual(sink.in_progress(), ("first",))
+        adapters.use(adapters.prepare([]))
+        self.assertEqual((sink.in_progress(), adapters.documents()), ((), []))
+
+    def test_only_the_latest_replacement_starts_once_the_old_adapter_has_stopped(self) -> None:
+        adapters, stopped = self.started(wanted(a=1)), Deferred()
+        self.factory.made[0].on_stop = lambda: stopped
+        for number in (2, 3):
+            adapters.use(adapters.prepare([wanted(a=number)]))
+        self.assertEqual([len(each.sinks) for each in self.factory.made], [1, 0, 0])
+        stopped.callback(None)
+        self.assertEqual([len(each.sinks) for each in self.factory.made], [1, 0, 1])
+
+    def test_shutdown_during_a_replacement_waits_for_it_and_starts_nothing(self) -> None:
+        adapters, stopped = self.started(wanted(a=1)), Deferred()
+        self.factory.made[0].on_stop = lambda: stopped
+        adapters.use(adapters.prepare([wanted(a=2)]))
+        stopping = Deferred.fromCoroutine(adapters.stop())
+        self.assertNoResult(stopping)
+        stopped.callback(None)
+        self.successResultOf(stopping)
+        self.assertEqual([(len(each.sinks), each.stops) for each in self.factory.made], [(1, 1), (0, 0)])

@@ -22,6 +22,7 @@ from tests.blackbox import machine
 from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
 from txvbcast.cli.hosts.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
+from txvbcast.cli.platform.machine import AGENT_PORT
 from txvbcast.deploy.unit import package_unit
 
 BIN = Path(sys.executable).parent
@@ -41,6 +42,8 @@ chown {PACKAGE_USER}: {PACKAGE_DATA}; chmod 700 {PACKAGE_DATA}
 printf %s "$UNIT" >{PACKAGE_UNIT}
 printf '#!/bin/sh\\nexec {sys.executable} -I {Path(__file__).with_name("fake_systemctl.py")} "$@"' >/run/bin/systemctl
 chmod 755 /run/bin/systemctl
+mkdir -p /run/machine/dev/virtio-ports; touch /run/machine{AGENT_PORT}
+install -D /dev/null /run/machine/usr/sbin/qemu-ga
 """
 
 
@@ -63,6 +66,7 @@ class Namespaces:
     def attempt(self, script: str, kinds: tuple[str, ...] = ("--net", "--mount", "--pid")) -> Any:
         """Run a script with a umask that would hide files from the service's user."""
         environment = {"PATH": f"/run/bin:{BIN}:/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT)}
+        environment["VBCAST_ROOT"] = "/run/machine"
         command = ["nsenter", "--target", self.pid, *kinds, "sh", "-ec", f"umask 077; {script}"]
         return child_timeouts.run(command, 150, text=True, env=environment)
 
@@ -146,6 +150,11 @@ class HostTests(unittest.TestCase):
     def test_cluster_is_created_changed_moved_and_restored_without_copying_a_file(self) -> None:
         self.follow_page()
         self.assertEqual(self.follow_page().strip(), "hello")
+        self.wait_for_voters({k: f"192.0.2.{k}" for k in (1, 2, 3)})
+        # The hook runs as root, without an environment, and the node as the service's user.
+        self.on(2, "for step in freeze thaw; do env -i /run/machine/etc/qemu/fsfreeze-hook.d/txvbcast $step; done")
+        backups = json.loads(self.on(2, "vbcast platform --json"))["pauses"][0]
+        self.assertEqual((backups["announced"], bool(backups["last"])), ("yes", True))
         self.wait_for_voters({k: f"192.0.2.{k}" for k in (1, 2, 3)})
         self.on(1, f"cp {PACKAGE_HOME}/certs/ca.pem {PACKAGE_HOME}/certs/admin*.pem .")
         self.assertEqual(self.read_as_client("192.0.2.3"), "hello")

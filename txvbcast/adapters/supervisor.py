@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+import attrs
+from twisted.internet.defer import Deferred, DeferredLock, gatherResults, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -25,6 +26,15 @@ STOP_S_MAX = 5.0
 PAUSE: Final = PluginConfig("pause", "pause")
 
 
+@attrs.frozen(eq=False)
+class LoadedAdapter:
+    """An adapter, with its item in the configuration and its unique name. It is started at most once."""
+
+    name: str
+    config: PluginConfig
+    adapter: IChangeAdapter
+
+
 class AdapterSupervisor:
     """Creates, starts and stops a node's adapters.
 
@@ -34,35 +44,71 @@ class AdapterSupervisor:
     """
 
     def __init__(self, wanted: Sequence[PluginConfig], context: AdapterContext) -> None:
-        self._adapters: list[tuple[str, tuple[str, ...], IChangeAdapter]] = []
-        self._started: list[tuple[IChangeAdapter, ChangeSink]] = []
+        self._context = context
         self._reactor = context.reactor
+        self._adapters: Sequence[LoadedAdapter] = ()
+        self._started: dict[LoadedAdapter, ChangeSink] = {}
+        self._make_sink: Callable[[str, tuple[str, ...]], ChangeSink] | None = None
+        self._switching = DeferredLock()
         self._stopped = False
+        self._adapters = self.prepare(wanted)
+
+    def prepare(self, wanted: Sequence[PluginConfig]) -> list[LoadedAdapter]:
+        """Return the adapters for :meth:`use`: the current ones that are unchanged, and new ones. Any thread may call.
+
+        :raises ConfigError: a new adapter cannot be loaded, or rejects its options or kinds.
+        """
+        prepared = []
         names: Counter[str] = Counter()
         for index, each in enumerate([*wanted, *_implicit_adapters(wanted)]):
-            adapter = load(index, each, context)
             names[each.plugin] += 1
             name = each.plugin if names[each.plugin] == 1 else f"{each.plugin}-{names[each.plugin]}"
-            self._adapters.append((name, each.kinds or tuple(adapter.kinds), adapter))
+            same = next((old for old in self._adapters if (old.name, old.config) == (name, each)), None)
+            prepared.append(same or LoadedAdapter(name, each, load(index, each, self._context)))
+        return prepared
+
+    def use(self, adapters: Sequence[LoadedAdapter]) -> None:
+        """Stop the adapters that are not listed, and then start the new ones, which may need the same resources."""
+        self._adapters = adapters
+        if not self._switching.waiting and not self._stopped:  # a switch that has yet to begin uses the latest list
+            self._switching.run(self._switch)
+
+    async def _switch(self) -> None:
+        removed = [each for each in self._started if each not in self._adapters]
+        for sink in (self._started[each] for each in removed):
+            for source_id in sink.in_progress():  # nothing would report their end, so the node would be marked failed
+                sink.end(source_id, "cancelled")
+        await self._stop_all(removed)
+        for each in removed:
+            del self._started[each]
+        if not self._switching.waiting:  # otherwise the list has changed again
+            self._start_missing()
 
     def start(self, node: SinkHost, seconds: Callable[[], float]) -> None:
         """Start the adapters in order.
 
         If an adapter stops the node while starting, the later adapters are not started.
         """
-        for name, kinds, adapter in self._adapters:
-            if self._stopped:
-                return
-            sink = ChangeSink(node, name, kinds, seconds)
-            self._started.append((adapter, sink))
-            maybeDeferred(adapter.start, sink).addErrback(self._cannot_start, sink)
+        self._make_sink = lambda name, kinds: ChangeSink(node, name, kinds, seconds)
+        self._start_missing()
+
+    def _start_missing(self) -> None:
+        for each in self._adapters:
+            if self._make_sink is not None and not self._stopped and each not in self._started:
+                sink = self._started[each] = self._make_sink(each.name, each.config.kinds or tuple(each.adapter.kinds))
+                maybeDeferred(each.adapter.start, sink).addErrback(self._cannot_start, sink)
 
     async def stop(self) -> None:
-        """Stop all adapters, waiting at most :data:`STOP_S_MAX` seconds for them."""
+        """Stop all adapters, after any that a reload is stopping. Each gets at most :data:`STOP_S_MAX` seconds."""
         self._stopped = True
-        for _, sink in self._started:
+        for sink in self._started.values():
             sink.close()
-        await gatherResults([self._stop_adapter(adapter, sink) for adapter, sink in self._started])
+        await self._switching.run(lambda: self._stop_all(list(self._started)))
+
+    def _stop_all(self, adapters: Sequence[LoadedAdapter]) -> Deferred[list[Any]]:
+        for each in adapters:
+            self._started[each].close()
+        return gatherResults([self._stop_adapter(each.adapter, self._started[each]) for each in adapters])
 
     def _stop_adapter(self, adapter: IChangeAdapter, sink: ChangeSink) -> Deferred[Any]:
         stopping: Deferred[Any] = maybeDeferred(adapter.stop)
@@ -79,7 +125,7 @@ class AdapterSupervisor:
 
     def documents(self) -> list[AdapterStatus]:
         """Return the status of each started adapter as a JSON object."""
-        return [sink.to_json() for _, sink in self._started]
+        return [self._started[each].to_json() for each in self._adapters if each in self._started]
 
 
 def _implicit_adapters(wanted: Sequence[PluginConfig]) -> list[PluginConfig]:

@@ -49,7 +49,15 @@ def only_node(over_tcp: bool) -> str | None:
     found = list(islice(_trusted_nodes(), 2))
     if len(found) != 1:
         return None
-    host, port, uid = found[0]
+    return _address(*found[0], over_tcp)
+
+
+def local_nodes() -> list[str]:
+    """Return an address that leads to the local socket of each trusted node in this network namespace."""
+    return sorted(_address(*each, over_tcp=False) for each in _trusted_nodes())
+
+
+def _address(host: str, port: int, uid: int, over_tcp: bool) -> str:
     if over_tcp and not host:
         bound = (each.host for each in listeners(port) if each.uid == uid and not each.host.is_unspecified)
         host = str(next(bound, ""))

@@ -53,6 +53,14 @@ def connect_verified(host: str, port: int, timeout_s: float) -> socket.socket:
     raise max(failures, key=lambda error: isinstance(error, UntrustedListener))
 
 
+def is_own_address(host: str) -> bool:
+    """Return whether a host name or address leads to this machine."""
+    with suppress(OSError, UnicodeError):
+        found = socket.getaddrinfo(host, 1, type=socket.SOCK_STREAM)
+        return any(_local_destination(family, address) for family, *_, address in found)
+    return False
+
+
 def _connect(family: int, address: Any, timeout_s: float) -> socket.socket:
     local = _local_destination(family, address)
     before = _serving(local, address[1]) if local else set()

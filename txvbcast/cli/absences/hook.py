@@ -23,6 +23,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.absences.absence_end import end_change
+from txvbcast.cli.absences.freeze_hook import freeze, freeze_fail, thaw
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.runtime.text import printable
@@ -54,9 +55,9 @@ _ENDS = ("stopped end", "release end")
 Result = TypeVar("Result")
 
 
-@click.group()
+@click.group(commands=[freeze, thaw, freeze_fail])
 def hook() -> None:
-    """Hook scripts that announce VM changes for a hypervisor."""
+    """Hook scripts that announce VM changes for a hypervisor or its guest agent."""
 
 
 @hook.command()

@@ -11,7 +11,17 @@ from typing import Final
 import attrs
 import click
 
-from txvbcast.cli.hosts.host import FIRST_PORT, PORT, Host, home_option, node_at, refusing, set_aside, start_option
+from txvbcast.cli.hosts.host import (
+    FIRST_PORT,
+    PORT,
+    Host,
+    home_option,
+    node_at,
+    platform_option,
+    refusing,
+    set_aside,
+    start_option,
+)
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.config.generation import new_generation
@@ -40,9 +50,12 @@ port_option: Final = click.option(
 @port_option
 @home_option
 @start_option
+@platform_option
 @json_command
 @refusing()
-def create(address: str, name: str, port: int | None, home: Path | None, no_start: bool, as_json: bool) -> None:
+def create(
+    address: str, name: str, port: int | None, home: Path | None, no_start: bool, setup_platform: bool, as_json: bool
+) -> None:
     """Create a TLS-only cluster whose first node runs on this host.
 
     Writes the node's configuration and certificate, the cluster's certificate authority (CA), and your certificate
@@ -62,7 +75,7 @@ def create(address: str, name: str, port: int | None, home: Path | None, no_star
     cluster = ClusterSpec(name, secrets.token_hex(16), [node.member], "tls", is_new=True)
     config = _install(host, node, cluster)
     summary = printable(f"Created cluster {name}, with this host as node 1.") + f"\n{keep_the_ca(host)}"
-    host.start(config, no_start, as_json, summary, INVITE_OTHERS)
+    host.start(config, no_start, as_json, summary, INVITE_OTHERS, setup_platform)
 
 
 def keep_the_ca(host: Host) -> str:

@@ -23,6 +23,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
 from txvbcast.config.file import load, parse
 from txvbcast.deploy.init_files import (
@@ -64,6 +65,9 @@ home_option: Final = click.option(
 )
 start_option: Final = click.option(
     "--no-start", is_flag=True, help="Do not start the Debian package's service, for example to edit the configuration."
+)
+platform_option: Final = click.option(
+    "--setup-platform", is_flag=True, help="Also run vbcast platform setup, so that this host's pauses are announced."
 )
 
 
@@ -200,12 +204,20 @@ class Host:
         return self.is_packaged and _SYSTEMD.is_dir()
 
     def start(
-        self, config: Config, no_start: bool, as_json: bool, summary: str, next_step: str, **details: object
+        self,
+        config: Config,
+        no_start: bool,
+        as_json: bool,
+        summary: str,
+        next_step: str,
+        setup_platform: bool = False,
+        **details: object,
     ) -> None:
         """Start a newly installed node if it is a service, and print the result of the command.
 
         :param summary: the first lines of the output.
         :param next_step: the last line of the output.
+        :param setup_platform: whether to run ``vbcast platform setup``.
         :param details: further fields of the JSON output.
         """
         assert config.file is not None
@@ -214,7 +226,8 @@ class Host:
             _systemctl("enable", config, f"{config.file} is written, but the node did not start")
         if as_json:
             node = {"node_id": config.node_id, "data_dir": str(config.data_dir)}
-            click.echo(json.dumps({**details, "file": str(config.file), **node, "started": is_started}))
+            state = {"started": is_started, "platform": of_new_node(config, setup_platform, lambda text: None)}
+            click.echo(json.dumps({**details, "file": str(config.file), **node, **state}))
             return
         click.echo(f"{summary}\nConfiguration: {printable(str(config.file))}")
         if is_started:
@@ -223,6 +236,7 @@ class Host:
             click.echo(f"Start the node with:\n  systemctl enable --now {_unit(config)}")
         else:
             click.echo(f"Start the node with:\n  twistd vbcast --config {shlex.quote(str(config.file))}")
+        of_new_node(config, setup_platform, click.echo)
         click.echo(next_step)
 
     def stop(self, config: Config) -> None:

@@ -14,7 +14,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import SHORT_S, Api, ApiResponse
 from txvbcast.cli.connection.signer import AnonymousApi, certificates_in, unverified_authorities
-from txvbcast.cli.hosts.host import PORT, Host, home_option, node_at, refusing, start_option
+from txvbcast.cli.hosts.host import PORT, Host, home_option, node_at, platform_option, refusing, start_option
 from txvbcast.cli.session import Duration, json_command, read_input
 from txvbcast.deploy.init_files import NodeSpec, bare
 from txvbcast.deploy.init_join import CHANGE_S, own_address
@@ -47,6 +47,7 @@ RETRY_S: Final = 0.5
 @click.option("--wait", "wait_s", type=Duration(), default="2m", help="Time to wait for a busy cluster. Default: 2m.")
 @home_option
 @start_option
+@platform_option
 @json_command
 @refusing()
 def join(
@@ -57,6 +58,7 @@ def join(
     wait_s: float,
     home: Path | None,
     no_start: bool,
+    setup_platform: bool,
     as_json: bool,
 ) -> None:
     """Make this host a member of the cluster that printed TOKEN with vbcast members invite.
@@ -86,7 +88,7 @@ def join(
     cluster = joined_cluster(response, node, mode, _settings(response, files))
     config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), cluster)
     summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
-    host.start(config, no_start, as_json, summary, "'vbcast status' shows when it has caught up.")
+    host.start(config, no_start, as_json, summary, "'vbcast status' shows when it has caught up.", setup_platform)
 
 
 def _verified_signer(token: JoinToken, host: Host) -> AnonymousApi:

@@ -1,0 +1,277 @@
+"""Tests of ``vbcast platform`` and its set-up, on a fake ``/sys`` and ``/etc``. No node runs."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from twisted.trial import unittest
+
+from txvbcast.cli.main import main
+from txvbcast.cli.platform import coverage
+from txvbcast.cli.platform.adapter_list import with_adapters, without_added
+from txvbcast.cli.platform.coverage import AdapterView, Coverage, report
+from txvbcast.cli.platform.guest_agents import RUN_SETUP, script_text
+from txvbcast.cli.platform.machine import AGENT_PORT, ROOT_VARIABLE, Machine, Platform
+from txvbcast.config.file import load
+from txvbcast.deploy.init_files import write_cluster
+from txvbcast.deploy.local_cluster import claim_base_port
+from txvbcast.errors import ConfigError
+
+CONF, SCRIPT = "/etc/qemu/qemu-ga.conf", "/etc/qemu/fsfreeze-hook.d/txvbcast"
+DISPATCHER = """\
+#!/bin/sh
+FSFREEZE_D=$(dirname -- "$0")/fsfreeze-hook.d
+for each in "$FSFREEZE_D"/*; do "$each" "$@"; done
+"""
+
+
+def put(machine: Machine, name: str, text: str = "") -> None:
+    """Create an executable file."""
+    machine.write(name, text, 0o755)
+
+
+def make_qemu_guest(machine: Machine) -> None:
+    """Install the guest agent as Debian does: with a dispatcher that is not enabled."""
+    put(machine, "/sys/class/dmi/id/sys_vendor", "QEMU\n")
+    put(machine, "/usr/sbin/qemu-ga")
+    put(machine, AGENT_PORT)
+    put(machine, "/etc/qemu/fsfreeze-hook", DISPATCHER)
+
+
+def install_logind(machine: Machine) -> None:
+    for name in ("/lib/systemd/systemd-logind", "/usr/bin/dbus-daemon", "/usr/lib/polkit-1/polkitd"):
+        put(machine, name)
+
+
+class PlatformCase(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        self.directory = Path(self.mktemp()).resolve()
+        self.machine = Machine(self.directory / "root")
+        self.machine.root.mkdir(parents=True)
+        self.port, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        (self.config,) = write_cluster(self.directory / "home", 1, ["127.0.0.1"], self.port, "test", insecure=True)
+        variables = {
+            ROOT_VARIABLE: str(self.machine.root),
+            "VBCAST_HOME": str(self.config.parent),
+            "VBCAST_NODE": f"127.0.0.1:{self.port + 12}",
+        }
+        self.enterContext(mock.patch.dict(os.environ, variables))
+        self.patch(coverage, "find_spec", lambda name: name)
+
+    def vbcast(self, *words: str, code: int = 0) -> str:
+        out = io.StringIO()
+        with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err := io.StringIO()):
+            self.assertEqual(main(words), code, err.getvalue())
+        return err.getvalue() if code else out.getvalue()
+
+    def set_up(self, *words: str) -> list[str]:
+        return json.loads(self.vbcast("--json", "platform", "setup", *words))["changes"]
+
+    def files(self) -> dict[Path, tuple[bytes, int]]:
+        return {each: (each.read_bytes(), each.stat().st_mode) for each in self.directory.rglob("*") if each.is_file()}
+
+    def pauses(self, *adapters: AdapterView, absences: Any = ()) -> dict[str, Coverage]:
+        return {each.pause: each for each in report(self.machine, adapters, absences).pauses}
+
+    def assert_backups_need(self, remedy: str) -> None:
+        self.assertEqual(self.pauses()["backups"].announced, "no")
+        self.assertIn(remedy, self.pauses()["backups"].remedy)
+
+
+class ReportTests(PlatformCase):
+    def test_platform_is_detected_from_local_files(self) -> None:
+        dmi = "/sys/class/dmi/id/"
+        hyperv = {f"{dmi}sys_vendor": "Microsoft Corporation", f"{dmi}product_name": "Virtual Machine"}
+        cases = {
+            Platform.NONE: {f"{dmi}sys_vendor": "Dell Inc."},
+            Platform.OTHER: {"/proc/cpuinfo": "flags\t\t: fpu hypervisor sse"},
+            Platform.QEMU: {f"{dmi}sys_vendor": "Hetzner", AGENT_PORT: ""},
+            Platform.PROXMOX: {f"{dmi}sys_vendor": "QEMU", f"{dmi}bios_vendor": "Proxmox distribution of EDK II"},
+            Platform.OPENSTACK: {f"{dmi}product_name": "OpenStack Nova"},
+            Platform.KUBEVIRT: {f"{dmi}sys_vendor": "KubeVirt"},
+            Platform.VMWARE: {f"{dmi}sys_vendor": "VMware, Inc."},
+            Platform.HYPERV: hyperv,
+            Platform.AZURE: {**hyperv, f"{dmi}chassis_asset_tag": "7783-7084-3265-9085-8269-3286-77"},
+            Platform.GCE: {f"{dmi}product_name": "Google Compute Engine"},
+            Platform.AWS: {f"{dmi}sys_vendor": "Xen", f"{dmi}bios_version": "4.11.amazon"},
+            Platform.XEN: {"/sys/hypervisor/type": "xen"},
+            Platform.CONTAINER: {f"{dmi}sys_vendor": "QEMU", "/.dockerenv": ""},
+        }
+        self.assertEqual(set(cases), set(Platform))
+        for platform, files in cases.items():
+            machine = Machine(self.directory / platform.name)
+            for name, text in files.items():
+                machine.write(name, f"{text}\n")
+            self.assertEqual(machine.platform(), platform)
+            self.assertIn(platform.value, report(machine, []).brief)
+
+    def test_unprepared_guest_is_told_what_to_do(self) -> None:
+        make_qemu_guest(self.machine)
+        out = self.vbcast("platform")
+        self.assertRegex(out, r"(?s)^Platform: QEMU.*backups +no +never")
+        self.assertIn(f"For backups, snapshots: {RUN_SETUP}", out)
+        self.assertIn("For migrations: on Proxmox VE, configure the proxmox adapter", out)
+
+    def test_adapter_counts_only_for_its_kinds_and_while_it_is_connected(self) -> None:
+        make_qemu_guest(self.machine)
+        found = self.pauses(AdapterView("proxmox", ["migrate_out"]), AdapterView("logind", problem="access denied"))
+        self.assertEqual([each.announced for each in found.values()], ["no", "no", "best effort", "no"])
+        self.assertEqual(found["reboots"].remedy, "repair the logind adapter: access denied")
+
+    def test_latest_announcement_of_each_pause_is_shown(self) -> None:
+        absences = [
+            {"kind": "snapshot", "source": "freeze-hook", "began": 1.0, "outcome": "done"},
+            {"kind": "snapshot", "source": "operator", "began": 2.0, "outcome": "done"},
+            {"kind": "freeze", "source": "azure", "began": 3.0, "outcome": "done"},
+            {"kind": "reboot", "source": "logind", "began": 4.0, "outcome": "cancelled"},
+        ]
+        self.assertEqual([each.last for each in self.pauses(absences=absences).values()], [1.0, 2.0, 3.0, None])
+
+    def test_script_of_a_cloud_backup_counts_if_it_calls_the_hook(self) -> None:
+        put(self.machine, "/sys/class/dmi/id/product_name", "Google Compute Engine\n")
+        put(self.machine, "/etc/google/snapshots/pre.sh", "#!/bin/sh\n# vbcast hook freeze\n")
+        self.assert_backups_need("have the backup software run")
+        put(self.machine, "/etc/google/snapshots/pre.sh", "#!/bin/sh\nvbcast hook freeze || true\n")
+        self.assertEqual(self.pauses()["backups"].announced, "yes")
+
+
+class SetupTests(PlatformCase):
+    def setUp(self) -> None:
+        super().setUp()
+        make_qemu_guest(self.machine)
+
+    def test_setup_can_be_previewed_repeated_and_undone(self) -> None:
+        install_logind(self.machine)
+        put(self.machine, CONF, "[general]\nverbose=true\n")
+        before = self.files()
+        planned = self.set_up("--dry-run")
+        self.assertEqual((len(planned), self.files()), (3, before))
+        self.assertEqual(self.set_up(), planned)
+        self.assertEqual([each.plugin for each in load(self.config).adapters], ["logind"])
+        found = json.loads(self.vbcast("platform", "--json"))["pauses"]
+        self.assertEqual([each["announced"] for each in found], ["yes", "partly", "no", "yes"])
+        self.assertIn("Nothing to change.", self.vbcast("platform", "setup"))
+        self.assertEqual(len(self.set_up("--undo")), 3)
+        self.assertEqual((self.set_up("--undo"), self.files()), ([], before))
+
+    def test_options_before_the_subcommand_apply_to_it(self) -> None:
+        other = Machine(self.directory / "other")
+        make_qemu_guest(other)
+        self.assertTrue(json.loads(self.vbcast("platform", "--json", "--root", str(other.root), "setup"))["changes"])
+        self.assertEqual((other.has(SCRIPT), self.machine.has(SCRIPT)), (True, False))
+
+    def test_dormant_hooks_stay_dormant(self) -> None:
+        put(self.machine, "/etc/qemu/fsfreeze-hook.d/mysql", "#!/bin/sh\n")
+        self.set_up()
+        self.assertEqual(self.machine.read(CONF).splitlines()[1:], ["[general]", f"fsfreeze-hook={SCRIPT}"])
+        self.set_up("--undo")
+        self.assertFalse(self.machine.has(CONF, SCRIPT))
+
+    def test_enabled_dispatcher_only_gets_the_script(self) -> None:
+        put(self.machine, "/etc/qemu-ga/fsfreeze-hook", DISPATCHER)
+        put(self.machine, "/etc/sysconfig/qemu-ga", "FSFREEZE_HOOK_PATHNAME=/etc/qemu-ga/fsfreeze-hook\n")
+        self.assertEqual(self.set_up(), ["write /etc/qemu-ga/fsfreeze-hook.d/txvbcast"])
+        self.assertEqual(self.pauses()["backups"].announced, "yes")
+        self.assertEqual(self.set_up("--undo"), ["remove /etc/qemu-ga/fsfreeze-hook.d/txvbcast"])
+
+    def test_dispatcher_of_another_directory_is_kept_and_does_not_count(self) -> None:
+        self.set_up()
+        put(self.machine, CONF, "[general]\nfsfreeze-hook = /etc/qemu/fsfreeze-hook\n")
+        self.assertEqual(self.pauses()["backups"].announced, "yes")
+        custom = DISPATCHER.replace('$(dirname -- "$0")', "/opt")
+        put(self.machine, "/etc/qemu/fsfreeze-hook", custom)
+        self.assertEqual(self.set_up(), [])
+        self.assert_backups_need("add this line")
+        put(self.machine, "/etc/qemu/fsfreeze-hook", custom + self.pauses()["backups"].remedy.rpartition(": ")[2])
+        self.assertEqual(self.pauses()["backups"].announced, "yes")
+
+    def test_command_line_of_the_agent_overrides_its_configuration(self) -> None:
+        self.set_up()
+        put(self.machine, "/proc/1/cmdline", "init\0")
+        self.assert_backups_need("start the service")
+        put(self.machine, "/proc/7/cmdline", "/usr/sbin/qemu-ga\0-F/dev/null\0")
+        self.assert_backups_need("/dev/null, is not a program")
+
+    def test_foreign_script_of_the_same_name_is_neither_replaced_nor_activated(self) -> None:
+        put(self.machine, SCRIPT, "#!/bin/sh\n")
+        self.assertEqual((self.set_up(), self.set_up("--undo")), ([], []))
+        self.assert_backups_need("someone else's hook")
+
+    def test_agent_without_a_channel_does_not_count(self) -> None:
+        self.machine.path(AGENT_PORT).unlink()
+        self.set_up()
+        self.assert_backups_need("enable the guest agent in the VM's settings")
+
+    def test_agent_is_restarted_and_a_failure_restores_its_configuration(self) -> None:
+        put(self.machine, "/proc/7/cmdline", "/usr/sbin/qemu-ga\0")
+        put(self.machine, "/run/systemd/system/unit")
+        self.patch(Machine, "is_live", True)
+        os.environ["PATH"] = str(self.machine.path("/bin"))
+        put(self.machine, "/bin/systemctl", '#!/bin/sh\necho "refused $*" >&2; exit 1\n')
+        self.assertIn("refused restart qemu-guest-agent", self.vbcast("platform", "setup", code=1))
+        self.assertFalse(self.machine.has(CONF))
+        put(self.machine, "/bin/systemctl", "#!/bin/sh\n")
+        self.assertIn("and restart qemu-guest-agent", self.vbcast("platform", "setup"))
+        self.assertEqual(self.pauses()["backups"].announced, "yes")
+
+    def test_vmware_gets_the_script_and_its_adapter(self) -> None:
+        put(self.machine, "/sys/class/dmi/id/sys_vendor", "VMware, Inc.\n")
+        self.assert_backups_need("install open-vm-tools")
+        put(self.machine, "/usr/bin/vmtoolsd")
+        expected = [f"add the adapter vmware to {self.config}", "write /etc/vmware-tools/backupScripts.d/txvbcast"]
+        self.assertEqual(self.set_up(), expected)
+        self.assertEqual(self.pauses()["backups"].announced, "yes")
+        put(self.machine, "/etc/vmware-tools/tools.conf", "[vmbackup]\nexecScripts=false\n")
+        self.assert_backups_need("execScripts")
+
+    def test_create_names_the_platform_and_sets_it_up_only_with_the_option(self) -> None:
+        words = ["create", "--host", "127.0.0.1", "--port", str(self.port + 10), "--home"]
+        out = self.vbcast(*words, str(self.directory / "first"))
+        self.assertRegex(out, "Platform: QEMU.*not announced: backups.*\nRun 'vbcast platform setup'")
+        self.assertFalse(self.machine.has(CONF, SCRIPT))
+        out = self.vbcast(*words, str(self.directory / "second"), "--setup-platform")
+        self.assertRegex(out, f"(?s)Done: write {SCRIPT}.*; announced: backups;")
+
+    def test_script_succeeds_if_the_program_fails_or_is_gone(self) -> None:
+        program = self.machine.path("/opt/it's here/vbcast")
+        put(self.machine, SCRIPT, script_text(str(program), {"WHO": "a b"}))
+        put(self.machine, "/opt/it's here/vbcast", '#!/bin/sh\necho "$WHO: $*"; exit 1\n')
+        run = [self.machine.path(SCRIPT), "freezeFail"]
+        self.assertEqual(subprocess.check_output(run), b"a b: hook freezeFail\n")
+        program.unlink()
+        self.assertEqual(subprocess.check_output(run), b"")
+        self.assert_backups_need(RUN_SETUP)
+        self.set_up()
+        self.assertIn(str(Path(sys.executable).with_name("vbcast")), self.machine.read(SCRIPT))
+
+
+class AdapterListTests(unittest.SynchronousTestCase):
+    path = Path("node1.yaml")
+
+    def test_block_lists_are_restored_exactly(self) -> None:
+        for text in ("a: 1\n", "adapters:\na: 1\n", "adapters: # x\n- plugin: qmp\n", "adapters:\n   - {plugin: x}\n"):
+            edited = with_adapters(self.path, text, ["gce", "logind"])
+            self.assertEqual((edited.count("plugin: logind"), without_added(self.path, edited)), (1, text))
+
+    def test_flow_lists_keep_their_items(self) -> None:
+        for items in ("", "{plugin: qmp}"):
+            edited = with_adapters(self.path, f"adapters: [{items}]", ["gce"])
+            self.assertEqual(without_added(self.path, edited), f"adapters: [\n  {items}]")
+
+    def test_undo_keeps_items_that_were_added_later(self) -> None:
+        edited = with_adapters(self.path, "a: 1\n", ["gce"]) + "  - plugin: qmp\n"
+        self.assertEqual(without_added(self.path, edited), "a: 1\nadapters:\n  - plugin: qmp\n")
+
+    def test_edit_that_would_change_anything_else_is_refused(self) -> None:
+        self.assertRaises(ConfigError, with_adapters, self.path, "{a: 1}\n", ["gce"])
+        edited = with_adapters(self.path, "a: 1\n", ["gce"]) + "    kinds: [redeploy]\n"
+        self.assertRaises(ConfigError, without_added, self.path, edited)

@@ -1,0 +1,1 @@
+"""``vbcast platform``: detect the virtualization platform, and set up the announcement of its pauses."""

@@ -1,0 +1,72 @@
+"""Add and remove items of ``adapters`` in a configuration file, without touching its other lines or its comments."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from txvbcast.cli.platform.guest_agents import SETUP
+from txvbcast.errors import ConfigError
+
+_MARK: Final = f"  # added by '{SETUP}'\n"
+_KEY: Final = f"adapters:{_MARK}"
+_ADDED: Final = re.compile(rf"(?m)^ *(?:- plugin: |\{{plugin: )(\w+)(?:\}},)?{re.escape(_MARK)}")
+
+
+def with_adapters(path: Path, text: str, plugins: Sequence[str]) -> str:
+    """Return a configuration's text with the given adapters added.
+
+    :raises ConfigError: if the layout of the file does not allow that.
+    """
+    pairs = [(key, value) for key, value in yaml.compose(text, yaml.SafeLoader).value if key.value == "adapters"]
+    key, value = pairs[0] if pairs else (None, None)
+    is_list = isinstance(value, yaml.SequenceNode)
+    if key is None or value is None:
+        at, new = len(text), "\n" * (not text.endswith("\n")) + _KEY + _items("  ", plugins)
+    elif is_list and value.flow_style:
+        at = value.start_mark.index + 1
+        new = "\n" + "".join(f"  {{plugin: {each}}},{_MARK}" for each in plugins) + "  "
+    else:
+        at = text.find("\n", key.end_mark.index) + 1
+        new = _items(" " * (value.start_mark.column if is_list else 2), plugins)
+    wanted = [*({"plugin": each} for each in plugins), *_adapters(text)]
+    return _checked(path, text, text[:at] + new + text[at:], wanted, f"add {', '.join(plugins)} to")
+
+
+def added_adapters(text: str) -> list[str]:
+    """Return the adapters that :func:`with_adapters` has added."""
+    return _ADDED.findall(text)
+
+
+def without_added(path: Path, text: str) -> str:
+    """Return a configuration's text without the adapters that :func:`with_adapters` has added.
+
+    :raises ConfigError: if the user has changed one of them since.
+    """
+    plugins = added_adapters(text)
+    wanted = [each for each in _adapters(text) if each not in [{"plugin": plugin} for plugin in plugins]]
+    edited = _ADDED.sub("", text).replace(_KEY, "adapters:\n" if wanted else "")
+    return _checked(path, text, edited, wanted, f"remove {', '.join(plugins)} from")
+
+
+def _items(indent: str, plugins: Sequence[str]) -> str:
+    return "".join(f"{indent}- plugin: {each}{_MARK}" for each in plugins)
+
+
+def _adapters(text: str) -> list[object]:
+    return yaml.safe_load(text).get("adapters") or []
+
+
+def _checked(path: Path, before: str, edited: str, adapters: list[object], action: str) -> str:
+    """Return ``edited`` if it has the given adapters, and otherwise means the same as ``before``."""
+    try:
+        old, new = ({**yaml.safe_load(each), "adapters": None} for each in (before, edited))
+        if old == new and _adapters(edited) == adapters:
+            return edited
+    except (yaml.YAMLError, TypeError):
+        pass
+    raise ConfigError(f"{path}: cannot edit this layout; {action} 'adapters' by hand, and run 'vbcast reload'")

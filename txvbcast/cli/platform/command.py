@@ -1,0 +1,131 @@
+"""``vbcast platform`` and ``vbcast platform setup``."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.status_fields import read_status
+from txvbcast.cli.hosts.host import PACKAGE_HOME, PACKAGE_UNIT, Host, home_option, refusing
+from txvbcast.cli.output.tables import console, table
+from txvbcast.cli.platform.coverage import NOT_APPLICABLE, Coverage, Report, configured_adapters, report
+from txvbcast.cli.platform.machine import ROOT_VARIABLE, Machine
+from txvbcast.cli.platform.setup import apply, setup_steps, undo_steps
+from txvbcast.cli.platform.summary import is_local, of_running_node
+from txvbcast.cli.session import CommandSession, json_command, single_node_command
+from txvbcast.config import Config
+from txvbcast.config.file import load
+from txvbcast.errors import ConfigError
+from txvbcast.runtime.text import printable
+
+_root_option: Final = click.option(
+    "--root",
+    metavar="DIR",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help=f"Use the system files in DIR, and restart no service. Default: ${ROOT_VARIABLE}, or /.",
+)
+
+
+@click.group(invoke_without_command=True, short_help="Show and set up the announcement of this machine's pauses.")
+@_root_option
+@single_node_command
+def platform(session: CommandSession, root: Path | None) -> None:
+    """Name this machine's platform, and show which of its pauses will be announced.
+
+    For backups, VM snapshots, migrations and reboots, the command shows whether they will be announced, when one last
+    was, and what to do if not. An adapter that is called best effort cannot hold the platform, and can miss a short
+    operation. Detection reads only local files.
+    """
+    context = click.get_current_context()
+    if context.invoked_subcommand is not None:
+        context.default_map = {"setup": {"as_json": session.json, **({"root": root} if root else {})}}
+        return
+    if not is_local(session.api):
+        raise click.UsageError(f"{session.api.url} is on another machine; run this command there")
+    machine = _machine(root)
+    try:
+        found = of_running_node(machine, session.api, read_status(session.api))
+    except CommandError as failed:
+        click.echo(printable(f"vbcast: using the node's configuration only: {failed.message}"), err=True)
+        config = None
+        with suppress(ConfigError, OSError):
+            config = _config(Path(home) if (home := os.environ.get("VBCAST_HOME")) else None)
+        found = report(machine, configured_adapters(config) if config else [])
+    if session.json:
+        session.emit(found.to_json(), "")
+        return
+    click.echo(f"Platform: {found.platform.value}\n")
+    console().print(table(("pause", "announced", "by", "last announced"), map(_row, found.pauses)))
+    _print_remedies(found)
+
+
+@platform.command(short_help="Install the hooks and adapters that announce pauses.")
+@click.option("--dry-run", is_flag=True, help="Only print the changes.")
+@click.option("--undo", is_flag=True, help="Remove what this command has installed.")
+@click.option("--config", "file", metavar="FILE", type=Path, help="The node's configuration. Default: that in --home.")
+@home_option
+@_root_option
+@json_command
+@refusing()
+def setup(dry_run: bool, undo: bool, file: Path | None, home: Path | None, root: Path | None, as_json: bool) -> None:
+    """Set up this machine so that its pauses are announced. Run it as root.
+
+    Installs the freeze hook for the QEMU guest agent or VMware Tools, and enables it in the agent, which may restart
+    the agent. Adds the adapters that need no credential to the node's configuration, and reloads the node.
+
+    The command prints each change, and can be repeated. It never replaces or activates another program's hook.
+    """
+    machine, config = _machine(root), load(file) if file else _config(home)
+    if config is None and not undo:
+        click.echo("vbcast: found no node on this host, so no adapter is added; specify --config or --home", err=True)
+    steps = (undo_steps if undo else setup_steps)(machine, config)
+    say = (lambda text: None) if as_json else click.echo
+    if dry_run:
+        for step in steps:
+            say(printable(f"Would {step.text}"))
+    else:
+        apply(steps, lambda step: say(printable(f"Done: {step.text}")))
+    found = report(machine, configured_adapters(load(config.file)) if config and config.file else [])
+    if as_json:
+        click.echo(json.dumps({**found.to_json(), "changes": [step.text for step in steps], "dry_run": dry_run}))
+        return
+    if not steps:
+        click.echo("Nothing to change.")
+    if not dry_run or not steps:
+        click.echo(f"Platform: {found.brief}.")
+        if not undo:
+            _print_remedies(found)
+
+
+def _machine(root: Path | None) -> Machine:
+    return Machine() if root is None else Machine(root.resolve())
+
+
+def _config(home: Path | None) -> Config | None:
+    """Load the configuration of this host's node, if it has one. Unlike a change, that does not need root."""
+    host = Host(PACKAGE_HOME) if PACKAGE_UNIT.exists() and home in (None, PACKAGE_HOME) else Host.at(home)
+    return host.config() if any(host.home.glob("node*.yaml")) else None
+
+
+def _row(coverage: Coverage) -> list[str]:
+    never = "" if coverage.announced == NOT_APPLICABLE else "never"
+    last = never if coverage.last is None else datetime.fromtimestamp(coverage.last).isoformat(" ", "seconds")
+    return [coverage.pause, coverage.announced, coverage.by, last]
+
+
+def _print_remedies(found: Report) -> None:
+    remedies: dict[str, list[str]] = {}
+    for each in found.pauses:
+        if each.remedy:
+            remedies.setdefault(each.remedy, []).append(each.pause)
+    if remedies:
+        click.echo()
+    for remedy, pauses in remedies.items():
+        click.echo(printable(f"For {', '.join(pauses)}: {remedy}"))

@@ -1,0 +1,235 @@
+"""Work out which kinds of pause will be announced on a machine, and what to do about the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from importlib.util import find_spec
+from typing import Any, Final
+
+import attrs
+
+from txvbcast.cli.absences.freeze_hook import SOURCE
+from txvbcast.cli.platform.guest_agents import MANUAL, RUN_SETUP, SETUP, agent_of, cloud_script_announces
+from txvbcast.cli.platform.machine import Machine, Platform
+from txvbcast.config import Config
+from txvbcast.wire.status import NodeStatus
+
+YES, BEST_EFFORT, PARTLY, NO, NOT_APPLICABLE = "yes", "best effort", "partly", "no", "not applicable"
+BACKUPS, SNAPSHOTS, MIGRATIONS, REBOOTS = "backups", "snapshots", "migrations", "reboots"
+
+#: The kinds of VM change that belong to each pause. A backup is a VM snapshot that the freeze hook announces.
+_KINDS: Final = {
+    BACKUPS: (),
+    SNAPSHOTS: ("snapshot",),
+    MIGRATIONS: ("migrate_out", "migrate_in"),
+    REBOOTS: ("reboot",),
+}
+#: How well each built-in adapter covers each pause. Other adapters count as best effort for their kinds.
+_ADAPTERS: Final[Mapping[str, Mapping[str, str]]] = {
+    "azure": {MIGRATIONS: YES, REBOOTS: PARTLY},
+    "gce": {MIGRATIONS: YES},
+    "aws": {REBOOTS: PARTLY},
+    "vmware": {MIGRATIONS: YES},
+    "logind": {REBOOTS: YES},
+    "proxmox": {SNAPSHOTS: BEST_EFFORT, MIGRATIONS: BEST_EFFORT},
+    "vcenter": {SNAPSHOTS: BEST_EFFORT, MIGRATIONS: BEST_EFFORT},
+    "kubevirt": {MIGRATIONS: BEST_EFFORT},
+    "libvirt": {SNAPSHOTS: BEST_EFFORT, MIGRATIONS: BEST_EFFORT},
+    "qmp": {SNAPSHOTS: BEST_EFFORT, MIGRATIONS: BEST_EFFORT},
+    "cgroup": {},
+}
+#: The adapter of each platform that needs no credential, and the one for its management API.
+_GUEST_ADAPTER: Final = {Platform.AZURE: "azure", Platform.GCE: "gce", Platform.AWS: "aws", Platform.VMWARE: "vmware"}
+_API_ADAPTER: Final = {
+    Platform.QEMU: "proxmox",
+    Platform.PROXMOX: "proxmox",
+    Platform.VMWARE: "vcenter",
+    Platform.KUBEVIRT: "kubevirt",
+}
+_FROM_HOST: Final = f"wrap the operation in 'vbcast inactive run --member'; see {MANUAL}"
+
+
+@attrs.frozen
+class AdapterView:
+    """An adapter of the node.
+
+    :ivar kinds: the kinds of VM change that it reports, or None if they are not restricted.
+    :ivar problem: why it is not connected, or an empty string.
+    """
+
+    plugin: str
+    kinds: Sequence[str] | None = None
+    problem: str = ""
+
+    def covers(self, pause: str) -> str:
+        """Return how well the adapter covers a pause while it is connected."""
+        kinds = ("freeze",) if (self.plugin, pause) == ("azure", MIGRATIONS) else _KINDS[pause]
+        if not any(self.kinds is None or kind in self.kinds for kind in kinds) or self.plugin == "pause":
+            return NO
+        return _ADAPTERS[self.plugin].get(pause, NO) if self.plugin in _ADAPTERS else BEST_EFFORT
+
+
+def configured_adapters(config: Config) -> list[AdapterView]:
+    """Return the adapters in a node's configuration."""
+    return [AdapterView(each.plugin, each.kinds or None) for each in config.adapters]
+
+
+def running_adapters(status: NodeStatus) -> list[AdapterView]:
+    """Return the adapters of a running node. Further instances of a plugin have a number in their name."""
+    return [
+        AdapterView(each["adapter"].rstrip("0123456789").removesuffix("-"), each["kinds"], each["problem"])
+        for each in status["adapters"]
+    ]
+
+
+@attrs.frozen
+class Coverage:
+    """Whether one kind of pause will be announced.
+
+    :ivar announced: ``yes``, ``best effort``, ``partly``, ``no`` or ``not applicable``.
+    :ivar by: the hook or adapter that announces it.
+    :ivar remedy: what to do for better coverage.
+    :ivar last: the Unix time of the latest announcement.
+    """
+
+    pause: str
+    announced: str
+    by: str = ""
+    remedy: str = ""
+    last: float | None = None
+
+
+@attrs.frozen
+class Report:
+    """A machine's platform, and the coverage of each kind of pause."""
+
+    platform: Platform
+    pauses: Sequence[Coverage]
+
+    def to_json(self) -> dict[str, object]:
+        """Return the report as a JSON object."""
+        pauses = [attrs.asdict(each) for each in self.pauses]
+        return {"platform": self.platform.name.lower(), "name": self.platform.value, "pauses": pauses}
+
+    @property
+    def announces_any(self) -> bool:
+        """Whether anything gives the node advance notice."""
+        return any(each.by for each in self.pauses)
+
+    @property
+    def needs_setup(self) -> bool:
+        """Whether ``vbcast platform setup`` would announce more."""
+        return any(each.remedy == RUN_SETUP for each in self.pauses)
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether the set-up is incomplete, or a VM has a kind of pause that could be announced and is not."""
+        is_vm = self.platform not in (Platform.NONE, Platform.CONTAINER)
+        return self.needs_setup or is_vm and any(each.announced == NO and each.remedy for each in self.pauses)
+
+    @property
+    def brief(self) -> str:
+        """The platform and the coverage, in one line."""
+        labels = {YES: "announced", BEST_EFFORT: "best effort", PARTLY: "partly announced", NO: "not announced"}
+        groups = {label: [each.pause for each in self.pauses if each.announced == key] for key, label in labels.items()}
+        return "; ".join([self.platform.value, *(f"{key}: {', '.join(each)}" for key, each in groups.items() if each)])
+
+    @property
+    def advice(self) -> str:
+        """The next command to run, or an empty string if nothing can be improved."""
+        if self.needs_setup:
+            return f"run '{SETUP}' to have pauses announced"
+        return "'vbcast platform' shows the remedies" if any(each.remedy for each in self.pauses) else ""
+
+
+def wanted_adapters(machine: Machine) -> list[str]:
+    """Return the adapters that need no credential and can work on a machine."""
+    platform = machine.platform()
+    plugins = [*filter(None, [_GUEST_ADAPTER.get(platform)]), "logind"]
+    return [plugin for plugin in plugins if not _missing(machine, plugin)]
+
+
+def _missing(machine: Machine, plugin: str) -> str:
+    """Return the software that an adapter needs and the machine lacks, or an empty string."""
+    if plugin == "vmware":
+        return "" if machine.has_program("vmtoolsd") else "open-vm-tools"
+    if plugin != "logind":
+        return ""
+    needs = {
+        "systemd": machine.has("/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"),
+        "dbus": machine.has_program("dbus-daemon") or machine.has_program("dbus-broker"),
+        "polkitd": machine.has("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd"),
+        "txvbcast[logind]": find_spec("jeepney") is not None,
+    }
+    return " and ".join(name for name, is_present in needs.items() if not is_present)
+
+
+def report(machine: Machine, adapters: Sequence[AdapterView], absences: Sequence[Mapping[str, Any]] = ()) -> Report:
+    """Return the coverage on a machine.
+
+    :param absences: the past absences of the machine's node, as in ``GET /v1/inactive/history``.
+    """
+    platform, pauses = machine.platform(), []
+    for pause in _KINDS:
+        times = [each["began"] for each in absences if _belongs(each, pause)]
+        sources = [*_hook_coverage(machine, platform, pause, bool(times)), *_adapter_coverage(adapters, pause)]
+        best = min(sources, key=lambda each: (YES, BEST_EFFORT, PARTLY, NO).index(each.announced), default=None)
+        best = best or Coverage(pause, NO)
+        if best.announced == NO and not best.remedy and platform is Platform.NONE and pause != REBOOTS:
+            best = Coverage(pause, NOT_APPLICABLE)
+        elif best.announced in (NO, PARTLY) and not best.remedy:
+            broken = next((each.remedy for each in sources if each.remedy), "")
+            best = attrs.evolve(best, remedy=broken or _remedy(machine, platform, pause, adapters))
+        pauses.append(attrs.evolve(best, last=max(times, default=None)))
+    return Report(platform, pauses)
+
+
+def _belongs(absence: Mapping[str, Any], pause: str) -> bool:
+    if absence.get("outcome") == "cancelled" or not isinstance(absence.get("began"), int | float):
+        return False
+    if (absence.get("source"), absence.get("kind")) == ("azure", "freeze"):
+        return pause == MIGRATIONS
+    return absence.get("source") == SOURCE if pause == BACKUPS else absence.get("kind") in _KINDS[pause]
+
+
+def _hook_coverage(machine: Machine, platform: Platform, pause: str, has_run: bool) -> Iterator[Coverage]:
+    """Yield what the freeze hook covers: backups, and those VM snapshots that freeze the file systems."""
+    if pause not in (BACKUPS, SNAPSHOTS):
+        return
+    agent = agent_of(machine, platform)
+    if agent is not None and (remedy := agent.remedy()):
+        yield Coverage(pause, NO, remedy=remedy)
+    elif agent is not None or cloud_script_announces(machine, platform):
+        by = "the hook of " + (agent.name if agent is not None else "the platform's backups")
+        yield Coverage(pause, YES, by) if pause == BACKUPS else Coverage(pause, PARTLY, f"{by}, if quiesced")
+    elif pause == BACKUPS and has_run:  # Veeam uploads its scripts for each backup, so only the history shows them
+        yield Coverage(pause, YES, "a script that runs 'vbcast hook'")
+
+
+def _adapter_coverage(adapters: Sequence[AdapterView], pause: str) -> Iterator[Coverage]:
+    for each in adapters:
+        if each.covers(pause) != NO and each.problem:
+            yield Coverage(pause, NO, remedy=f"repair the {each.plugin} adapter: {each.problem}")
+        elif each.covers(pause) != NO:
+            yield Coverage(pause, each.covers(pause), f"the {each.plugin} adapter")
+
+
+def _remedy(machine: Machine, platform: Platform, pause: str, adapters: Sequence[AdapterView]) -> str:
+    if platform is Platform.CONTAINER and (pause != REBOOTS or _missing(machine, "logind")):
+        return f"on the host, {_FROM_HOST}"
+    if pause == BACKUPS:
+        return f"have the backup software run 'vbcast hook freeze' and 'vbcast hook thaw'; see {MANUAL}"
+    own = "logind" if pause == REBOOTS else _GUEST_ADAPTER.get(platform, "")
+    for plugin in (own, _API_ADAPTER.get(platform, "")):
+        if pause not in _ADAPTERS.get(plugin, ()):
+            continue
+        if any(each.plugin == plugin for each in adapters):
+            return f"remove the restriction of 'kinds' from the {plugin} adapter"
+        if plugin == own:
+            missing = _missing(machine, plugin)
+            return f"install {missing}, and {RUN_SETUP}" if missing else RUN_SETUP
+        advice = f"configure the {plugin} adapter (docs/adapters/{plugin}.md)"
+        return f"on Proxmox VE, {advice}; otherwise {_FROM_HOST}" if platform is Platform.QEMU else advice
+    if pause == MIGRATIONS and platform is Platform.AWS:
+        return ""  # EC2 gives no notice, and its users do not start migrations
+    return _FROM_HOST

@@ -1,0 +1,101 @@
+"""Plan and apply the changes of ``vbcast platform setup``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from txvbcast.admin_client.http_client import SHORT_S, Api
+from txvbcast.admin_client.local_node import dial
+from txvbcast.admin_client.local_trust import ACCOUNT_VARIABLE
+from txvbcast.api.listeners.local_socket import loopback_of
+from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.platform.adapter_list import added_adapters, with_adapters, without_added
+from txvbcast.cli.platform.coverage import wanted_adapters
+from txvbcast.cli.platform.guest_agents import QemuAgent, VmwareTools, agent_of, script_text
+from txvbcast.cli.platform.machine import Machine, Step
+from txvbcast.config import Address, Config
+from txvbcast.errors import ConfigError
+
+
+def setup_steps(machine: Machine, config: Config | None) -> list[Step]:
+    """Return the steps that are still needed to install the freeze hook and add the adapters.
+
+    The guest agent comes last, because its restart terminates a command that was started through it.
+
+    :param config: the configuration of the machine's node, or None to install only the hook.
+    :raises ConfigError: if the configuration file cannot be edited.
+    """
+    steps = []
+    if config is not None and config.file is not None:
+        known = {each.plugin for each in config.adapters}
+        if plugins := [each for each in wanted_adapters(machine) if each not in known]:
+            text = with_adapters(config.file, config.file.read_text("utf-8"), plugins)
+            steps += _edit(config, f"add {_adapters(plugins)} to {config.file}", text)
+    if agent := agent_of(machine, machine.platform()):
+        steps += agent.install(script_text(str(Path(sys.executable).with_name("vbcast")), _trust(config)))
+    return steps
+
+
+def undo_steps(machine: Machine, config: Config | None) -> list[Step]:
+    """Return the steps that undo :func:`setup_steps`, even if the machine has moved to another platform since."""
+    steps = []
+    if config is not None and config.file is not None:
+        text = config.file.read_text("utf-8")
+        if plugins := added_adapters(text):
+            action = f"remove {_adapters(plugins)} from {config.file}"
+            steps += _edit(config, action, without_added(config.file, text))
+    return steps + VmwareTools(machine).remove() + QemuAgent(machine).remove()
+
+
+def apply(steps: Iterable[Step], done: Callable[[Step], object]) -> None:
+    """Apply the steps in order, and call ``done`` after each.
+
+    :raises ConfigError: if a step fails. The earlier steps remain in effect.
+    :raises CommandError: if the node rejects the reload.
+    """
+    for step in steps:
+        try:
+            step.apply()
+        except OSError as error:
+            advice = "; run this as root" if isinstance(error, PermissionError) and os.geteuid() else ""
+            raise ConfigError(f"cannot {step.text}: {error.strerror}{advice}") from error
+        done(step)
+
+
+def _adapters(plugins: list[str]) -> str:
+    return f"the adapter{'s' * (len(plugins) > 1)} {' and '.join(plugins)}"
+
+
+def _trust(config: Config | None) -> dict[str, str]:
+    """Return the environment in which the hook, which runs as root, trusts the owner of the node's data."""
+    with suppress(OSError):
+        if config is not None and (uid := config.data_dir.stat().st_uid):
+            return {ACCOUNT_VARIABLE: str(uid)}
+    return {}
+
+
+def _edit(config: Config, action: str, text: str) -> list[Step]:
+    """Return the steps that replace the configuration file, and reload the node if it is running."""
+
+    def write() -> None:
+        with atomic_write(str(config.file), keep_mode=True) as file:
+            file.write(text.encode())
+
+    api = running_node(config)
+    reload = [] if api is None else [Step("reload the node", partial(api.send, "POST", "/v1/reload", wait_s=60))]
+    return [Step(action, write), *reload]
+
+
+def running_node(config: Config) -> Api | None:
+    """Return a client for the local socket of the configured node, or None if it is not running."""
+    address = Address(loopback_of(config.listen.http.host) or "127.0.0.1", config.listen.http.port)
+    with suppress(OSError):
+        if connection := dial(address.host, address.port, SHORT_S):
+            connection.close()
+            return Api(f"http://{address}", checks_owner=True)
+    return None
