@@ -88,6 +88,7 @@ class HookTests(GuestCase):
         self.wait_home()
 
     def test_setup_starts_adapters_in_the_running_node_and_undo_stops_them(self) -> None:
+        os.environ["PATH"] = str(self.machine.path("/nowhere"))  # the node must not find the real VMware Tools
         node = self.start(1)[1]
         put(self.machine, "/sys/class/dmi/id/sys_vendor", "VMware, Inc.\n")
         put(self.machine, "/usr/bin/vmtoolsd")
@@ -109,13 +110,6 @@ class HookTests(GuestCase):
         self.assertIn("VMware; announced: backups", platform_finding()["detail"])
         self.vbcast(node, "platform", "setup", "--undo", "--config", str(node.config))
         self.assertEqual(adapters(), ["pause"])
-
-    def start(self, nodes: int) -> Any:  # type: ignore[override]
-        """Start nodes that cannot find the real VMware Tools."""
-        cluster = self.make(nodes)
-        os.environ["PATH"] = str(self.machine.path("/nowhere"))
-        self.run_cluster()
-        return cluster
 
 
 @extended

@@ -820,7 +820,11 @@ class Config:
         cluster_wide=True,
     )
     adapters: tuple[PluginConfig, ...] = setting(
-        "adapters", ListOf(_ADAPTER), (), "Sources of VM change notifications. The `pause` adapter always runs."
+        "adapters",
+        ListOf(_ADAPTER),
+        (),
+        "Sources of VM change notifications. The `pause` adapter always runs.",
+        reloadable=True,
     )
     hooks: tuple[HookConfig, ...] = setting(
         "hooks",

@@ -189,7 +189,7 @@ class Service(service.Service):
         :raises ConfigError: if the configuration or the credentials are invalid, or would lock out a member or a
             plaintext connection. Nothing is changed in that case.
         """
-        return self._apply(read_files(self.config), self._running, drop_ca)
+        return self._apply(read_files(self.config, self._components.adapters), self._running, drop_ca)
 
     def reload_in_background(self, drop_ca: bool = False) -> Deferred[Reloaded]:
         """Reload as :meth:`reload` does, but read the files in a thread. Reloads take effect in order.
@@ -198,7 +198,7 @@ class Service(service.Service):
         """
         if self._reloads.waiting >= RELOADS_WAITING_MAX:
             return fail(errors.ConfigError(f"{self.config.file}: earlier reloads are still reading it; check its disk"))
-        reading = self._reloads.run(lambda: read_files(self.config))
+        reading = self._reloads.run(lambda: read_files(self.config, self._components.adapters))
         return reading.addCallback(lambda files: self._apply(files, self._running if self.running else None, drop_ca))
 
     def _apply(self, files: ConfigFiles, started: Started | None, drop_ca: bool) -> Reloaded:

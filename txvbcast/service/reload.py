@@ -9,6 +9,7 @@ from cryptography import x509
 
 from txvbcast import errors
 from txvbcast.actions.machine import action_problems
+from txvbcast.adapters.supervisor import AdapterSupervisor, LoadedAdapter
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded, differences, with_reloadable
@@ -30,6 +31,7 @@ class ConfigFiles:
     :ivar config: the configuration in effect, with the settings from the file that can change at run time.
     :ivar hook_problems: why the program of each hook cannot be run, or an empty string.
     :ivar action_problems: the problems with the actions' programs.
+    :ivar adapters: the adapters of ``config``. Creating one imports its module.
     """
 
     on_disk: Config
@@ -37,9 +39,10 @@ class ConfigFiles:
     credentials: Credentials | None
     hook_problems: Sequence[str]
     action_problems: Sequence[str]
+    adapters: Sequence[LoadedAdapter]
 
 
-def read_files(before: Config) -> ConfigFiles:
+def read_files(before: Config, adapters: AdapterSupervisor) -> ConfigFiles:
     """Read the configuration file and the credentials again. Any thread may call this.
 
     :raises ConfigError: if the files are invalid.
@@ -47,7 +50,7 @@ def read_files(before: Config) -> ConfigFiles:
     on_disk = before if before.file is None else load(before.file)
     config = with_reloadable(before, on_disk)
     problems = check_programs(config.hooks), action_problems(config.actions)
-    return ConfigFiles(on_disk, config, load_credentials(config), *problems)
+    return ConfigFiles(on_disk, config, load_credentials(config), *problems, adapters.prepare(config.adapters))
 
 
 def apply_files(components: Components, started: Started | None, files: ConfigFiles, drop_ca: bool) -> Reloaded:
@@ -84,6 +87,8 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
         components.hooks.use(config.hooks, files.hook_problems)
     if config.actions != before.actions:
         warn_about_actions(files.action_problems)
+    if config.adapters != before.adapters:
+        components.adapters.use(files.adapters)
     components.config = config
     if started is not None:
         started.node.network.share_settings(components.compared_settings())

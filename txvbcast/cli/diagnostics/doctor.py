@@ -31,6 +31,9 @@ from txvbcast.cli.output.status_text import (
     store_size,
 )
 from txvbcast.cli.output.tables import percent, short_duration, standing_text
+from txvbcast.cli.platform.coverage import Report
+from txvbcast.cli.platform.machine import Machine
+from txvbcast.cli.platform.summary import is_local, of_running_node
 from txvbcast.cli.session import CommandSession, single_node_command
 from txvbcast.config.reloading import RELOADABLE
 from txvbcast.config.units import format_duration
@@ -105,9 +108,9 @@ class Finding:
 def doctor(session: CommandSession) -> int:
     """Diagnose a node and its environment, and suggest fixes.
 
-    Checks the node's status, its adapters and the accuracy of its announced absence durations. Also checks the clock
-    and the CPU steal time of the machine that runs this command. Exits with 1 if there is a problem, and with 3 if the
-    node is unreachable.
+    Checks the node's status, its adapters and the accuracy of its announced absence durations. Also checks the
+    platform, the clock and the CPU steal time of the machine that runs this command. Exits with 1 if there is a
+    problem, and with 3 if the node is unreachable.
     """
     findings, reached = _of_node(session)
     findings += of_machine()
@@ -140,7 +143,12 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
     except CommandError as failed:
         advice = "start the node, or specify its HTTP address with --node"
         return [Finding(PROBLEM, "node", failed.message, advice)], False
-    return of_status(session.api.url, status) + of_history(lambda: session.api.get("/v1/inactive/history")), True
+    findings = of_status(session.api.url, status)
+    if is_local(session.api):
+        found = of_running_node(Machine(), session.api, status)
+        findings = [each for each in findings if each.about != "adapters" or not found.announces_any]
+        findings.append(_platform(found))
+    return findings + of_history(lambda: session.api.get("/v1/inactive/history")), True
 
 
 def of_status(url: str, status: NodeStatus) -> list[Finding]:
@@ -420,9 +428,15 @@ def _memory(stores: list[KvStoreStatus], memory_bytes: int | None) -> list[Findi
 def _adapters(found: list[AdapterStatus]) -> list[Finding]:
     findings = [_adapter(document) for document in found]
     if not any(document["kinds"] for document in found):
-        advice = "configure one under adapters, or call vbcast inactive run from your scripts"
+        advice = "run vbcast platform on the node's machine, or call vbcast inactive run from your scripts"
         findings.append(Finding(WARNING, "adapters", "no adapter gives this node advance notice of VM changes", advice))
     return findings
+
+
+def _platform(found: Report) -> Finding:
+    if found.has_gap:
+        return Finding(WARNING, "platform", found.brief, found.advice)
+    return Finding(OK, "platform", found.brief)
 
 
 def _adapter(document: AdapterStatus) -> Finding:

@@ -22,7 +22,9 @@ def with_adapters(path: Path, text: str, plugins: Sequence[str]) -> str:
 
     :raises ConfigError: if the layout of the file does not allow that.
     """
-    pairs = [(key, value) for key, value in yaml.compose(text, yaml.SafeLoader).value if key.value == "adapters"]
+    document = yaml.compose(text, yaml.SafeLoader)
+    assert document is not None
+    pairs = [(key, value) for key, value in document.value if key.value == "adapters"]
     key, value = pairs[0] if pairs else (None, None)
     is_list = isinstance(value, yaml.SequenceNode)
     if key is None or value is None:
