@@ -7,6 +7,8 @@ from collections import Counter
 from twisted.trial import unittest
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.follower import SPARED_ENTRIES
 from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX, RESPONSE_BYTES_MAX
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.watch import Watcher
@@ -53,14 +55,30 @@ class StreamCase(unittest.SynchronousTestCase):
             self.world.submit(1, b"%d=" % len(self.world.outcomes) + bytes(size))
             self.world.run(every_s)
 
-    def miss(self, count: int, size: int, compacted: bool) -> World:
+    def miss(self, count: int, size: int, compacted: bool, every_s: float = 0.004) -> World:
         """Let node 3 miss ``count`` writes, and leave it stopped."""
         compacting = {"state_bytes": count * size // 4, "queue": QueueConfig(max_bytes=0)}
         world = self.start(**compacting if compacted else {})
         world.crash(3)
-        self.write(count, size)
+        self.write(count, size, every_s)
         world.run(2.0)
         return world
+
+    def begin_snapshot(self) -> World:
+        """Return once node 3 has received a part of the snapshot of node 2."""
+        world = self.miss(2 * SPARED_ENTRIES, 1000, compacted=True, every_s=ROUND_TRIP_S / 4)
+        world.restart(3)
+        world.run_until(lambda: self.transfers.received[SnapshotChunk] > 100_000, 10.0, "a part has arrived")
+        return world
+
+    def stall_source(self) -> set[CoverageProbe]:
+        """Hold back a snapshot's chunks until the master is asked instead, and return the probes that node 3 hit."""
+        world = self.begin_snapshot()
+        follower = world.nodes[3].driver.replica.follower
+        world.network.clogged[2, 3] = world.clock.seconds() + 1.5 * world.config.heartbeat.timeout_s
+        world.network.bytes_per_s[1] = 200_000  # the second transfer outlasts the stall
+        world.run_until(self.is_back, 20.0, "node 3 is back")
+        return follower.context.reached
 
     def is_back(self) -> bool:
         master = self.world.nodes[1].driver.replica
@@ -105,6 +123,20 @@ class DistantLinkTests(StreamCase):
         while not self.is_back():
             self.assertLess(world.clock.seconds() - began_s, 1.5)
             self.write(5, 16 << 10)
+        self.finish()
+
+
+class InterruptionTests(StreamCase):
+    def test_stalled_source_is_replaced_and_its_late_chunks_are_ignored(self) -> None:
+        self.assertIn(CoverageProbe.SNAPSHOT_CHUNK_IGNORED, self.stall_source())
+        self.finish()
+
+    def test_snapshot_resumes_over_a_new_link(self) -> None:
+        world = self.begin_snapshot()
+        world.network.break_link(2, 3, "test")
+        world.run_until(self.is_back, 10.0, "node 3 is back")
+        size = world.nodes[2].driver.status()["state_on_disk"]["size_bytes"]
+        self.assertLess(self.transfers.received[SnapshotChunk], size + 50_000)
         self.finish()
 
 

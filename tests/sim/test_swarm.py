@@ -13,6 +13,7 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
+from tests.sim import test_streams
 from tests.sim.mutants import PROFILES, QUIET
 from tests.sim.test_regressions import LOSSES
 from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended
@@ -51,7 +52,7 @@ CONTESTS = attrs.evolve(
 #: Probes that random options hit too rarely, each with a fault profile and the seed that last hit it.
 RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
-    CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
+    CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 23),
     CoverageProbe.SNAPSHOT_NOT_NEEDED: (PROFILES["frequent snapshots"], 6),
     CoverageProbe.ASKED_ABOUT_FLIGHT_OF_LOST_DISK: (LOSSES, 30),
 }
@@ -73,7 +74,8 @@ class SwarmTests(unittest.SynchronousTestCase):
         soaks = self.campaign(range(SOAKS) if THOROUGH else [FIRST_SEED % SOAKS], soak=True)
         results = list(soaks.results)
         reached = CoverageReport((CoverageProbe,))
-        for marks in (*(result.marks for result in results), *self.rare(), self.membership_timeout()):
+        scripted = (self.membership_timeout(), test_streams.StreamCase().stall_source())
+        for marks in (*(result.marks for result in results), *self.rare(), *scripted):
             reached.add(marks)
         for seeds in self.seeds():
             found = self.campaign(seeds, soak=False).results
