@@ -165,6 +165,11 @@ class ReplicaView:
         return self._replica.journal.applied
 
     @property
+    def is_fetching(self) -> bool:
+        """Whether this node, as a follower, is fetching entries or a snapshot."""
+        return self._replica.follower.transfer is not None
+
+    @property
     def has_applied_admission(self) -> bool:
         """Whether the entry that registers this node's disk has been applied."""
         return self._replica.journal.has_applied_admission

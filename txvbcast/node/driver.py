@@ -566,7 +566,7 @@ class Driver:
         """Send a message, but hold back a follower's request for entries while the backlog is large."""
         if isinstance(effect.message, Fetch):
             self._held_fetch = None  # the latest request replaces earlier ones
-            if self.backlog.size_bytes > FETCH_BYTES_MAX and self.replica.follower.transfer is not None:
+            if self.backlog.size_bytes > FETCH_BYTES_MAX and self.view.is_fetching:
                 self._held_fetch = effect
                 return
         self._network.send(effect.to, effect.message)
