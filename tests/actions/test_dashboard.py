@@ -21,10 +21,18 @@ class BrowserTests(DashboardCase):
 
     async def test_failed_and_dropped_runs_are_shown_as_text(self) -> None:
         self.others = {}
-        host = {"node_id": 3, "name": "n3", "pending": 0, "dropped": 2, "failed_run": "r1", "problem": "<b>bad</b>"}
+        host = {
+            "node_id": 3,
+            "name": "n3",
+            "pending": 0,
+            "dropped": 2,
+            "failed_run": "r1",
+            "problem": "<b>\u202ebad</b>",
+        }
         self.node.actions = [{"name": "deploy", "hosts": [host]}]
         lines = await deferToThread(self.browse)
-        self.assertIn("Run r1 of action deploy failed on n3: <b>bad</b>.", lines)
+        self.assertIn("Run r1 of action deploy failed on n3: <b>\\u{202e}bad</b>.", lines)
+        self.assertIn("vbcast action show r1", lines)
         self.assertIn("n3 was too far behind, and will not apply 2 of its missed runs of action deploy.", lines)
 
     def browse(self) -> str:

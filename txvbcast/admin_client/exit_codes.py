@@ -8,6 +8,8 @@ from typing import IO, Any
 
 import click
 
+from txvbcast.runtime.text import printable_lines
+
 TYPE_PREFIX = "urn:txvbcast:error:"
 
 
@@ -71,7 +73,7 @@ class CommandError(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Write the message to stderr."""
-        click.echo(f"vbcast: {self.message}", file=file, err=file is None)
+        click.echo(f"vbcast: {printable_lines(self.message)}", file=file, err=file is None)
 
 
 class Interrupted(CommandError):

@@ -13,6 +13,11 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
+def printable_lines(text: str) -> str:
+    """Like :func:`printable`, but keep newlines and tabs."""
+    return "\n".join("\t".join(map(printable, line.split("\t"))) for line in text.split("\n"))
+
+
 def quote_output(problem: str, output: str) -> str:
     """Append a program's output, if it has any, to the description of its failure."""
     return f"{problem}{OUTPUT_MARK}{output}" if output else problem

@@ -56,14 +56,21 @@ class Accounts:
         self._print(session, session.nodes.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s))
 
     def change(
-        self, session: CommandSession, name: str, body: Document, timeout_s: float, nodes: Failover | None = None
+        self,
+        session: CommandSession,
+        name: str,
+        body: Document,
+        timeout_s: float,
+        nodes: Failover | None = None,
+        text: str = "",
     ) -> None:
         """Modify a user or role, and print it.
 
         :param nodes: the clients that send the request. Default: the session's.
+        :param text: the confirmation to print instead of the description.
         """
         query = {"timeout_ms": to_ms(timeout_s)}
-        self._print(session, (nodes or session.nodes).send("PUT", self._path_of(name), query, body, timeout_s))
+        self._print(session, (nodes or session.nodes).send("PUT", self._path_of(name), query, body, timeout_s), text)
 
     def remove(self, session: CommandSession, name: str, timeout_s: float) -> None:
         """Remove a user or role."""
@@ -73,6 +80,6 @@ class Accounts:
     def _path_of(self, name: str) -> str:
         return f"{self._path}/{quote(text_argument(name, 'name'), safe='')}"
 
-    def _print(self, session: CommandSession, response: ApiResponse) -> None:
+    def _print(self, session: CommandSession, response: ApiResponse, text: str = "") -> None:
         document = response.to_json()
-        session.emit(document, printable(f"{self.kind} {document.get('name')} {self.describe(document)}"))
+        session.emit(document, printable(text or f"{self.kind} {document.get('name')} {self.describe(document)}"))

@@ -100,7 +100,8 @@ def password(session: CommandSession, name: str, without: bool, own: bool, timeo
     if own:
         login = text_argument(name, "name"), read_current_password()
         nodes = Failover([api.logged_in(*login) for api in nodes.all])
-    _USERS.change(session, name, {"password": "" if without else read_password()}, timeout, nodes)
+    text = f"password of user {name} {'removed' if without else 'changed'}"
+    _USERS.change(session, name, {"password": "" if without else read_password()}, timeout, nodes, text)
 
 
 @user.command()

@@ -15,6 +15,7 @@ from txvbcast.cli.kv.lease import lease
 from txvbcast.cli.kv.lock import lock
 from txvbcast.cli.kv.txn import transact, txn
 from txvbcast.cli.kv.watch import watch
+from txvbcast.cli.output.raw import is_terminal, json_output, value_output
 from txvbcast.cli.session import (
     LEASE_ID,
     CommandSession,
@@ -139,8 +140,8 @@ def get(
 ) -> None:
     """Print the raw value of KEY. Exits with 1 if it does not exist.
 
-    A newline is added only on a terminal. With --prefix, each key and each value is followed by a newline, and it is
-    no error if there are none.
+    Only on a terminal, control characters are escaped and a newline is added. With --prefix, each key and each value is
+    followed by a newline, and it is no error if there are none.
     """
     if keys_only and values_only:
         raise click.UsageError("cannot combine --keys-only and --print-value-only")
@@ -155,8 +156,7 @@ def get(
         document = {"key": text_argument(key, "key"), **value, "version": version, "applied": applied}
         session.emit(document, printable(key))
         return
-    is_terminal = sys.stdout is not None and sys.stdout.isatty()
-    click.echo(response.content, nl=is_terminal and not response.content.endswith(b"\n"))
+    click.echo(value_output(response.content), nl=is_terminal() and not response.content.endswith(b"\n"))
 
 
 @kv.command(name="list")
@@ -262,7 +262,7 @@ def _write_out(lines: Iterable[bytes]) -> None:
     keys = 0
     try:
         for line in lines:
-            sys.stdout.buffer.write(line)
+            sys.stdout.buffer.write(json_output(line))
             keys += 1
     except CommandError as failed:
         raise failed.with_detail(f"{failed.message}; the output is incomplete, with only {keys} keys") from failed
@@ -285,7 +285,7 @@ def _print_items(session: CommandSession, response: ApiResponse, keys: bool, val
         if keys:
             click.echo(printable(str(item.get("key"))))
         if values:
-            click.echo(field_bytes(item, "value"))
+            click.echo(value_output(field_bytes(item, "value")))
 
 
 def _listing_query(prefix: str, consistency: str, timeout: float) -> dict[str, Any]:

@@ -30,8 +30,10 @@ from txvbcast.node.managers.manager_votes import UNLABELLED, VoteCollector
 from txvbcast.runtime import steps
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire import arguments
+from txvbcast.wire.actions import ACTIONS_MANAGER
 from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours, requests
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode, Refusal, SnapshotChecksum
+from txvbcast.wire.users import USERS_MANAGER
 
 log = Logger("txvbcast.node.resource_managers")
 
@@ -107,7 +109,8 @@ class ResourceManagers:
         names, labelled = self.names, 0
         for label in labels:
             if label.rm.removeprefix(INTERNAL_PREFIX) not in names and label.rm != CHECK_MARKER:
-                raise ValueError(f"unknown resource manager {label.rm!r}; expected one of: {', '.join(names)}")
+                usable = ", ".join(name for name in names if name not in (USERS_MANAGER, ACTIONS_MANAGER))
+                raise ValueError(f"unknown resource manager {label.rm!r}; expected one of: {usable}")
             labelled += label.count
         if labelled != count:
             raise ValueError(f"the labels cover {labelled} transactions, but there are {count} payloads")

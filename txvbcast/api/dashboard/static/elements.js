@@ -2,11 +2,20 @@
 
 export const find = (id) => document.getElementById(id);
 
+/** Make control characters visible, except for those that match `keep`. Bidi controls would reorder nearby text. */
+export const visible = (text, keep = /^$/) =>
+  String(text).replace(/[\p{Cc}\p{Bidi_Control}]/gu, (each) => {
+    const code = each.charCodeAt(0).toString(16).padStart(2, '0');
+    return keep.test(each) ? each : code.length > 2 ? `\\u{${code}}` : `\\x${code}`;
+  });
+
+const LAYOUT = /[\n\t]/;
+
 /** Create an element with the given classes and children. */
 export function make(tag, classes = '', ...children) {
   const element = document.createElement(tag);
   if (classes) element.className = classes;
-  element.append(...children.map((each) => (each instanceof Node ? each : String(each))));
+  element.append(...children.map((each) => (each instanceof Node ? each : visible(each, LAYOUT))));
   return element;
 }
 
@@ -21,5 +30,6 @@ export function show(parent, inputs, build) {
 }
 
 export function setText(element, text) {
-  if (element.textContent !== text) element.textContent = text;
+  const safe = visible(text ?? '', LAYOUT);
+  if (element.textContent !== safe) element.textContent = safe;
 }

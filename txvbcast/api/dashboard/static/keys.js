@@ -1,17 +1,10 @@
 // The read-only key browser. The node lists only the keys that the user may read.
 
 import { request } from './api.js';
-import { find, make, setText } from './elements.js';
+import { find, make, setText, visible } from './elements.js';
 import { count, size } from './format.js';
 
 const TYPING_MS = 250;
-
-/** Make control characters visible, except for those that match `keep`. */
-const visible = (text, keep = /^$/) =>
-  text.replace(/[\p{Cc}\p{Bidi_Control}]/gu, (each) => {
-    const code = each.charCodeAt(0).toString(16).padStart(2, '0');
-    return keep.test(each) ? each : code.length > 2 ? `\\u{${code}}` : `\\x${code}`;
-  });
 
 export class KeyBrowser {
   #starts = ['']; // where each page up to the current one starts
@@ -76,7 +69,7 @@ export class KeyBrowser {
     const [title, facts, value] = panel.children;
     setText(title, button.textContent);
     setText(facts, found.error?.message ?? describe(found));
-    setText(value, visible(found.value ?? '', /[\n\t]/));
+    setText(value, found.value);
     value.hidden = !found.value;
     panel.hidden = false;
   }

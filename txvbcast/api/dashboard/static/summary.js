@@ -37,7 +37,7 @@ function problemsOf({ name, disk, adapters, actions = [] }) {
 
 function actionProblems(action, { name, failed_run, problem, dropped }) {
   return [
-    ...(failed_run ? [`Run ${failed_run} of action ${action} failed on ${name}: ${problem}.`] : []),
+    ...(failed_run ? [`Run ${failed_run} of action ${action} failed on ${name}: ${problem}.`, `For its output, run: vbcast action show ${failed_run}`] : []),
     ...(dropped ? [`${name} was too far behind, and will not apply ${dropped} of its missed runs of action ${action}.`] : []),
   ];
 }
