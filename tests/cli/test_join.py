@@ -32,6 +32,7 @@ from txvbcast.cli.main import root
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.errors import ConfigError, NodeRemoved
+from txvbcast.node import enrolment
 from txvbcast.security import files
 from txvbcast.security.ca import AUTHORITY_LIFETIME, NODE_LIFETIME, hosts_of, new_key
 from txvbcast.security.client_credentials import ClientCredentials
@@ -41,7 +42,7 @@ from txvbcast.security.identity import NodeIdentity, principal_of
 from txvbcast.security.join_token import parse_token
 from txvbcast.security.signing_requests import key_id, signing_request
 from txvbcast.service.components import load_credentials
-from txvbcast.wire.messages import OPERATIONS_LEVEL
+from txvbcast.wire.messages import LEVEL, OPERATIONS_LEVEL
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
@@ -194,7 +195,8 @@ class RepeatedJoinTests(JoinCase):
         (self.folder / "h2/node2.yaml").unlink()
         self.assertIn("already used", await self.rejected("h2", "join", token, "--host", "127.0.0.2"))
 
-    async def test_join_keeps_its_key_while_another_node_is_joining(self) -> None:
+    async def test_join_keeps_its_key_while_another_node_is_joining_below_level_11(self) -> None:
+        self.patch(enrolment, "SAFEGUARDS_LEVEL", LEVEL + 1)
         first, second = await self.invite(), await self.invite("--learner")
         await self.join("h2", first)
         result = await self.on("h3", "join", second, "--host", "127.0.0.3", "--wait", "0s", code=ExitCode.REFUSED)

@@ -184,7 +184,7 @@ class Reconfiguration:
         if table.get(change.member) is not None:
             return f"node {change.member} is already a member: choose another id"
         joining = [member.node_id for member in table.members if _is_joining(member)]
-        if joining:
+        if joining and change.concurrent is not True:  # either way, members gain their votes one at a time
             return (
                 f"node {joining[0]} is still joining, and only one member can join at a time: start it if necessary "
                 f"and wait until it is normal, or remove it with 'vbcast members remove {joining[0]}'"

@@ -82,6 +82,7 @@ class NodeSpec:
     :ivar witness: whether the node is a witness, which votes but serves no data.
     :ivar same_ports: whether the node uses the ports of node 1, whatever its id.
     :ivar is_signer: whether the node gets the CA key, and issues the certificates of joining nodes.
+    :ivar listen: the host on which the node listens, if that is not ``host``.
     """
 
     number: int
@@ -90,6 +91,7 @@ class NodeSpec:
     witness: bool = False
     same_ports: bool = False
     is_signer: bool = False
+    listen: str = ""
 
     @property
     def name(self) -> str:
@@ -100,6 +102,10 @@ class NodeSpec:
         """Return HOST:PORT for one of the node's ports. The offsets are 0 for peer, 1 client, 2 http and 3 etcd."""
         slot = 1 if self.same_ports else self.number
         return str(Address(self.host, self.base_port + PORTS_PER_NODE * slot + offset))
+
+    def listen_address(self, offset: int) -> str:
+        """Return the HOST:PORT on which the node listens for connections to :meth:`address`."""
+        return attrs.evolve(self, host=self.listen or self.host).address(offset)
 
     @property
     def member(self) -> MemberSpec:
@@ -300,16 +306,18 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
     if node.is_signer:
         files["ca_key"] = "ca-key.pem"
     security = ", ".join(f"{key}: {CERTS}/{file}" for key, file in files.items())
+    advertise = _advertise(node)
     text = _TEMPLATE.format(
         node=node,
-        peer=json.dumps(node.address(0)),
-        client=json.dumps(node.address(1)),
-        http=json.dumps(node.address(2)),
-        etcd=json.dumps(node.address(3)),
+        peer=json.dumps(node.listen_address(0)),
+        client=json.dumps(node.listen_address(1)),
+        http=json.dumps(node.listen_address(2)),
+        etcd=json.dumps(node.listen_address(3)),
         is_served="#" if node.witness else "",
+        advertise=advertise,
         members=lines,
         access=_MODES[cluster.mode].format(security=f"security: {{{security}}}"),
-        optional=commented_settings(_IN_TEMPLATE, {"kv": cluster.kv}),
+        optional=commented_settings((*_IN_TEMPLATE, "advertise") if advertise else _IN_TEMPLATE, {"kv": cluster.kv}),
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
@@ -320,6 +328,15 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
     for key, value in cluster.settings.items():
         text += f"\n{COPIED}\n{yaml.safe_dump({key: value}, allow_unicode=True, sort_keys=False)}"
     return text
+
+
+def _advertise(node: NodeSpec) -> str:
+    """Return the ``advertise`` section, or an empty string if the member list implies the node's addresses."""
+    if node.listen in ("", node.host) or is_wildcard(node.listen):
+        return ""
+    ports = ("client", "http") if node.witness else ("client", "http", "etcd")
+    lines = [f"  {port}: {json.dumps(node.address(offset))}\n" for offset, port in enumerate(ports, 1)]
+    return "\n# The addresses at which clients reach those ports.\nadvertise:\n" + "".join(lines)
 
 
 def _text(name: str) -> str:
@@ -351,7 +368,7 @@ listen:
   client: {client}    # clients of the native protocol
   http: {http}      # status, transactions, key-value store
   {is_served}etcd: {etcd}      # etcd clients
-
+{advertise}
 # The members when this file was written, including this node, and their peer addresses.
 # The lowest id is the preferred master. After bootstrap, change the membership with 'vbcast members'.
 members:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+from msgspec import UNSET
 from twisted.logger import Logger
 
 from txvbcast.config import Address
@@ -30,7 +31,7 @@ from txvbcast.security.invitations import INVITATIONS_MAX, Invitation
 from txvbcast.security.join_token import SECRET_BYTES
 from txvbcast.security.signing_requests import key_digest, key_id
 from txvbcast.wire.limits import NODE_ID_MAX
-from txvbcast.wire.messages import OPERATIONS_LEVEL, ChangeMember, MemberChange, Role, Standing
+from txvbcast.wire.messages import OPERATIONS_LEVEL, SAFEGUARDS_LEVEL, ChangeMember, MemberChange, Role, Standing
 from txvbcast.wire.users import AddInvitation, ClaimInvitation, InvitationCommand, RevokeInvitation
 
 log = Logger()
@@ -246,14 +247,15 @@ class Enrolment:
 
     async def _add_member(self, invitation: Invitation, peer: Address) -> None:
         node_id = invitation.node_id
-        change = ChangeMember(MemberChange.ADD, node_id, f"node{node_id}", str(peer), invitation.role)
+        concurrent = UNSET if self._node.missing_level_reason(SAFEGUARDS_LEVEL) else True
+        change = ChangeMember(MemberChange.ADD, node_id, f"node{node_id}", str(peer), invitation.role, concurrent)
         if node_id in self._node.view.member_ids:
             change = ChangeMember(MemberChange.SET_ADDRESS, node_id, peer=str(peer))
         was_busy = self._is_other_joining(node_id)
         try:
             await self._node.change_member(change)
         except Unsafe as error:
-            if was_busy or self._is_other_joining(node_id):
+            if concurrent is UNSET and (was_busy or self._is_other_joining(node_id)):
                 raise OtherNodeJoining(str(error)) from error
             raise NotChanged(str(error)) from error
 

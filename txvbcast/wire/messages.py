@@ -965,6 +965,7 @@ class ChangeMember(msgspec.Struct, frozen=True):
     :ivar name: the name of a new member.
     :ivar peer: the peer address of a new member, or the new address of an existing one.
     :ivar role: the role of a new member.
+    :ivar concurrent: true if the member may be added while others are still joining. Sent from feature level 11 on.
     """
 
     what: MemberChange
@@ -972,6 +973,7 @@ class ChangeMember(msgspec.Struct, frozen=True):
     name: str = ""
     peer: str = ""
     role: Role = Role.MEMBER
+    concurrent: bool | UnsetType = UNSET
 
 
 class ChangeRefused(msgspec.Struct, frozen=True):

@@ -21,7 +21,15 @@ from txvbcast.cli.atomic_file import data_file
 from txvbcast.cli.backups.backup_from_etcd import EtcdImport
 from txvbcast.cli.backups.backup_source import choose_source
 from txvbcast.cli.hosts.create import INVITE_OTHERS, create_from_backup, first_node, keep_the_ca, port_option
-from txvbcast.cli.hosts.host import Host, hand_over, home_option, refusing, start_option
+from txvbcast.cli.hosts.host import (
+    Host,
+    hand_over,
+    home_option,
+    listen_option,
+    refusing,
+    start_option,
+    warn_if_loopback,
+)
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
@@ -88,6 +96,7 @@ def backup(session: CommandSession, file: str) -> None:
     type=_EXISTING_DIRECTORY,
     help="Without DIR: the folder with the old cluster's ca.pem and ca-key.pem. Default: this host's, if it has them.",
 )
+@listen_option
 @port_option
 @home_option
 @start_option
@@ -103,6 +112,7 @@ def restore(
     directory: Path | None,
     address: str | None,
     certs: Path | None,
+    listen: str,
     port: int | None,
     home: Path | None,
     no_start: bool,
@@ -128,15 +138,15 @@ def restore(
     Nothing is overwritten. If FILE is corrupt, nothing is restored. If the command is interrupted, run it again; it
     names any directory that you must remove first.
     """
-    if directory is not None and not (address or certs or port or no_start):
+    if directory is not None and not (address or certs or listen or port or no_start):
         _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
         return
     if directory is not None or address is None or node_id is not None:
         raise click.UsageError(
-            "give either DIR or --host H; --node needs DIR, and --certs, --port and --no-start need --host"
+            "give either DIR or --host H; --node needs DIR, and --certs, --listen, --port and --no-start need --host"
         )
     host = Host.at(home)
-    node, defaults = first_node(host, address, port)
+    node, defaults = first_node(host, address, port, listen=listen)
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
 
     def avoid_removed_id(chunks: Iterator[bytes]) -> None:
@@ -144,11 +154,14 @@ def restore(
         nonlocal node
         table = membership_of(chunks)
         if node.number in table.removed:
-            node, _ = first_node(host, address, port, max(*table.removed, *(m.node_id for m in table.members)) + 1)
+            node, _ = first_node(
+                host, address, port, max(*table.removed, *(m.node_id for m in table.members)) + 1, listen
+            )
 
     first_pass = None if kept is None else avoid_removed_id
     with _restoring(file), _read_backup(file, defaults, not skip_hash_check, first_pass) as (chunks, from_etcd):
         config, header = create_from_backup(chunks, host, node, kept, small_jump)
+    warn_if_loopback(node)
     details, text = _describe(header, from_etcd, end=".")
     about_ca = "The CA was kept, so existing client certificates remain valid."
     if kept is None:

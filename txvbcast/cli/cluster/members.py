@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import click
 
+from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import ApiResponse
-from txvbcast.admin_client.status_fields import complete
+from txvbcast.admin_client.status_fields import complete, read_status
 from txvbcast.cli.access.invite import invitations, invite, revoke
 from txvbcast.cli.cluster.force_quorum import force_quorum
+from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.output.status_text import absence_text, fetch, master_of, standing
 from txvbcast.cli.output.tables import console, table
@@ -75,7 +79,7 @@ def add(session: CommandSession, node_id: int, address: str, name: str | None, l
     Use this if you write the node's configuration yourself; otherwise see vbcast members invite. Then start the node
     with an empty data directory. It catches up and then becomes a voter.
 
-    Only one node can join at a time. The id of a removed node cannot be reused.
+    No other node may be joining. The id of a removed node cannot be reused.
     """
     body = {"node_id": node_id, "peer": address, "role": "learner" if learner else "member"}
     response = session.nodes.send("POST", "/v1/members", body=body | ({"name": name} if name else {}), wait_s=CHANGE_S)
@@ -91,8 +95,27 @@ def remove(session: CommandSession, node_id: int) -> None:
     The node's process exits, either now or when it is next started, and its id cannot be reused. The removal is
     rejected if the remaining members would have no quorum.
     """
+    is_last_signer = _is_last_signer(session, node_id)
     response = session.nodes.send("DELETE", f"/v1/members/{node_id}", wait_s=CHANGE_S)
+    if is_last_signer:
+        click.echo(
+            f"Warning: node {node_id} was the only signer that responded. Keep its CA key, and give it to another "
+            "node, or no host can join or renew its certificate: see 'The signer' in docs/operations/security.md",
+            err=True,
+        )
     _print(session, response, f"node {node_id} is no longer a member; its data directory can be deleted")
+
+
+def _is_last_signer(session: CommandSession, node_id: int) -> bool:
+    """Return whether this member responds as a signer, and no other member does."""
+    is_signer = False
+    with suppress(CommandError):
+        authorities = certificates_in(session.api.get("/v1/ca"), "ca")
+        nodes = http_addresses(read_status(session.api)["members"])
+        is_signer = bool(find_signer([each for each in nodes if nodes[each] == node_id], authorities))
+        find_signer([each for each in nodes if nodes[each] != node_id], authorities)
+        return False
+    return is_signer
 
 
 @members.command()

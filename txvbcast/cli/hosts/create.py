@@ -16,11 +16,16 @@ from txvbcast.cli.hosts.host import (
     PORT,
     Host,
     home_option,
+    if_missing_option,
+    listen_option,
     node_at,
+    other_node,
     platform_option,
     refusing,
+    report_unchanged,
     set_aside,
     start_option,
+    warn_if_loopback,
 )
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
@@ -32,7 +37,7 @@ from txvbcast.node.formats.backup_format import BackupHeader, unpack
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import load, read_authorities
-from txvbcast.security.expiry import now
+from txvbcast.security.expiry import client_hosts, now
 from txvbcast.security.files import write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity
 from txvbcast.store.restore import restore
@@ -47,14 +52,24 @@ port_option: Final = click.option(
 @click.command(short_help="Create a cluster on this host.")
 @click.option("--host", "address", metavar="H", required=True, help="This host's name or address.")
 @click.option("--name", metavar="CLUSTER", default=DEFAULT_NAME, help=f"Name of the cluster. Default: {DEFAULT_NAME}.")
+@listen_option
 @port_option
+@if_missing_option
 @home_option
 @start_option
 @platform_option
 @json_command
 @refusing()
 def create(
-    address: str, name: str, port: int | None, home: Path | None, no_start: bool, setup_platform: bool, as_json: bool
+    address: str,
+    name: str,
+    listen: str,
+    port: int | None,
+    if_missing: bool,
+    home: Path | None,
+    no_start: bool,
+    setup_platform: bool,
+    as_json: bool,
 ) -> None:
     """Create a TLS-only cluster whose first node runs on this host.
 
@@ -69,13 +84,20 @@ def create(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--name") from error
     host = Host.at(home)
-    node, _ = first_node(host, address, port)
+    if if_missing and (existing := host.existing_node(address, port, listen)):
+        if existing.cluster_name != name:
+            raise other_node(existing, f"of the cluster {existing.cluster_name} instead of {name}")
+        report_unchanged(existing, as_json)
+        return
+    node, _ = first_node(host, address, port, listen=listen)
     if host.certs.ca.exists():
         raise ConfigError(f"{host.certs.path} holds the CA of an earlier cluster; move that directory away")
     cluster = ClusterSpec(name, secrets.token_hex(16), [node.member], "tls", is_new=True)
     config = _install(host, node, cluster)
+    warn_if_loopback(node)
     summary = printable(f"Created cluster {name}, with this host as node 1.") + f"\n{keep_the_ca(host)}"
-    host.start(config, no_start, as_json, summary, INVITE_OTHERS, setup_platform)
+    details = {"changed": True} if if_missing else {}
+    host.start(config, no_start, as_json, summary, INVITE_OTHERS, setup_platform, **details)
 
 
 def keep_the_ca(host: Host) -> str:
@@ -116,10 +138,12 @@ def _peek(chunks: Iterator[bytes]) -> tuple[BackupHeader, Iterator[bytes]]:
     return header, whole
 
 
-def first_node(host: Host, address: str, port: int | None, number: int = 1) -> tuple[NodeSpec, Config]:
+def first_node(
+    host: Host, address: str, port: int | None, number: int = 1, listen: str = ""
+) -> tuple[NodeSpec, Config]:
     """Check that the host can run a cluster's first node. Return that node, and its default configuration."""
     host.check_no_node()
-    node = node_at(number, bare(address), port or FIRST_PORT, is_signer=True)
+    node = node_at(number, bare(address), port or FIRST_PORT, is_signer=True, listen=listen)
     return node, host.check_free(node)
 
 
@@ -141,5 +165,5 @@ def _install(host: Host, node: NodeSpec, cluster: ClusterSpec, kept: CertDirecto
     files = certs.files(node.name)
     for path in (files.certificate, files.key):  # those of the old cluster's node 1, if its directory was copied here
         path.unlink(missing_ok=True)
-    certs.add_node(NodeIdentity(cluster.cluster_id, node.number), now(), [node.host])
+    certs.add_node(NodeIdentity(cluster.cluster_id, node.number), now(), client_hosts(host.plan(node, cluster)))
     return host.install(node, cluster)

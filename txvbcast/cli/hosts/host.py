@@ -7,6 +7,7 @@ that the node needs, and only the data directory belongs to the service's user.
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import json
 import os
 import pwd
@@ -25,6 +26,7 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
+from txvbcast.config.addresses import check_host
 from txvbcast.config.file import load, parse
 from txvbcast.deploy.init_files import (
     CERTS,
@@ -33,6 +35,7 @@ from txvbcast.deploy.init_files import (
     PORTS_PER_NODE,
     ClusterSpec,
     NodeSpec,
+    bare,
     config_text,
 )
 from txvbcast.errors import ConfigError, StoreError
@@ -69,6 +72,28 @@ start_option: Final = click.option(
 platform_option: Final = click.option(
     "--setup-platform", is_flag=True, help="Also run vbcast platform setup, so that this host's pauses are announced."
 )
+if_missing_option: Final = click.option(
+    "--if-missing", is_flag=True, help="If this host already has the requested node, change nothing and succeed."
+)
+
+
+def _listen_host(context: click.Context, option: click.Parameter, given: str | None) -> str:
+    if given is None:
+        return ""
+    host = given[1:-1] if given.startswith("[") and given.endswith("]") else given
+    try:
+        check_host(host)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}; expected an address without a port, such as 0.0.0.0") from error
+    return host
+
+
+listen_option: Final = click.option(
+    "--listen",
+    metavar="L",
+    callback=_listen_host,
+    help="Address to listen on, such as 0.0.0.0, if H is a NAT or floating address. Default: H.",
+)
 
 
 @contextlib.contextmanager
@@ -78,15 +103,33 @@ def refusing() -> Iterator[None]:
         yield
     except (ConfigError, StoreError) as error:
         raise CommandError("refused", printable(str(error)), code=ExitCode.REFUSED) from error
+    except BrokenPipeError:
+        raise
     except OSError as error:
         raise CommandError(
             "refused", printable(f"{error.filename}: {error.strerror}"), code=ExitCode.REFUSED
         ) from error
 
 
-def node_at(number: int, host: str, port: int, witness: bool = False, is_signer: bool = False) -> NodeSpec:
+def node_at(
+    number: int, host: str, port: int, witness: bool = False, is_signer: bool = False, listen: str = ""
+) -> NodeSpec:
     """Return the settings of a node that listens on four consecutive ports, starting at ``port``."""
-    return NodeSpec(number, host, port - PORTS_PER_NODE, witness, same_ports=True, is_signer=is_signer)
+    return NodeSpec(number, host, port - PORTS_PER_NODE, witness, same_ports=True, is_signer=is_signer, listen=listen)
+
+
+def warn_if_loopback(node: NodeSpec) -> None:
+    """Warn if the node would listen on a loopback address that its host name does not reveal."""
+    name = node.listen or node.host
+    with contextlib.suppress(OSError):
+        address = str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
+        if ipaddress.ip_address(address).is_loopback and name.lower() not in (address, "localhost"):
+            advice = "correct /etc/hosts or the configuration's listen addresses; next time, add --listen 0.0.0.0"
+            click.echo(
+                f"Warning: {name} resolves to the loopback address {address} on this host, so other hosts cannot "
+                f"reach the node; {advice}",
+                err=True,
+            )
 
 
 @attrs.frozen
@@ -137,6 +180,24 @@ class Host:
                 "'vbcast reset'"
             )
 
+    def existing_node(self, address: str | None, port: int | None, listen: str) -> Config | None:
+        """Return the configuration of the host's node, or None if there is none.
+
+        :raises ConfigError: if the node differs from one of the given values.
+        """
+        if not self._config_files():
+            return None
+        config = self.config()
+        peer = next(member.peer for member in config.members if member.id == config.node_id)
+        for option, wanted, found in (
+            ("--host", address and bare(address), peer.host),
+            ("--port", port, peer.port),
+            ("--listen", listen, config.listen.peer.host),
+        ):
+            if wanted and wanted != found:
+                raise other_node(config, f"with {option} {found} instead of {wanted}")
+        return config
+
     def check_free(self, node: NodeSpec) -> Config:
         """Check that a new node's data directory is unused, and that the node will be able to listen.
 
@@ -153,7 +214,7 @@ class Host:
                 socket.create_server(where, family=family).close()
             except OSError as error:
                 reason = str(error.strerror).partition(" (")[0]
-                advice = "specify an address of this host with --host, or free ports with --port"
+                advice = "specify an address of this host with --host or --listen, or free ports with --port"
                 raise ConfigError(f"cannot listen on {address}: {reason}; {advice}") from error
         return config
 
@@ -243,6 +304,24 @@ class Host:
         """Stop and disable the node if it is a service."""
         if self.has_service:
             _systemctl("disable", config, "cannot stop the node")
+
+
+def other_node(config: Config, difference: str) -> ConfigError:
+    """Return the error for ``--if-missing`` on a host whose node is not the requested one."""
+    return ConfigError(
+        f"this host already has a node, {config.file}, but {difference}; correct the command, or set the node aside "
+        "with 'vbcast reset'"
+    )
+
+
+def report_unchanged(config: Config, as_json: bool) -> None:
+    """Print the result of ``--if-missing`` on a host that already has the requested node."""
+    if as_json:
+        node = {"file": str(config.file), "node_id": config.node_id, "data_dir": str(config.data_dir)}
+        click.echo(json.dumps({**node, "started": False, "changed": False}))
+    else:
+        text = f"This host is already node {config.node_id} of cluster {config.cluster_name}; nothing was changed."
+        click.echo(printable(text))
 
 
 def hand_over(data_dir: Path, uid: int, gid: int) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
 import click
@@ -14,8 +14,22 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import SHORT_S, Api, ApiResponse
 from txvbcast.cli.connection.signer import AnonymousApi, certificates_in, unverified_authorities
-from txvbcast.cli.hosts.host import PORT, Host, home_option, node_at, platform_option, refusing, start_option
+from txvbcast.cli.hosts.host import (
+    PORT,
+    Host,
+    home_option,
+    if_missing_option,
+    listen_option,
+    node_at,
+    other_node,
+    platform_option,
+    refusing,
+    report_unchanged,
+    start_option,
+    warn_if_loopback,
+)
 from txvbcast.cli.session import Duration, json_command, read_input
+from txvbcast.config import Config
 from txvbcast.deploy.init_files import NodeSpec, bare
 from txvbcast.deploy.init_join import CHANGE_S, own_address
 from txvbcast.deploy.join_settings import fetch_settings, joined_cluster, warn_not_copied
@@ -23,13 +37,40 @@ from txvbcast.errors import ConfigError
 from txvbcast.runtime.text import printable
 from txvbcast.security.ca import new_key
 from txvbcast.security.client_credentials import ClientCredentials
-from txvbcast.security.credentials import CredentialFiles
+from txvbcast.security.credentials import CredentialFiles, read_authorities
 from txvbcast.security.files import read_key, write_certificates, write_key
 from txvbcast.security.join_token import JoinToken, fingerprint, parse_token
 from txvbcast.security.signing_requests import signing_request
 
 #: Pause before a request is repeated that the cluster could not serve yet.
 RETRY_S: Final = 0.5
+#: Default time to wait for a busy cluster.
+WAIT_S: Final = 120.0
+
+_BUSY: Final = ("overloaded", "no-quorum", "outcome-unknown")
+
+T = TypeVar("T")
+
+
+@attrs.define
+class _Retries:
+    """Repeats requests that fail with one of some kinds of error, until a common deadline."""
+
+    kinds: tuple[str, ...]
+    until_s: float
+    _has_told: bool = False
+
+    def call(self, request: Callable[[], T]) -> T:
+        while True:
+            try:
+                return request()
+            except CommandError as failed:
+                if failed.kind not in self.kinds or time.monotonic() >= self.until_s:
+                    raise
+                if not self._has_told and "retry_after_s" not in failed.document:
+                    click.echo(printable(f"Waiting: {failed.message}"), err=True)
+                    self._has_told = True
+            time.sleep(RETRY_S)
 
 
 @click.command(short_help="Join a cluster with a token.")
@@ -41,10 +82,17 @@ RETRY_S: Final = 0.5
     metavar="H",
     help="This host's name or address. Default: the local address used to reach the signer.",
 )
+@listen_option
 @click.option(
     "--port", metavar="P", type=PORT, help="First of the node's four ports. Default: as on the inviting node."
 )
-@click.option("--wait", "wait_s", type=Duration(), default="2m", help="Time to wait for a busy cluster. Default: 2m.")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(),
+    help="Time to wait for a busy cluster or an unreachable signer. Default: 2m, for a busy cluster only.",
+)
+@if_missing_option
 @home_option
 @start_option
 @platform_option
@@ -54,8 +102,10 @@ def join(
     text: str | None,
     file: str | None,
     address: str | None,
+    listen: str,
     port: int | None,
-    wait_s: float,
+    wait_s: float | None,
+    if_missing: bool,
     home: Path | None,
     no_start: bool,
     setup_platform: bool,
@@ -76,19 +126,36 @@ def join(
     except ValueError as error:
         raise CommandError("bad-request", f"{error}; copy it again from 'vbcast members invite'") from None
     host = Host.at(home)
+    kinds = _BUSY if wait_s is None else (*_BUSY, "unreachable")
+    retries = _Retries(kinds, time.monotonic() + (WAIT_S if wait_s is None else wait_s))
+    if if_missing and (existing := host.existing_node(address, port, listen)):
+        if not retries.call(lambda: _is_same_cluster(token, existing)):
+            raise other_node(existing, "of another cluster than the token's")
+        report_unchanged(existing, as_json)
+        return
     host.check_no_node()
-    api = _verified_signer(token, host)
-    node = node_at(token.node_id, bare(address) if address else own_address(api.url), port or token.port)
+    api = retries.call(lambda: _verified_signer(token, host))
+    node = node_at(token.node_id, bare(address) if address else own_address(api.url), port or token.port, listen=listen)
     host.check_free(node)
-    response = _enrol(api, token, host, node, wait_s)
+    response = _enrol(api, token, host, node, retries)
     files = host.certs.files(node.name)
     write_certificates(files.ca, certificates_in(response, "ca"))
     write_certificates(files.certificate, certificates_in(response, "certificate"))
     mode = "both" if response.field("insecure", bool) else "tls"
     cluster = joined_cluster(response, node, mode, _settings(response, files))
     config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), cluster)
+    warn_if_loopback(node)
     summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
-    host.start(config, no_start, as_json, summary, "'vbcast status' shows when it has caught up.", setup_platform)
+    next_step, details = "'vbcast status' shows when it has caught up.", {"changed": True} if if_missing else {}
+    host.start(config, no_start, as_json, summary, next_step, setup_platform, **details)
+
+
+def _is_same_cluster(token: JoinToken, config: Config) -> bool:
+    """Return whether a node belongs to a token's cluster. The signer is asked only if their CAs differ."""
+    trusted = () if config.security is None else read_authorities(config.security.ca)
+    if fingerprint(trusted) == token.fingerprint:
+        return True
+    return any(each in trusted for each in unverified_authorities(token.signer, SHORT_S))  # after a CA rotation
 
 
 def _verified_signer(token: JoinToken, host: Host) -> AnonymousApi:
@@ -106,7 +173,7 @@ def _verified_signer(token: JoinToken, host: Host) -> AnonymousApi:
     return AnonymousApi(token.signer, authorities)
 
 
-def _enrol(api: AnonymousApi, token: JoinToken, host: Host, node: NodeSpec, wait_s: float) -> ApiResponse:
+def _enrol(api: AnonymousApi, token: JoinToken, host: Host, node: NodeSpec, retries: _Retries) -> ApiResponse:
     """Create the node's key, unless an earlier attempt has, and exchange the token for a certificate.
 
     The key is on disk before the token is bound to it. A new key is deleted again if the token is rejected.
@@ -116,29 +183,15 @@ def _enrol(api: AnonymousApi, token: JoinToken, host: Host, node: NodeSpec, wait
     if is_new:
         write_key(path, new_key())
     secret = base64.b64encode(token.secret).decode()
+    body = {"secret": secret, "csr": signing_request(read_key(path)), "peer": node.address(0)}
     try:
-        return _send(api, {"secret": secret, "csr": signing_request(read_key(path)), "peer": node.address(0)}, wait_s)
+        return retries.call(lambda: api.send("POST", "/v1/join", body=body, wait_s=CHANGE_S))
     except CommandError as failed:
         if failed.kind == "forbidden" and is_new:
             path.unlink()
             for directory in directories:
                 directory.rmdir()
         raise
-
-
-def _send(api: AnonymousApi, body: Mapping[str, Any], wait_s: float) -> ApiResponse:
-    """Send the join request, and repeat it while the cluster is busy or has no quorum."""
-    until_s, has_told = time.monotonic() + wait_s, False
-    while True:
-        try:
-            return api.send("POST", "/v1/join", body=body, wait_s=CHANGE_S)
-        except CommandError as failed:
-            if failed.kind not in ("overloaded", "no-quorum", "outcome-unknown") or time.monotonic() >= until_s:
-                raise
-            if not has_told and "retry_after_s" not in failed.document:
-                click.echo(printable(f"Waiting: {failed.message}"), err=True)
-                has_told = True
-        time.sleep(RETRY_S)
 
 
 def _settings(response: ApiResponse, files: CredentialFiles) -> dict[str, Any]:
