@@ -226,6 +226,7 @@ class FakeNode:
         self.submitters: dict[str, str] = {}
         self.absences = FakeAbsences(self)
         self.past: list[PastAbsence] = []
+        self.pauses: dict[str, Any] = {"days": 30, "announced": 0, "unannounced": []}
         self.margin = 1.5
         self.tickets = 0
         self.held: dict[int, OutcomeSink] | None = None
@@ -346,7 +347,11 @@ class FakeNode:
             "absences": [past_absence_to_json(past) for past in self.past],
             "predictions": [attrs.asdict(each) for each in predictions(self.past, self.margin)],
             "margin": self.margin,
+            "pauses": self.pauses,
         }
+
+    def recent_pauses(self) -> dict[str, Any]:
+        return self.pauses
 
     def latest_absences(self, count: int) -> list[dict[str, Any]]:
         return [past_absence_to_json(past) for past in self.past[::-1][:count]]

@@ -417,6 +417,38 @@ class PredictionTests(DoctorCase):
             await self.expect(WARNING, "history", "unexpected response from", "the same version of vbcast")
 
 
+class PauseTests(DoctorCase):
+    """Tests of the findings about unannounced pauses and the platform."""
+
+    def pause_at(self, *moments: tuple[int, int, int]) -> None:
+        """Report unannounced pauses, each by its local day, hour and minute."""
+        times = [time.mktime((2026, 1, *each, 0, 0, 0, -1)) for each in moments]
+        self.node.pauses = {"days": 30, "announced": 4, "unannounced": times}
+
+    async def test_occasional_pauses_are_only_counted(self) -> None:
+        self.pause_at((1, 2, 0), (1, 2, 10), (2, 2, 5), (3, 14, 0))
+        await self.expect(OK, "pauses", "4 of 8 were announced in the last 30 days")
+
+    async def test_pauses_at_the_same_time_of_day_are_pointed_out(self) -> None:
+        self.pause_at((1, 23, 55), (2, 9, 0), (3, 0, 10), (5, 23, 58))
+        await self.expect(WARNING, "pauses", "recur at about 23:55, on 3 days", "vbcast platform")
+
+    async def test_pauses_around_the_clock_do_not_recur(self) -> None:
+        self.pause_at(*((day, hour, 0) for day in (1, 2, 3) for hour in range(24)))
+        found = (await self.findings())["pauses"]
+        self.assertEqual((found.state, found.detail), (WARNING, "4 of 76 were announced in the last 30 days"))
+
+    async def test_older_node_has_no_finding(self) -> None:
+        history = {key: value for key, value in self.node.history().items() if key != "pauses"}
+        self.patch(self.node, "history", lambda: history)
+        self.assertNotIn("pauses", await self.findings())
+
+    async def test_working_hook_replaces_the_warning_about_adapters(self) -> None:
+        self.node.adapters = []
+        self.node.past = past(3.0, member=1, kind="snapshot", source="freeze-hook")
+        await self.expect(OK, "platform", "; announced: backups")
+
+
 class MachineTests(DoctorCase):
     """Tests of the findings about the machine that runs the command."""
 

@@ -557,7 +557,8 @@ class VmChangeTests(ChangesCase):
         self.assertEqual(self.successResultOf(deferred).unsafe, "it ended")
 
     def test_ended_change_is_persisted_compared_with_its_estimate_and_counted(self) -> None:
-        self.assertEqual(self.driver.history(), {"absences": [], "predictions": [], "margin": 1.5})
+        pauses = {"days": 30, "announced": 0, "unannounced": []}
+        self.assertEqual(self.driver.history(), {"absences": [], "predictions": [], "margin": 1.5, "pauses": pauses})
         self.begin(source="qmp", expected_s=2.0)
         self.execute(effects.ChangeAnswered(1, True))
         self.clock.advance(1.5)

@@ -21,6 +21,7 @@ from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT, past_absence_to_json
+from txvbcast.node.absence.pause_history import UNANNOUNCED, PauseHistory
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.wire.messages import (
@@ -37,7 +38,8 @@ class AbsenceHistory:
     """
 
     def __init__(self, stored: Iterable[PastAbsence], persist: Callable[[PastAbsence], None]) -> None:
-        self.completed = deque((record for record in stored if record.outcome != BEGUN), maxlen=ABSENCES_KEPT)
+        completed = (record for record in stored if record.outcome not in (BEGUN, UNANNOUNCED))
+        self.completed = deque(completed, maxlen=ABSENCES_KEPT)
         self.counters = Counters()
         self._persist = persist
 
@@ -68,6 +70,7 @@ class AdminHost(Protocol):
     node_metrics: NodeMetrics
     snapshotter: Snapshotter
     absence_history: AbsenceHistory
+    pause_history: PauseHistory
     halted: bool
     read_barrier: Callable[..., Deferred[int]]
 
@@ -216,7 +219,12 @@ class Admin:
             "absences": [past_absence_to_json(record) for record in completed],
             "predictions": [attrs.asdict(prediction) for prediction in predictions(completed, margin)],
             "margin": float(margin),
+            "pauses": self.recent_pauses(),
         }
+
+    def recent_pauses(self) -> dict[str, Any]:
+        """Return how many of this node's recent pauses were announced, and when the others happened."""
+        return self._host.pause_history.recent(self._host.absence_history.completed, self._wall_s())
 
     def latest_absences(self, count: int) -> list[dict[str, object]]:
         """Return the last ``count`` completed absences, newest first."""

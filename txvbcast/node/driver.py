@@ -21,6 +21,7 @@ from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.absences import Absences
+from txvbcast.node.absence.pause_history import PauseHistory
 from txvbcast.node.admin import AbsenceHistory, Admin, no_details
 from txvbcast.node.apply_backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
@@ -187,6 +188,9 @@ class Driver:
         self.absences = Absences(
             self.view, self._step, self.replica.learn, clock, wall_s, self.events, self.absence_history.add
         )
+        self.pause_history = PauseHistory(
+            config.node_id, stored.absences, store.remember, lambda: self.absences.is_announced(config.node_id)
+        )
         tickets = itertools.count(1)
         self.submissions = Submissions(self, clock, self._step, network.send, tickets)
         self.admin = Admin(self, self._step, wall_s, node_facts, tickets)
@@ -216,6 +220,7 @@ class Driver:
         self.status = self.admin.status
         self.behind = self.missing_level_reason = self.admin.missing_level_reason
         self.history = self.admin.history
+        self.recent_pauses = self.admin.recent_pauses
         self.latest_absences = self.admin.latest_absences
         self.check_corruption = self._check.run
 
@@ -636,6 +641,7 @@ class Driver:
     def _notify(self, effect: effects.Notify) -> None:
         self.node_metrics.note(effect.kind, effect.facts)
         event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
+        self.pause_history.on_event(event)
         summary, details = describe(effect, self.absences.is_announced(self.config.node_id))
         log.emit(
             self._event_levels.level_of(effect),

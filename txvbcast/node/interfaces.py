@@ -85,6 +85,9 @@ class AdminNode(DataNode, Protocol):
     def history(self) -> dict[str, Any]:
         """Return the absence history, the body of ``GET /v1/inactive/history``."""
 
+    def recent_pauses(self) -> dict[str, Any]:
+        """Return the field ``pauses`` of :meth:`history`."""
+
     def latest_absences(self, count: int, /) -> list[dict[str, Any]]:
         """Return the last ``count`` completed absences, newest first."""
 

@@ -19,6 +19,7 @@ import apsw
 from twisted.logger import Logger
 
 from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.pause_history import STALLED_DISK
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.threads import start_thread
@@ -139,7 +140,7 @@ class DiskMonitor:
         if absence is None:
             if not self._driver.view.is_normal:
                 return
-            notice = Notice("storage", {}, source="disk", holdable=False, expected_s=stalled_s)
+            notice = Notice("storage", {}, source=STALLED_DISK, holdable=False, expected_s=stalled_s)
             self._absence = self._driver.absences.hold(notice)
         elif absence.change_id is not None and not absence.over:
             self._driver.absences.update(absence.change_id, stalled_s)

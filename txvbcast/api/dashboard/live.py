@@ -150,7 +150,9 @@ class LiveFeed:
         own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
         others = [each for each in self._standings.absences if each["member"] != self._node_id]
         latest = sorted([*own, *others], key=lambda each: -float(each["began"]))[:ABSENCES_MAX]
-        return {"absences": latest, "changes": self._node.absences.in_progress()}
+        recent = self._node.recent_pauses()
+        pauses = {**recent, "unannounced": len(recent["unannounced"])}
+        return {"absences": latest, "changes": self._node.absences.in_progress(), "pauses": pauses}
 
 
 def _view(status: NodeStatus) -> dict[str, Any]:

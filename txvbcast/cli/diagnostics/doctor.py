@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import attrs
 import click
@@ -17,6 +17,7 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.admin_client.status_fields import complete
+from txvbcast.cli.diagnostics.recurrence import recurring
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
     absence_text,
@@ -65,6 +66,8 @@ OK, WARNING, PROBLEM = "ok", "warning", "problem"
 OVERRUN_FRACTION_MAX = 0.1
 #: Below this median ratio of actual to announced duration, a crash during an absence is detected needlessly late.
 RATIO_MIN = 0.1
+#: This many unannounced pauses are a warning, even if they do not recur at the same time of day.
+UNANNOUNCED_MIN = 5
 #: CPU steal time above this percentage is reported.
 STEAL_PERCENT_MAX = 1.0
 #: Less total sleep than this since boot counts as no sleep.
@@ -487,6 +490,14 @@ def _actions(actions: list[ActionStatus]) -> Iterator[Finding]:
 # --- accuracy of announced durations ------------------------------------------------------------
 
 
+class _RecentPauses(msgspec.Struct):
+    """The field ``pauses`` of the absence history."""
+
+    days: int
+    announced: int
+    unannounced: list[Annotated[float, msgspec.Meta(ge=0, le=2**33)]]
+
+
 def of_history(fetch_history: Callable[[], ApiResponse]) -> list[Finding]:
     """Check a node's past absences for unsafe ones and for inaccurate announced durations, and return the findings.
 
@@ -497,12 +508,29 @@ def of_history(fetch_history: Callable[[], ApiResponse]) -> list[Finding]:
         margin, absences = response.field("margin", float), response.objects("absences")
         try:
             predictions = msgspec.convert(response.field("predictions", list), list[Prediction])
+            pauses = msgspec.convert(response.to_json().get("pauses"), _RecentPauses | None)
         except msgspec.ValidationError as error:
             raise response.not_understood(str(error)) from error
-        return [_unsafe(absences), *(_prediction(each, margin) for each in predictions)]
+        return [_unsafe(absences), *_pauses(pauses), *(_prediction(each, margin) for each in predictions)]
     except CommandError as failed:
         advice = "use the same version of vbcast as the node"
         return [Finding(WARNING, "history", failed.message, advice)]
+
+
+def _pauses(pauses: _RecentPauses | None) -> list[Finding]:
+    """Report how many recent pauses were announced, and whether the others recur. Older versions do not count them."""
+    if pauses is None:
+        return []
+    total = pauses.announced + len(pauses.unannounced)
+    detail = f"{pauses.announced} of {total} were announced" if total else "none"
+    detail += f" in the last {pauses.days} days"
+    advice = "run vbcast platform on the node's machine, which shows how to have them announced"
+    if found := recurring(pauses.unannounced):
+        detail += f"; unannounced ones recur at about {found[0]}, on {found[1]} days"
+        return [Finding(WARNING, "pauses", detail, f"look for a backup or snapshot job at that time, and {advice}")]
+    if len(pauses.unannounced) >= UNANNOUNCED_MIN:
+        return [Finding(WARNING, "pauses", detail, advice)]
+    return [Finding(OK, "pauses", detail)]
 
 
 def _unsafe(absences: list[dict[str, Any]]) -> Finding:

@@ -9,6 +9,7 @@ export function renderTables(model) {
   members(view);
   events(view.events ?? []);
   absences(model);
+  pauses(view);
   backlog(model);
   leases(model);
   adapters(view.adapters);
@@ -68,6 +69,13 @@ function absences(model) {
       make('td', '', bar(each, longest)),
     ),
   );
+}
+
+/** Show how many of the connected node's recent pauses were announced. Older versions do not report that. */
+function pauses({ name, pauses: { days, announced = 0, unannounced = 0 } = {} }) {
+  const remedy = unannounced ? ' Run "vbcast platform" on that host to see how to announce the others.' : '';
+  find('pauses').hidden = announced + unannounced === 0;
+  setText(find('pauses'), `Announced: ${announced} of ${announced + unannounced} pauses of ${name} in the last ${days} days.${remedy}`);
 }
 
 /** Draw an absence's actual duration as a bar, with a mark at the announced duration. */
