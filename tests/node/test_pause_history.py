@@ -24,6 +24,10 @@ class ClusterTests(AbsencesCase):
         for _ in range(2):
             self.world.nodes[2].driver.was_paused(2.0, "its marker has moved")
         self.assertEqual(self.counts(), (0, 1))
+        held = self.hold(3)  # the record is saved with the next write
+        self.until(lambda: 3 in self.clearances, "the answer")
+        held.end("done")
+        self.assertEqual(self.counts(), (0, 1))
         self.world.crash(2)
         self.world.restart(2)
         self.assertEqual(self.counts(), (0, 1))

@@ -303,6 +303,9 @@ class SecondNode(FakeNode):
         disk = {"shortage": "3 MiB are left", "standing_ms": 0}
         return {**super().status(), "node_id": 2, "name": "<i>two</i>", "disk": disk}
 
+    def recent_pauses(self) -> dict[str, Any]:
+        return {"days": 30, "announced": 3, "unannounced": [1.0]}
+
 
 #: Load one node's data, then that of a node whose clock is 1000 ms ahead and whose samples have a gap.
 MERGE_SCRIPT = """
@@ -357,9 +360,10 @@ class BrowserTests(DashboardCase):
         return super().make()
 
     async def test_dashboard_fails_over_from_a_node_without_a_master_and_merges_timelines(self) -> None:
-        (data, lines), (moments, periods), updates = await deferToThread(self.browse, f"http://{self.address}/")
+        (data, lines, pauses), (moments, periods), updates = await deferToThread(self.browse, f"http://{self.address}/")
         self.assertIn("live from <i>two</i>", data)
         self.assertIn("Disk on <i>two</i> is low on space: 3 MiB are left.", lines)
+        self.assertIn('3 of 4 pauses of <i>two</i> in the last 30 days. Run "vbcast platform"', pauses)
         self.assertEqual(moments, list(range(1000, 10000, 250)))
         self.assertEqual(periods, [[1000, 5000], [5000, None]])
         overdue = "n2 has failed: its absence is overdue."
@@ -371,5 +375,5 @@ class BrowserTests(DashboardCase):
         with chromium() as browser:
             browser.get(url)
             WebDriverWait(browser, 30).until(lambda _: "two" in browser.find_element(By.ID, "seen").text)
-            data = [browser.find_element(By.ID, name).text for name in ("seen", "lines")]
+            data = [browser.find_element(By.ID, name).text for name in ("seen", "lines", "pauses")]
             return data, browser.execute_async_script(MERGE_SCRIPT), browser.execute_async_script(ANNOUNCEMENTS_SCRIPT)
