@@ -241,6 +241,13 @@ class SetupTests(PlatformCase):
         out = self.vbcast(*words, str(self.directory / "second"), "--setup-platform")
         self.assertRegex(out, f"(?s)Done: write {SCRIPT}.*; announced: backups;")
 
+    def test_repeated_create_completes_the_setup_of_an_existing_node(self) -> None:
+        words = ["create", "--json", "--if-missing", "--host", "127.0.0.1", "--port", str(self.port + 10)]
+        words += ["--home", str(self.directory / "first")]
+        self.vbcast(*words)
+        changed = [json.loads(self.vbcast(*words, "--setup-platform"))["changed"] for _ in range(2)]
+        self.assertEqual((changed, self.machine.has(SCRIPT)), ([True, False], True))
+
     def test_script_succeeds_if_the_program_fails_or_is_gone(self) -> None:
         program = self.machine.path("/opt/it's here/vbcast")
         put(self.machine, SCRIPT, script_text(str(program), {"WHO": "a b"}))

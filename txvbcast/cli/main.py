@@ -38,7 +38,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "action": ("txvbcast.cli.action", "action"),
     "inactive": ("txvbcast.cli.absences.inactive", "inactive"),
     "hook": ("txvbcast.cli.absences.hook", "hook"),
-    "platform": ("txvbcast.cli.platform.command", "platform"),
+    "platform": ("txvbcast.cli.hosts.platform", "platform"),
     "members": ("txvbcast.cli.cluster.members", "members"),
     "master": ("txvbcast.cli.cluster.master", "master"),
     "user": ("txvbcast.cli.access.user", "user"),

@@ -22,7 +22,7 @@ from txvbcast.cli.hosts.host import (
     other_node,
     platform_option,
     refusing,
-    report_unchanged,
+    report_existing,
     set_aside,
     start_option,
     warn_if_loopback,
@@ -87,7 +87,7 @@ def create(
     if if_missing and (existing := host.existing_node(address, port, listen)):
         if existing.cluster_name != name:
             raise other_node(existing, f"of the cluster {existing.cluster_name} instead of {name}")
-        report_unchanged(existing, as_json)
+        report_existing(existing, setup_platform, as_json)
         return
     node, _ = first_node(host, address, port, listen=listen)
     if host.certs.ca.exists():

@@ -314,14 +314,17 @@ def other_node(config: Config, difference: str) -> ConfigError:
     )
 
 
-def report_unchanged(config: Config, as_json: bool) -> None:
-    """Print the result of ``--if-missing`` on a host that already has the requested node."""
+def report_existing(config: Config, setup_platform: bool, as_json: bool) -> None:
+    """Print the result of ``--if-missing`` on a host that already has the node, and set up its platform if asked."""
+    say = (lambda text: None) if as_json else click.echo
+    details = {"platform": of_new_node(config, True, say)} if setup_platform else {}
+    is_changed = setup_platform and bool(details["platform"]["changes"])
     if as_json:
         node = {"file": str(config.file), "node_id": config.node_id, "data_dir": str(config.data_dir)}
-        click.echo(json.dumps({**node, "started": False, "changed": False}))
+        click.echo(json.dumps({**node, **details, "started": False, "changed": is_changed}))
     else:
-        text = f"This host is already node {config.node_id} of cluster {config.cluster_name}; nothing was changed."
-        click.echo(printable(text))
+        text = f"This host is already node {config.node_id} of cluster {config.cluster_name}"
+        click.echo(printable(f"{text}; nothing {'else ' * is_changed}was changed."))
 
 
 def hand_over(data_dir: Path, uid: int, gid: int) -> None:

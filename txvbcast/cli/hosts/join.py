@@ -24,7 +24,7 @@ from txvbcast.cli.hosts.host import (
     other_node,
     platform_option,
     refusing,
-    report_unchanged,
+    report_existing,
     start_option,
     warn_if_loopback,
 )
@@ -131,7 +131,7 @@ def join(
     if if_missing and (existing := host.existing_node(address, port, listen)):
         if not retries.call(lambda: _is_same_cluster(token, existing)):
             raise other_node(existing, "of another cluster than the token's")
-        report_unchanged(existing, as_json)
+        report_existing(existing, setup_platform, as_json)
         return
     host.check_no_node()
     api = retries.call(lambda: _verified_signer(token, host))
