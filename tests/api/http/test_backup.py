@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from hashlib import sha256
 from itertools import repeat
 from typing import Any
 
@@ -11,7 +12,10 @@ from twisted.internet.error import ConnectionDone
 
 from tests.api.http.test_app import HttpCase, until
 from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.errors import NoQuorum, StoreError
+from txvbcast.security.access import NOBODY
+from txvbcast.security.users import Token, User
 from txvbcast.wire.kv import put_payload
 
 GET = b"GET /v1/backup HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -110,6 +114,19 @@ class BackupTests(HttpCase):
         self.api.close()
         await client.lost
         self.assertEqual(self.begun[0].closed, 1)
+
+    async def test_removing_the_callers_token_aborts_the_backup(self) -> None:
+        users, site = self.node.users, self.api.site
+        users.put("eve", User(("operate",), tokens=(Token(sha256(b"secret").digest()),)))
+        site.access, site.by_authorization = users, Authenticator(users, self.clock).by_header
+        self.patch(site.protocol, "auth", NOBODY)
+        self.patch(FakeBackup, "read", lambda backup: Deferred())
+        client = await self.raw(GET.replace(b"Host", b"Authorization: Bearer secret\r\nHost"))
+        await until(lambda: self.begun)
+        users.put("eve", User(("operate",)))
+        users.recheck_held()
+        await client.lost
+        await until(lambda: self.begun[0].closed)
 
     async def test_node_that_has_applied_nothing_has_no_backup(self) -> None:
         """A node with a new, empty disk must not look like a cluster without keys."""
