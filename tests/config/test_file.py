@@ -335,9 +335,9 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "home folder": (changed("data_dir: node1", "data_dir: ~/x"), 11, "data_dir: expected the path of a directory,"),
     "empty folder": (changed("data_dir: node1", 'data_dir: ""'), 11, "data_dir: expected the path of a directory,"),
     "security without a key": (added("security: {ca: x, cert: y}"), 13, "security: the key 'key' is missing: expected"),
-    "security of one file": (added("security: x"), 13,
+    "security of one file": (added("security: x"), 13, (
         "security: expected a mapping with the keys ca, cert, key, ca_key, allowed_hosts, auto_renew, "
-        "cert_lifetime, got"),
+        "cert_lifetime, got")),
     "security in a home folder": (added("security: {ca: ~/x, cert: y, key: z}"), 13, "security.ca: expected the path"),
     "security in a variable": (added("security: {ca: x, cert: y, key: $z}"), 13, "security.key: $z is not expanded in"),
     "no protection": (changed("insecure: true\n", ""), 1, "security: access control must be configured: write"),

@@ -139,7 +139,8 @@ def _hook(hook: HookConfig) -> dict[str, object]:
 
 def check_config(config: Config) -> None:
     """Check that an accepted configuration is usable: its paths are valid and its addresses printable."""
-    files = () if config.security is None else filter(None, attrs.astuple(config.security))
+    security = config.security
+    files = () if security is None else filter(None, (security.ca, security.cert, security.key, security.ca_key))
     for path in (config.data_dir, config.log.file or config.data_dir, *files):
         os.fsencode(path)
         assert path.is_absolute()

@@ -72,6 +72,7 @@ class EndpointTests(SynchronousTestCase):
         self.side.view.is_normal = False
         for self.side.view.state in set(OwnState) - {OwnState.NORMAL}:
             self.assertEqual(self.statuses(), [503, 503, 200, 200])
+        self.side.view.state = OwnState.CATCHING_UP
         self.assertIn("[-]linearizable_read failed: the node is catching up\n", self.get("/readyz")[1])
 
     def test_node_without_a_master_is_live_but_not_ready(self) -> None:
