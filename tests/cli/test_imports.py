@@ -54,9 +54,10 @@ class ImportTests(CliCase):
         for words in (("kv", "put", "k", "v"), ("kv", "get", "k"), ("submit", "--help")):
             self.assertEqual(await self.imported(*words) - BASICS, set(), words)
 
-    async def test_status_also_loads_only_its_formatting(self) -> None:
+    async def test_status_also_loads_only_its_types_and_formatting(self) -> None:
         formatting = {"rich", "typing_extensions", "attr", "attrs", "txvbcast.store", "txvbcast.store.space"}
-        self.assertEqual(await self.imported("status") - BASICS - formatting, set())
+        types = {"txvbcast.wire", "txvbcast.wire.status"}  # these import nothing but typing
+        self.assertEqual(await self.imported("status") - BASICS - formatting - types, set())
 
 
 class CredentialsImportTests(unittest.TestCase):
