@@ -21,6 +21,7 @@ from tests.blackbox.workloads.locks import Locks
 from tests.blackbox.workloads.logins import Logins
 from tests.blackbox.workloads.managers import Managers
 from tests.blackbox.workloads.progress import Progress, await_commits
+from tests.blackbox.workloads.renewals import Renewals
 from tests.blackbox.workloads.watches import Watches
 from tests.blackbox.workloads.withdrawals import Withdrawals
 from tests.cluster.test_upgrade import unpack_earlier
@@ -37,6 +38,7 @@ WORKLOADS: Final = (
     Managers,
     Actions,
     Backups,
+    Renewals,
     CorruptionChecks,
 )
 

@@ -187,3 +187,22 @@ class HostTests(unittest.TestCase):
         self.assertEqual(self.read_as_client("198.51.100.4"), "hello")
         self.assertEqual(self.on(1, f"find {PACKAGE_DATA}/node1 ! -user {PACKAGE_USER}"), "")
         self.assertEqual(list(self.steps), [])
+
+    def test_timer_renews_the_certificate_that_the_packaged_node_cannot_write(self) -> None:
+        def security() -> Any:
+            return json.loads(self.on(1, "vbcast status --json"))["security"]
+
+        self.on(1, "vbcast create --host 192.0.2.1")
+        age = f"""if 1:
+            import datetime, pathlib
+            from txvbcast.security.cert_dir import CertDirectory
+            long_ago = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=729)
+            CertDirectory(pathlib.Path("{PACKAGE_HOME}/certs")).renew("node1", long_ago)"""
+        self.on(1, f"{sys.executable} -c '{age}'")
+        self.wait(lambda: "cannot write to" in self.hosts[1].read("node1.log"))
+
+        (timer,) = re.findall(r"(?m)^Wants=.* (\S+)@%i\.timer$", UNIT)
+        self.assertTrue((ROOT / "debian" / f"{timer}@.timer").exists())
+        (command,) = re.findall("(?m)^ExecStart=/usr/bin/(.*)$", (ROOT / "debian" / f"{timer}@.service").read_text())
+        self.assertIn("Renewed", self.on(1, command.replace("%i", "node1")))
+        self.wait(lambda: (found := security())["valid_ms"] > 700 * 86_400_000 and not found["problems"])
