@@ -99,10 +99,14 @@ def _logged(value: object) -> object:
     return value if isinstance(value, dict | bool) else str(value)
 
 
-def _security(files: SecurityConfig | None) -> dict[str, object]:
-    return (
-        {} if files is None else {"security": {name: str(path) for name, path in attrs.asdict(files).items() if path}}
-    )
+def _security(security: SecurityConfig | None) -> dict[str, object]:
+    if security is None:
+        return {}
+    section = {name: str(path) for name in ("ca", "cert", "key", "ca_key") if (path := getattr(security, name))}
+    section |= {"allowed_hosts": list(security.allowed_hosts), "auto_renew": security.auto_renew}
+    if security.cert_lifetime_s is not None:
+        section["cert_lifetime"] = _duration(security.cert_lifetime_s)
+    return {"security": section}
 
 
 def _limits(limits: LimitsConfig) -> dict[str, object]:
