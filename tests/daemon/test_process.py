@@ -417,6 +417,11 @@ class SupervisorTests(unittest.TestCase):
         self.clock.advance(0.1)
         self.assertEqual(self.received(), [b"WATCHDOG=1"])
 
+    def test_long_watchdog_timeout_is_fed_often_so_that_a_pause_can_use_nearly_all_of_it(self) -> None:
+        self.supervisor(WATCHDOG_USEC="900000000").feed()
+        self.clock.pump([30, 30])
+        self.assertEqual(self.received(), [b"WATCHDOG=1"] * 3)
+
     def test_watchdog_is_triggered_only_once_the_event_loop_misses_every_check(self) -> None:
         served_checks, sleeps, pending = 3 * HANG_CHECKS, [], []
 

@@ -24,6 +24,8 @@ from txvbcast.runtime.threads import start_thread
 
 #: The delay before resending a notification when systemd's socket buffer is full.
 RETRY_DELAY_S: Final = 0.1
+#: The longest interval between keep-alive notifications. The time since the last one counts towards a pause.
+FEED_INTERVAL_S_MAX: Final = 30.0
 #: The environment variable that holds the seconds of running time after which a stalled event loop counts as hung.
 HANG_VARIABLE: Final = "VBCAST_HANG_SECONDS"
 #: The number of checks into which that time is divided. A pause of any length counts as one.
@@ -48,9 +50,9 @@ class Supervisor:
         self._hang_s = int(hang_s) if hang_s.isdecimal() else 0
 
     def feed(self) -> None:
-        """Start sending keep-alive notifications to systemd's watchdog, twice per watchdog timeout."""
+        """Start sending keep-alive notifications to systemd's watchdog, at least twice per watchdog timeout."""
         if self._address and self._watchdog_s and not self._feeding.running:
-            self._feeding.start(self._watchdog_s / 2)
+            self._feeding.start(min(self._watchdog_s / 2, FEED_INTERVAL_S_MAX))
             if self._hang_s:
                 start_thread(threading.Thread(target=self._trigger_when_hung, name="txvbcast-hang", daemon=True))
 
