@@ -35,14 +35,16 @@ class AdapterTests(unittest.TestCase):
     def options(self, name: str) -> list[str]:
         """Return an adapter's option names, parsed from its error for an unknown option."""
         needed: dict[str, object] = {}
-        for _ in range(3):
+        for _ in range(4):
             with self.assertRaises(ValueError) as caught:
                 BUILT_IN[name].make({**needed, "no such option": 1}, adapter_context(MemoryReactorClock()))
             message = str(caught.exception)
             if "needs a library" in message or "libvirt" in message:
                 raise unittest.SkipTest(message)
             if "a value is required" in message:
-                needed[message.partition(":")[0]] = ["x"] if "list" in message else "x"
+                option = message.partition(":")[0]
+                text = "https://127.0.0.1" if option == "url" else "/x" if option.endswith("_file") else "x"
+                needed[option] = [text] if "list" in message else text
                 continue
             return message.partition("expected one of: ")[2].split(", ")
         raise AssertionError(message)

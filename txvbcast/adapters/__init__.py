@@ -41,5 +41,6 @@ BUILT_IN: dict[str, IChangeAdapterFactory] = {
     name: BuiltIn(name)
     for name in (
         "qmp", "libvirt", "azure", "gce", "aws", "vmware", "logind", "cgroup", "command", "pause",
+        "proxmox", "vcenter", "kubevirt",
     )
 }  # fmt: skip

@@ -21,7 +21,14 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from twisted.web.client import Agent, HTTPConnectionPool, RequestTransmissionFailed, ResponseDone, ResponseFailed
+from twisted.web.client import (
+    Agent,
+    BrowserLikePolicyForHTTPS,
+    HTTPConnectionPool,
+    RequestTransmissionFailed,
+    ResponseDone,
+    ResponseFailed,
+)
 from twisted.web.http import PotentialDataLoss
 from twisted.web.http_headers import Headers
 
@@ -106,16 +113,20 @@ class MetadataClient:
     :param endpoint: the scheme, host and port, such as ``http://169.254.169.254``.
     :param timeout_s: the time limit for receiving a complete response.
     :param cloud: the cloud provider's name, for error messages.
+    :param hint: the remedy to suggest after a connection error, for a server that is not a cloud's.
+    :param tls: the policy for verifying an HTTPS server.
     """
 
-    def __init__(self, reactor: Any, endpoint: str, timeout_s: float, cloud: str) -> None:
+    def __init__(
+        self, reactor: Any, endpoint: str, timeout_s: float, cloud: str = "", hint: str = "", tls: Any = None
+    ) -> None:
         self.endpoint = endpoint.rstrip("/")
         self._reactor = reactor
         self._timeout_s = timeout_s
-        self._cloud = cloud
+        self._hint = hint or f"is this machine running on {cloud}, and can it reach the metadata service?"
         # Do not keep connections open: a pause of the VM, which is what the adapters watch for, would break them.
         pool = HTTPConnectionPool(reactor, persistent=False)
-        self._agent = Agent(reactor, connectTimeout=timeout_s, pool=pool)
+        self._agent = Agent(reactor, tls or BrowserLikePolicyForHTTPS(), connectTimeout=timeout_s, pool=pool)
 
     async def request(
         self,
@@ -126,12 +137,14 @@ class MetadataClient:
         document: object = None,
         timeout_s: float | None = None,
         also: Collection[int] = (),
+        body: bytes | None = None,
     ) -> MetadataResponse:
         """Send one request and return its response.
 
         :param document: the request body, sent as JSON unless it is None.
         :param timeout_s: overrides the default timeout, for requests that the service is slow to answer.
         :param also: statuses other than 200 that the caller handles itself.
+        :param body: the request body, if it is not JSON.
         :raises PlatformUnreachable: the request failed or timed out, or the response is truncated, is too large or has
             an unexpected status.
         """
@@ -144,7 +157,7 @@ class MetadataClient:
                 PlatformUnreachable(f"{request_line}: no response within {format_duration(within_s)}; {self._hint}")
             )
 
-        sent: dict[str, Any] = {"json": document} if document is not None else {}  # None would be sent as null
+        sent: dict[str, Any] = {"json": document} if document is not None else {"data": body}
         exchange = Deferred.fromCoroutine(self._exchange(request_line, method, address, headers, sent))
         exchange.addTimeout(within_s, self._reactor, onTimeoutCancel=too_slow)
         try:
@@ -170,10 +183,6 @@ class MetadataClient:
         body = _Body(request_line)
         response.deliverBody(body)
         return MetadataResponse(request_line, response.code, response.headers, await body.complete)
-
-    @property
-    def _hint(self) -> str:
-        return f"is this machine running on {self._cloud}, and can it reach the metadata service?"
 
 
 def _describe(error: Exception) -> str:

@@ -39,10 +39,10 @@ class AdapterOptions:
         self._known.append(name)
         return self.text(name) if name in self._given else None
 
-    def url(self, name: str, default: str) -> str:
+    def url(self, name: str, default: str, example: str = "http://169.254.169.254") -> str:
         """Return a base URL option: a scheme, a host and an optional port, such as ``http://169.254.169.254``."""
         value = self.text(name, default)
-        wanted = "a URL with a scheme, a host and an optional port, such as http://169.254.169.254"
+        wanted = f"a URL with a scheme, a host and an optional port, such as {example}"
         try:
             parts = urlsplit(value)
             port = parts.port  # the port is validated only on access
@@ -95,7 +95,7 @@ class AdapterOptions:
         """Reject any option that has not been read."""
         for name in self._given:
             if name not in self._known:
-                known = ", ".join(self._known) or "none"
+                known = ", ".join(dict.fromkeys(self._known)) or "none"
                 raise ValueError(f"{name}: unknown option; expected one of: {known}")
 
     def _take(self, name: str, kind: type[Wanted], default: Wanted | None, wanted: str) -> Wanted:

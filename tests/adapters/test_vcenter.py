@@ -1,0 +1,189 @@
+"""The ``vcenter`` adapter, against a mock written from the vSphere API reference and against govmomi's simulator."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+from xml.etree.ElementTree import fromstring
+
+from twisted.trial import unittest
+
+from tests.adapters.management import SWAPPED_UUID, HttpsServer, ManagementCase, Reply
+from tests.tiers import thorough
+from txvbcast.adapters import polling, vcenter
+from txvbcast.adapters.vcenter import KINDS
+
+USER, PASSWORD = "watch@vsphere.local", "<5ec4e7> & {mö}"
+GOPATH = Path("/usr/share/gocode")
+GOVMOMI = GOPATH / "src/github.com/vmware/govmomi"
+
+
+def envelope(content: str) -> str:
+    return (
+        '<e:Envelope xmlns:e="http://schemas.xmlsoap.org/soap/envelope/" '
+        f'xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance"><e:Body>{content}</e:Body></e:Envelope>'
+    )
+
+
+def fault(name: str) -> Reply:
+    detail = f'<detail><{name}Fault xmlns="urn:vim25" xsi:type="{name}"/></detail>'
+    return Reply(envelope(f"<e:Fault><faultstring>5ec4e7</faultstring>{detail}</e:Fault>"), 500)
+
+
+def object_content(kind: str, name: str, properties: dict[str, str]) -> str:
+    values = "".join(f"<propSet><name>{key}</name><val>{value}</val></propSet>" for key, value in properties.items())
+    return f'<returnval><obj type="{kind}">{name}</obj>{values}</returnval>'
+
+
+class FakeVCenter:
+    """A vCenter with the VM ``vm-42``, whose UUID it has in the other byte order.
+
+    :ivar tasks: the description ID and state of the VM's recent tasks, by task ID.
+    """
+
+    def __init__(self) -> None:
+        self.tasks: dict[str, tuple[str, str]] = {}
+        self.logins = 0
+        self.session = "none"
+
+    def respond(self, _path: str, headers: Any, body: str) -> Reply:
+        (call,) = fromstring(body).find("{*}Body")
+        method, result, extra = call.tag.removeprefix("{urn:vim25}"), "", {}
+        match method, call.findtext("{*}_this"), headers["Cookie"] == self.session:
+            case "RetrieveServiceContent", "ServiceInstance", _:
+                result = (
+                    "<returnval><propertyCollector>pc</propertyCollector><sessionManager>sm</sessionManager>"
+                    "<searchIndex>si</searchIndex></returnval>"
+                )
+            case "Login", "sm", _:
+                self.logins += 1
+                if (call.findtext("{*}userName"), call.findtext("{*}password")) != (USER, PASSWORD):
+                    return fault("InvalidLogin")
+                self.session = f'vmware_soap_session="{self.logins}"'
+                extra = {"Set-Cookie": f"{self.session}; Path=/; HttpOnly; Secure;"}
+            case "FindByUuid", "si", True:
+                result = "<returnval>vm-42</returnval>" if call.findtext("{*}uuid") == SWAPPED_UUID else ""
+            case "RetrieveProperties", "pc", True:
+                if call.findtext(".//{*}obj") != "vm-42":
+                    return fault("ManagedObjectNotFound")
+                result = object_content("VirtualMachine", "vm-42", {"name": "db"}) + "".join(
+                    object_content("Task", task, {"info.descriptionId": description, "info.state": state})
+                    for task, (description, state) in self.tasks.copy().items()
+                )
+            case "RetrieveProperties", "pc", False:
+                result = (
+                    '<returnval><obj type="VirtualMachine">vm-42</obj><missingSet><path>name</path>'
+                    '<fault><fault xsi:type="NotAuthenticated"/></fault></missingSet></returnval>'
+                )
+            case _:
+                return fault("NotAuthenticated")
+        return Reply(envelope(f'<{method}Response xmlns="urn:vim25">{result}</{method}Response>'), headers=extra)
+
+
+class VCenterCase(ManagementCase):
+    plugin = "vcenter"
+    secret_option = "password_file"
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(polling, "back_off_s", lambda _: 0.02)
+        self.secret_file.write_bytes(f"{PASSWORD}\n".encode())
+        self.options["user"] = USER
+
+
+class MockTests(VCenterCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.vcenter = FakeVCenter()
+        self.server = HttpsServer(self, self.certs, self.vcenter.respond)
+        self.options["url"] = self.server.url
+
+    async def test_task_is_an_absence_only_while_it_runs(self) -> None:
+        self.vcenter.tasks = {"t1": ("VirtualMachine.migrate", "success"), "t2": ("VirtualMachine.clone", "running")}
+        sink = self.start()
+        for description, kind, end, outcome in (
+            ("VirtualMachine.createSnapshot", "snapshot", "success", "done"),
+            ("vm.Snapshot.remove", "snapshot", "success", "done"),
+            ("Drm.ExecuteVMotionLRO", "migrate_out", "error", "failed"),
+        ):
+            for state, expected in (("queued", []), ("running", [kind]), (end, [])):
+                self.vcenter.tasks[f"task-{description}"] = (description, state)
+                self.assertEqual(await self.absences(), expected)
+            self.assertEqual(sink.of("end")[-1], (f"task-{description}", outcome))
+        self.assertEqual((self.vcenter.logins, sink.of("lost")), (1, []))
+
+    async def test_expired_session_is_replaced_without_ending_the_absence(self) -> None:
+        self.vcenter.tasks["t1"] = ("VirtualMachine.relocate", "running")
+        sink = self.start(vm="vm-42")
+        await self.polled()
+        self.vcenter.session = "expired"
+        self.assertEqual(await self.absences(), ["migrate_out"])
+        self.assertEqual((self.vcenter.logins, sink.of("lost"), sink.of("end")), (2, [], []))
+
+    async def test_rejected_password_is_not_retried_at_once_but_a_new_one_is(self) -> None:
+        self.patch(vcenter, "LOGIN_RETRY_S", 3600.0)
+        self.secret_file.write_text("wrong")
+        self.start()
+        for _ in range(3):
+            problem = await self.problem()
+            self.assertIn("'InvalidLogin'; check the options user and password_file", problem)
+            self.assertNotIn("5ec4e7", problem)
+        self.assertEqual(self.vcenter.logins, 1)
+        (self.folder / "new").write_bytes(PASSWORD.encode())
+        (self.folder / "new").replace(self.secret_file)
+        await self.polled()
+
+    async def test_unknown_vm_is_reported_and_the_session_is_kept(self) -> None:
+        self.start(vm="vm-7")
+        for _ in range(2):
+            self.assertIn("'ManagedObjectNotFound'; check the option vm", await self.problem())
+        self.assertEqual(self.vcenter.logins, 1)
+
+    async def test_invalid_xml_and_dtds_are_rejected(self) -> None:
+        valid = envelope('<RetrieveServiceContentResponse xmlns="urn:vim25"/>')
+        for body in ("<html>", "<html/>", f'<!DOCTYPE a [<!ENTITY b "c">]>{valid}'):
+            self.start(url=HttpsServer(self, self.certs, lambda *_, body=body: Reply(body)).url)
+            self.assertIn("invalid response to RetrieveServiceContent", await self.problem())
+
+
+@thorough
+class SimulatorTests(VCenterCase):
+    """These tests need the Debian packages ``golang-go`` and ``golang-github-vmware-govmomi-dev``."""
+
+    timeout = 900
+
+    def setUp(self) -> None:
+        if shutil.which("go") is None or not GOVMOMI.is_dir():
+            raise unittest.SkipTest("Go or govmomi is not installed")
+        super().setUp()
+
+    def test_task_names_are_in_the_catalogue_of_a_real_vcenter(self) -> None:
+        catalogue = (GOVMOMI / "simulator/vpx/task_manager.go").read_text()
+        self.assertEqual([name for name in KINDS if f'"{name}"' not in catalogue], [])
+
+    async def test_vm_is_found_and_its_tasks_are_announced(self) -> None:
+        program, source = self.folder / "simulator", Path(__file__).with_name("vcenter_simulator.go")
+        environment = {**os.environ, "GO111MODULE": "off", "GOPATH": str(GOPATH), "CGO_ENABLED": "0"}
+        subprocess.run(["go", "build", "-gcflags=all=-N -l", "-o", program, source], env=environment, check=True)
+        own = self.certs.files("node1")
+        command = [program, own.certificate, own.key, USER, PASSWORD]
+        simulator = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
+        self.addCleanup(simulator.communicate)
+        url, uuid = simulator.stdout.readline().split()
+        self.uuid_file.write_text(uuid)
+
+        sink = self.start(url=url)
+        self.assertEqual(await self.absences(), [])
+        for number, (description, kind) in enumerate(KINDS.items(), 1):
+            print(description, file=simulator.stdin)
+            await sink.until(lambda: bool(sink.in_progress()))
+            self.assertEqual(await self.absences(), [kind])
+            print("end", file=simulator.stdin)
+            await sink.until_called("end", number)
+        self.assertEqual(({outcome for _, outcome in sink.of("end")}, sink.of("lost")), ({"done"}, []))
+
+        self.start(url=url, user="nobody")
+        self.assertIn("'InvalidLogin'", await self.problem())

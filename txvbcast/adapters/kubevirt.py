@@ -1,0 +1,115 @@
+"""The ``kubevirt`` adapter: polls a VirtualMachineInstance in the Kubernetes API for live migrations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
+from txvbcast.adapters.management_api import ManagementApi
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.interfaces import AdapterContext, IChangeAdapter
+
+Document = TypeVar("Document")
+
+#: Number of instances per page of a search, which keeps a response well below the size limit.
+PAGE_ITEMS: Final = 20
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+
+
+class _Metadata(msgspec.Struct, frozen=True):
+    name: str = ""
+    next_page: str = msgspec.field(name="continue", default="")
+
+
+class _Firmware(msgspec.Struct, frozen=True):
+    uuid: str = ""
+
+
+class _Domain(msgspec.Struct, frozen=True):
+    firmware: _Firmware = _Firmware()
+
+
+class _Spec(msgspec.Struct, frozen=True):
+    domain: _Domain = _Domain()
+
+
+class _MigrationState(msgspec.Struct, frozen=True, rename="camel"):
+    """The instance's latest migration. It appears when the target is being prepared, and stays after the end."""
+
+    migration_uid: str = ""
+    end_timestamp: str | None = None
+    completed: bool = False
+    failed: bool = False
+    abort_status: str = ""
+
+    @property
+    def outcome(self) -> str | None:
+        if self.abort_status == "Succeeded":
+            return "cancelled"
+        if self.failed:
+            return "failed"
+        return "done" if self.completed or self.end_timestamp else None
+
+
+class _Status(msgspec.Struct, frozen=True, rename="camel"):
+    migration_state: _MigrationState | None = None
+
+
+class _Instance(msgspec.Struct, frozen=True):
+    metadata: _Metadata
+    spec: _Spec = _Spec()
+    status: _Status = _Status()
+
+
+class _InstanceList(msgspec.Struct, frozen=True):
+    metadata: _Metadata
+    items: list[_Instance]
+
+
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
+
+    :raises ValueError: an option is unknown or invalid.
+    """
+    given = AdapterOptions(options)
+    settings = ManagementSettings.parse(given, "token_file")
+    namespace, vm = given.text("namespace"), given.text_or_none("vm")
+    for option, name in (("namespace", namespace), ("vm", vm)):
+        if name is not None and not _NAME.fullmatch(name):
+            raise ValueError(f"{option}: expected a Kubernetes name, such as db-1, got {name!r}")
+    given.finish()
+    return ManagementAdapter(KubeVirt(namespace), vm, settings, context)
+
+
+class KubeVirt:
+    """The :class:`txvbcast.adapters.management.Platform` for one namespace of KubeVirt."""
+
+    kinds = ("migrate_out",)
+
+    def __init__(self, namespace: str) -> None:
+        self._path = f"/apis/kubevirt.io/v1/namespaces/{namespace}/virtualmachineinstances"
+
+    async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
+        """Search the namespace's instances, and stop early if two match."""
+        found: list[str] = []
+        query = {"limit": str(PAGE_ITEMS)}
+        while True:
+            page = await _get(api, self._path, _InstanceList, **query)
+            found += [each.metadata.name for each in page.items if each.spec.domain.firmware.uuid.lower() in uuids]
+            if not page.metadata.next_page or len(found) > 1:
+                return found
+            query["continue"] = page.metadata.next_page
+
+    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+        """Return the instance's latest migration."""
+        state = (await _get(api, f"{self._path}/{quote(vm, safe='')}", _Instance)).status.migration_state
+        return [Operation(state.migration_uid, "migrate_out", state.outcome)] if state and state.migration_uid else []
+
+
+async def _get(api: ManagementApi, path: str, schema: type[Document], **query: str) -> Document:
+    return await api.get_json(path, schema, f"Bearer {api.secret.strip()}", **query)

@@ -1,0 +1,149 @@
+"""The polling adapter that ``proxmox``, ``vcenter`` and ``kubevirt`` share.
+
+A management API shows that an operation is running, but not when it will pause the guest or for how long. The absence
+therefore covers the whole operation, and each poll extends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+import attrs
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from txvbcast.adapters import smbios
+from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
+from txvbcast.config.units import format_duration
+from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
+from txvbcast.runtime.disk_calls import DiskCalls
+
+log = Logger()
+
+#: Time limit for one poll, which may have to search many VMs. Each request has a much shorter timeout of its own.
+POLL_S_MAX: Final = 300.0
+
+
+@attrs.frozen
+class Operation:
+    """A platform operation that can pause the VM.
+
+    :ivar outcome: ``done``, ``cancelled`` or ``failed``, or None while the operation is running.
+    """
+
+    source_id: str
+    kind: str
+    outcome: str | None = None
+
+
+class Platform(Protocol):
+    """The queries of one management API. They raise :class:`PlatformUnreachable` on failure."""
+
+    @property
+    def kinds(self) -> tuple[str, ...]:
+        """The kinds of VM change that the platform reports."""
+
+    async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
+        """Return the identifiers of the VMs that have one of these SMBIOS UUIDs."""
+
+    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+        """Return the VM's operations. One that is no longer listed counts as done."""
+
+
+@attrs.frozen
+class ManagementSettings:
+    """The options that all management API adapters have."""
+
+    api: ApiSettings
+    interval_s: float
+    length_s: float
+    limit_s: float
+
+    @classmethod
+    def parse(cls, given: AdapterOptions, secret_option: str) -> ManagementSettings:
+        """Read the options. ``secret_option`` is the one that names the credential's file."""
+        api = ApiSettings.parse(given, secret_option)
+        interval_s = given.duration_s("interval", "1s", least_s=0.01)
+        length_s = given.duration_s("length", "60s", least_s=2 * interval_s)
+        return cls(api, interval_s, length_s, given.duration_s("limit", "30m"))
+
+
+@implementer(IChangeAdapter)
+class ManagementAdapter:
+    """An adapter that polls a management API for the operations on this node's VM.
+
+    :param vm: the platform's identifier of the VM, or None to find the VM by its SMBIOS UUID.
+    """
+
+    def __init__(
+        self, platform: Platform, vm: str | None, settings: ManagementSettings, context: AdapterContext
+    ) -> None:
+        self.kinds = platform.kinds
+        self._platform = platform
+        self._vm = vm
+        self._settings = settings
+        self._timeouts = context.timeouts
+        self._disk = DiskCalls(context.reactor)
+        self._poller = Poller(context.timeouts, self._poll, settings.interval_s, POLL_S_MAX, self._on_lost)
+        self._api: ManagementApi | None = None
+        self._first_seen_s: dict[str, float] = {}
+
+    def start(self, sink: IChangeSink) -> None:
+        """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
+        self._sink = sink
+        self._poller.start()
+
+    def stop(self) -> None:
+        """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`."""
+        self._poller.stop()
+
+    def _on_lost(self, problem: str) -> None:
+        api, self._api = self._api, None  # read the files again, because the credential or CA may have been replaced
+        self._sink.lost(problem.replace(api.secret, "***") if api else problem)
+
+    async def _poll(self) -> None:
+        settings = self._settings.api
+        if self._api is None:
+            files = await self._disk.run(lambda: ApiFiles.read(settings))
+            self._api = ManagementApi(self._timeouts, settings, files)
+        if self._vm is None:
+            self._vm = await self._find(self._api)
+        operations = await self._platform.operations(self._api, self._vm)
+        self._sink.connected(f"VM {self._vm} at {settings.url}")
+        self._report(operations)
+
+    async def _find(self, api: ManagementApi) -> str:
+        uuids = await self._disk.run(smbios.read_uuids)
+        found = await self._platform.find(api, uuids)
+        if not found:
+            raise PlatformUnreachable(
+                f"found no VM with the SMBIOS UUID {uuids[0]}; allow the credential to read it, or set the option vm"
+            )
+        if len(found) > 1:
+            raise PlatformUnreachable(
+                f"VMs {found[0]!r} and {found[1]!r} both have the SMBIOS UUID {uuids[0]}; set the option vm"
+            )
+        return found[0]
+
+    def _report(self, operations: Sequence[Operation]) -> None:
+        now_s, limit_s = self._timeouts.seconds(), self._settings.limit_s
+        running = {each.source_id: each.kind for each in operations if each.outcome is None}
+        outcomes = {each.source_id: each.outcome for each in operations}
+        self._first_seen_s = {source_id: self._first_seen_s.get(source_id, now_s) for source_id in running}
+        # Begin before ending, so that the node stays absent between two consecutive operations.
+        for source_id, kind in running.items():
+            if now_s - self._first_seen_s[source_id] <= limit_s:
+                self._sink.begin(kind, {"expected_s": self._settings.length_s}, source_id, False)
+            elif source_id in self._sink.in_progress():
+                log.warn(
+                    "ending the absence for operation {operation!r}, which has lasted more than {limit}",
+                    operation=source_id,
+                    limit=format_duration(limit_s),
+                )
+                self._sink.end(source_id, "failed")
+        for source_id in self._sink.in_progress():
+            if source_id not in running:
+                self._sink.end(source_id, outcomes.get(source_id) or "done")

@@ -1,0 +1,163 @@
+"""An HTTPS client for a platform's management API, and the files that configure it.
+
+Errors never quote a response, because a server or proxy may repeat the credential in it.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
+
+import attrs
+import msgspec
+from cryptography import x509
+from OpenSSL.crypto import X509
+from twisted.internet.ssl import Certificate, optionsForClientTLS, trustRootFromCertificates
+from twisted.web.iweb import IPolicyForHTTPS
+from zope.interface import implementer
+
+from txvbcast.adapters.cloud_metadata import MetadataClient, MetadataResponse
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable
+
+Document = TypeVar("Document")
+
+_SECRET_BYTES_MAX: Final = 16 << 10
+_CA_BYTES_MAX: Final = 4 << 20
+_ALL_STATUSES: Final = range(1000)
+_REMEDIES: Final = {
+    401: "; check that the credential is correct and has not expired",
+    403: "; allow the credential to read this VM",
+    404: "; check the adapter's options",
+}
+
+
+@attrs.frozen
+class ApiSettings:
+    """The address of a management API, and the files with its credential and its trusted CAs.
+
+    :ivar ca_file: None selects the system's CAs.
+    """
+
+    url: str
+    secret_file: Path
+    ca_file: Path | None
+    timeout_s: float
+
+    @classmethod
+    def parse(cls, given: AdapterOptions, secret_option: str) -> ApiSettings:
+        """Read the options ``url``, ``ca_file``, ``timeout`` and the one that names the credential's file.
+
+        :raises ValueError: an option is invalid. A value that may be a misplaced credential is not quoted.
+        """
+        url = given.text("url")
+        if "@" in url:
+            raise ValueError(f"url: must not contain a credential; use {secret_option}")
+        if not url.startswith("https://"):
+            raise ValueError(f"url: expected a URL that starts with https://, got {url!r}")
+        url = given.url("url", url, example="https://platform.example:8443").rstrip("/")
+        secret_file = _absolute(secret_option, given.text(secret_option))
+        ca_file = given.text_or_none("ca_file")
+        return cls(
+            url, secret_file, _absolute("ca_file", ca_file) if ca_file else None, given.duration_s("timeout", "5s")
+        )
+
+
+def _absolute(option: str, path: str) -> Path:
+    if not path.startswith("/") or not path.isprintable():
+        raise ValueError(f"{option}: expected the absolute path of a file")
+    return Path(path)
+
+
+@implementer(IPolicyForHTTPS)
+@attrs.frozen
+class _OneHostPolicy:
+    """A TLS policy that reuses one context, so that the CAs are not loaded for each connection."""
+
+    creator: Any
+
+    def creatorForNetloc(self, hostname: bytes, port: int) -> Any:
+        return self.creator
+
+
+@attrs.frozen
+class ApiFiles:
+    """The contents of the files that :class:`ApiSettings` names."""
+
+    secret: str = attrs.field(repr=False)
+    tls: _OneHostPolicy
+
+    @classmethod
+    def read(cls, settings: ApiSettings) -> ApiFiles:
+        """Read the files. This waits for the disk, so call it in a thread.
+
+        :raises PlatformUnreachable: a file is unreadable or invalid.
+        """
+        secret = _read(settings.secret_file, _SECRET_BYTES_MAX).decode(errors="surrogateescape").strip("\r\n")
+        if not secret or not secret.isprintable():
+            raise PlatformUnreachable(f"{settings.secret_file} must contain the credential as one line of text")
+        # OpenSSL would search the system's CA directory during each handshake, in the reactor thread.
+        ca_file = settings.ca_file or ssl.get_default_verify_paths().cafile
+        if ca_file is None:
+            raise PlatformUnreachable("this system has no CA bundle; set the option ca_file")
+        try:
+            authorities = x509.load_pem_x509_certificates(_read(Path(ca_file), _CA_BYTES_MAX))
+        except ValueError as error:
+            raise PlatformUnreachable(f"{ca_file} must contain CA certificates in PEM format") from error
+        trusted = trustRootFromCertificates([Certificate(X509.from_cryptography(each)) for each in authorities])
+        return cls(secret, _OneHostPolicy(optionsForClientTLS(urlsplit(settings.url).hostname or "", trusted)))
+
+
+def _read(path: Path, bytes_max: int) -> bytes:
+    try:
+        with path.open("rb") as file:
+            content = file.read(bytes_max + 1)
+    except OSError as error:
+        raise PlatformUnreachable(f"cannot read {path}: {error.strerror}") from error
+    if len(content) > bytes_max:
+        raise PlatformUnreachable(f"{path} is larger than {bytes_max} bytes; check that it is the right file")
+    return content
+
+
+class ManagementApi:
+    """A client that verifies the server's certificate and limits the size and duration of each response.
+
+    Its methods raise :class:`PlatformUnreachable` for every failure.
+
+    :ivar secret: the token or password.
+    """
+
+    def __init__(self, reactor: Any, settings: ApiSettings, files: ApiFiles) -> None:
+        self.secret = files.secret
+        hint = "check the options url and ca_file"
+        self._client = MetadataClient(reactor, settings.url, settings.timeout_s, hint=hint, tls=files.tls)
+
+    async def request(
+        self,
+        path: str,
+        headers: Mapping[str, str],
+        query: Mapping[str, str] | None = None,
+        body: bytes | None = None,
+        also: Collection[int] = (),
+    ) -> MetadataResponse:
+        """Send a GET request, or a POST request if there is a ``body``.
+
+        :param also: statuses other than 200 that the caller handles itself.
+        """
+        method = "GET" if body is None else "POST"
+        response = await self._client.request(method, path, headers, query, body=body, also=_ALL_STATUSES)
+        if response.status != 200 and response.status not in also:
+            problem = f"{response.request_line} returned status {response.status}{_REMEDIES.get(response.status, '')}"
+            raise PlatformUnreachable(problem, response.status_error().retry_after_s)
+        return response
+
+    async def get_json(self, path: str, schema: type[Document], authorization: str, **query: str) -> Document:
+        """Fetch a JSON document of the type ``schema``, with the given ``Authorization`` header."""
+        response = await self.request(path, {"Authorization": authorization, "Accept": "application/json"}, query)
+        try:
+            return msgspec.json.decode(response.body, type=schema, strict=False)
+        except (ValueError, RecursionError) as error:  # msgspec's own errors are ValueErrors
+            raise PlatformUnreachable(f"{response.request_line} returned an invalid response: {error}") from error

@@ -1,0 +1,118 @@
+"""The ``proxmox`` adapter: polls a VM's lock in Proxmox VE for migrations and for VM snapshots with RAM."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Generic, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
+from txvbcast.adapters.management_api import ManagementApi
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable
+from txvbcast.interfaces import AdapterContext, IChangeAdapter
+
+Data = TypeVar("Data")
+
+
+class _Reply(msgspec.Struct, Generic[Data]):
+    data: Data
+
+
+class _Guest(msgspec.Struct):
+    """An entry of ``/cluster/resources``. Proxmox calls a host a node."""
+
+    vmid: int
+    type: str
+    host: str = msgspec.field(name="node")
+    status: str = ""
+    lock: str = ""
+
+    @property
+    def path(self) -> str:
+        return f"/nodes/{quote(self.host, safe='')}/qemu/{self.vmid}"
+
+
+class _GuestConfig(msgspec.Struct):
+    smbios1: str = ""
+
+    @property
+    def uuid(self) -> str:
+        fields = (field.partition("=") for field in self.smbios1.split(","))
+        return next((value.lower() for name, _, value in fields if name == "uuid"), "")
+
+
+class _VmSnapshot(msgspec.Struct):
+    snapstate: str = ""
+    vmstate: bool = False
+
+
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
+
+    :raises ValueError: an option is unknown or invalid.
+    """
+    given = AdapterOptions(options)
+    settings = ManagementSettings.parse(given, "token_file")
+    vmid = given.number("vm", 100, 100, 999_999_999)
+    given.finish()
+    return ManagementAdapter(Proxmox(), str(vmid) if "vm" in options else None, settings, context)
+
+
+class Proxmox:
+    """The :class:`txvbcast.adapters.management.Platform` for Proxmox VE."""
+
+    kinds = ("migrate_out", "snapshot")
+
+    def __init__(self) -> None:
+        self._uuids: dict[int, str] = {}  # of the running VMs, so that a repeated search does not query them all again
+
+    async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
+        """Search the configurations of the running VMs.
+
+        Only a VM's own host serves its configuration. A host that has just gone down still has VMs that are listed as
+        running, so the search leaves a host at its first failure.
+        """
+        running = [guest for guest in await _guests(api) if guest.status == "running"]
+        self._uuids = {guest.vmid: self._uuids[guest.vmid] for guest in running if guest.vmid in self._uuids}
+        failures: dict[str, PlatformUnreachable] = {}
+        for guest in running:
+            if guest.vmid not in self._uuids and guest.host not in failures:
+                try:
+                    config = await _get(api, f"{guest.path}/config", _Reply[_GuestConfig], current="1")
+                except PlatformUnreachable as error:
+                    failures[guest.host] = error
+                else:
+                    self._uuids[guest.vmid] = config.uuid
+        found = [str(vmid) for vmid, uuid in self._uuids.items() if uuid in uuids]
+        if failures and not found:
+            raise next(iter(failures.values()))
+        return found
+
+    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+        """Translate the VM's lock. The guest keeps running under the other locks, such as ``backup``."""
+        guest = next((guest for guest in await _guests(api) if str(guest.vmid) == vm), None)
+        if guest is None:
+            raise PlatformUnreachable(f"Proxmox does not list VM {vm}; give the token VM.Audit on /vms/{vm}")
+        if guest.lock == "migrate":
+            return [Operation(guest.lock, "migrate_out")]
+        if guest.lock == "snapshot":
+            # Without RAM, the guest agent's hook announces the VM snapshot, and can wait for an absence slot.
+            snapshots = await _get(api, f"{guest.path}/snapshot", _Reply[list[_VmSnapshot]])
+            if any(each.snapstate == "prepare" and each.vmstate for each in snapshots):
+                return [Operation(guest.lock, "snapshot")]
+        return []
+
+
+async def _guests(api: ManagementApi) -> list[_Guest]:
+    guests = await _get(api, "/cluster/resources", _Reply[list[_Guest]], type="vm")
+    return [guest for guest in guests if guest.type == "qemu"]
+
+
+async def _get(api: ManagementApi, path: str, schema: type[_Reply[Data]], **query: str) -> Data:
+    token = api.secret.strip()
+    if "!" not in token or "=" not in token:
+        raise PlatformUnreachable("token_file must contain an API token in the form USER@REALM!ID=SECRET")
+    return (await api.get_json(f"/api2/json{path}", schema, f"PVEAPIToken={token}", **query)).data

@@ -1,0 +1,175 @@
+"""The ``vcenter`` adapter: polls a VM's recent tasks in vCenter for migrations and VM snapshots.
+
+It uses four calls of the SOAP API (vim25), because the JSON form of that API needs vSphere 8.0 Update 1 and pyVmomi
+blocks. vCenter sends no update notifications for ``recentTask``, so the property is polled.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+from xml.etree.ElementTree import Element, ParseError, fromstring
+from xml.sax.saxutils import escape
+
+from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
+from txvbcast.adapters.management_api import ManagementApi
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable
+from txvbcast.interfaces import AdapterContext, IChangeAdapter
+
+#: The kind of VM change for each task's ``descriptionId``.
+KINDS: Final[Mapping[str, str]] = {
+    "VirtualMachine.createSnapshot": "snapshot",
+    "VirtualMachine.createSnapshotEx": "snapshot",
+    "VirtualMachine.removeAllSnapshots": "snapshot",
+    "VirtualMachine.consolidateDisks": "snapshot",
+    "vm.Snapshot.remove": "snapshot",
+    "VirtualMachine.migrate": "migrate_out",
+    "VirtualMachine.relocate": "migrate_out",
+    "Drm.ExecuteVMotionLRO": "migrate_out",
+    "Drm.ExecuteStorageVmotionLro": "storage",
+}
+#: Delay before a rejected password is tried again. By default, five failures in three minutes lock the account.
+LOGIN_RETRY_S: Final = 60.0
+
+_OUTCOMES: Final = {"running": None, "success": "done", "error": "failed"}
+_COOKIE: Final = re.compile(r"vmware_soap_session=[!-:<-~]+")
+_HEADERS: Final = {"Content-Type": "text/xml; charset=utf-8", "SOAPAction": '"urn:vim25/6.5"'}
+_XSI: Final = "http://www.w3.org/2001/XMLSchema-instance"
+_ENVELOPE: Final = (
+    '<?xml version="1.0" encoding="UTF-8"?>'
+    f'<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" xmlns:xsi="{_XSI}"><s:Body>'
+    '<{method} xmlns="urn:vim25"><_this type="{kind}">{this}</_this>{arguments}</{method}>'
+    "</s:Body></s:Envelope>"
+)
+#: The VM's name is requested because an expired session then shows as a fault of that property, even without tasks.
+_TASKS_QUERY: Final = (
+    "<specSet>"
+    "<propSet><type>VirtualMachine</type><pathSet>name</pathSet></propSet>"
+    "<propSet><type>Task</type><pathSet>info.descriptionId</pathSet><pathSet>info.state</pathSet></propSet>"
+    '<objectSet><obj type="VirtualMachine">{vm}</obj><skip>false</skip><selectSet xsi:type="TraversalSpec">'
+    "<type>VirtualMachine</type><path>recentTask</path><skip>false</skip></selectSet></objectSet>"
+    "</specSet>"
+)
+_REMEDIES: Final = {
+    "InvalidLogin": "; check the options user and password_file",
+    "NoPermission": "; give the user the Read-only role on this VM",
+    "ManagedObjectNotFound": "; check the option vm",
+}
+
+
+class _Fault(PlatformUnreachable):
+    """A fault that vCenter returned. Only its type is reported, because its text may repeat the request."""
+
+    def __init__(self, method: str, name: str) -> None:
+        self.name = name.rpartition(":")[2].removesuffix("Fault")[:80]
+        super().__init__(f"vCenter rejected {method} with the fault {self.name!r}{_REMEDIES.get(self.name, '')}")
+
+
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
+
+    :raises ValueError: an option is unknown or invalid.
+    """
+    given = AdapterOptions(options)
+    settings = ManagementSettings.parse(given, "password_file")
+    user, vm = given.text("user"), given.text_or_none("vm")
+    if vm is not None and not re.fullmatch(r"vm-[0-9]+", vm):
+        raise ValueError(f"vm: expected a managed object ID, such as vm-42, got {vm!r}")
+    given.finish()
+    return ManagementAdapter(VCenter(user, context.timeouts.seconds), vm, settings, context)
+
+
+class VCenter:
+    """The :class:`txvbcast.adapters.management.Platform` for vCenter. It keeps one session for as long as possible."""
+
+    kinds = ("migrate_out", "snapshot", "storage")
+
+    def __init__(self, user: str, seconds: Callable[[], float]) -> None:
+        self._user = user
+        self._seconds = seconds
+        self._cookie = ""
+        self._services = Element("returnval")
+        self._rejected_password = ""
+        self._retry_at_s = 0.0
+
+    async def find(self, api: ManagementApi, uuids: Sequence[str]) -> list[str]:
+        """Look the VM up by its BIOS UUID."""
+        for uuid in uuids:
+            arguments = f"<uuid>{uuid}</uuid><vmSearch>true</vmSearch>"
+            if vm := (await self._query(api, "searchIndex", "FindByUuid", arguments)).findtext("{*}returnval"):
+                return [vm]
+        return []
+
+    async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
+        """Return the VM's recent tasks that can pause it, except queued ones, which may wait for a long time."""
+        result = await self._query(api, "propertyCollector", "RetrieveProperties", _TASKS_QUERY.format(vm=escape(vm)))
+        objects = {
+            content.findtext("{*}obj", ""): {
+                each.findtext("{*}name"): each.findtext("{*}val", "") for each in content.iterfind("{*}propSet")
+            }
+            for content in result.iterfind("{*}returnval")
+        }
+        if vm not in objects:
+            raise PlatformUnreachable(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
+        return [
+            Operation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]])
+            for task, info in objects.items()
+            if info.get("info.descriptionId") in KINDS and info.get("info.state") in _OUTCOMES
+        ]
+
+    async def _query(self, api: ManagementApi, service: str, method: str, arguments: str) -> Element:
+        """Call a method that needs a session, and log in first if there is none or it has expired."""
+        if self._cookie:
+            try:
+                return await self._call(api, self._service(service), method, arguments)
+            except _Fault as fault:
+                if fault.name != "NotAuthenticated":
+                    raise
+        await self._log_in(api)
+        return await self._call(api, self._service(service), method, arguments)
+
+    async def _log_in(self, api: ManagementApi) -> None:
+        self._cookie = ""
+        if api.secret == self._rejected_password and self._seconds() < self._retry_at_s:
+            raise _Fault("Login", "InvalidLogin")
+        self._services = await self._call(api, ("ServiceInstance", "ServiceInstance"), "RetrieveServiceContent", "")
+        arguments = f"<userName>{escape(self._user)}</userName><password>{escape(api.secret)}</password>"
+        try:
+            await self._call(api, self._service("sessionManager"), "Login", arguments)
+        except _Fault as fault:
+            if fault.name == "InvalidLogin":
+                self._rejected_password, self._retry_at_s = api.secret, self._seconds() + LOGIN_RETRY_S
+            raise
+
+    def _service(self, name: str) -> tuple[str, str]:
+        """Return the type and ID of a managed object in vCenter's service content."""
+        return name[0].upper() + name[1:], self._services.findtext(f"{{*}}returnval/{{*}}{name}", "")
+
+    async def _call(self, api: ManagementApi, target: tuple[str, str], method: str, arguments: str) -> Element:
+        request = _ENVELOPE.format(method=method, kind=target[0], this=escape(target[1]), arguments=arguments)
+        headers = {**_HEADERS, "Cookie": self._cookie} if self._cookie else _HEADERS
+        response = await api.request("/sdk", headers, body=request.encode(), also=(500,))
+        result = _parse(response.body)
+        if result is not None and result.tag.endswith("}Fault"):
+            detail = result.find("{*}detail/*")
+            raise _Fault(method, "unknown" if detail is None else detail.tag.rpartition("}")[2])
+        if result is None or not result.tag.endswith(f"}}{method}Response"):
+            raise PlatformUnreachable(f"{response.request_line} returned an invalid response to {method}; check url")
+        if (missing := result.find("{*}returnval/{*}missingSet/{*}fault/{*}fault")) is not None:
+            raise _Fault(method, missing.get(f"{{{_XSI}}}type", "unknown"))
+        for header in response.headers.getRawHeaders(b"set-cookie", []):
+            if cookie := _COOKIE.match(header.decode("latin-1")):
+                self._cookie = cookie[0]
+        return result
+
+
+def _parse(body: bytes) -> Element | None:
+    """Return the content of a SOAP envelope, or None if it is invalid."""
+    try:
+        text = body.decode()
+        # SOAP forbids a DTD, whose entities could expand far beyond the size limit. NUL would select UTF-16.
+        return None if "<!DOCTYPE" in text or "\0" in text else fromstring(text).find("{*}Body/*")
+    except (ValueError, ParseError):
+        return None
