@@ -985,6 +985,7 @@ class OurNodesTests(unittest.TestCase):
         self.assertGreater(found.seen_gaps.leaving_ms, timeout_ms / 2)
 
     @exclusive
+    @thorough
     async def test_killed_node_is_master_again_before_the_next_kill(self) -> None:
         self.patch(failover, "AFTER_S", 3.0)
         nodes = await self.nodes()
@@ -1004,6 +1005,7 @@ class OurNodesTests(unittest.TestCase):
         found = await deferToThread(measure_floods, nodes, 4096, 0.5, 1)
         self.assertEqual((found.sustainable.failures, found.half.failures), ({}, {}))
 
+    @thorough
     async def test_floods_and_copy_produce_results_and_a_failed_copy_is_reported(self) -> None:
         nodes = await self.nodes(tolerates_stalls=True)
         found = await deferToThread(measure_floods, nodes, 4096, 0.5, 1)

@@ -92,7 +92,7 @@ class AnnouncedFreezeTests(AnnouncedCase):
 
 
 @exclusive
-@extended
+@thorough
 class AnnouncedGapTests(AnnouncedCase):
     tolerates_stalls = False
 
@@ -125,7 +125,6 @@ class AnnouncedGapTests(AnnouncedCase):
     def test_commit_gap_is_short_with_three_nodes(self) -> None:
         self.check_absence(3)
 
-    @thorough
     def test_commit_gap_is_short_with_two_nodes(self) -> None:
         self.check_absence(2)
 
