@@ -52,7 +52,7 @@ def needs(what: str, is_there: bool) -> None:
 class FakeLogind(Service):
     """The parts of logind that the adapter uses, as described in org.freedesktop.login1(5).
 
-    :ivar locks: the locks handed out so far.
+    :ivar locks: the pairs of locks handed out so far. The locks for sleep and shutdown share a pipe.
     :ivar properties: logind's D-Bus properties.
     """
 
@@ -60,6 +60,7 @@ class FakeLogind(Service):
         methods = {"GetAll": self.get_all, "Get": self.get, "Inhibit": self.inhibit}
         super().__init__(reactor, address, methods)
         self.locks: list[Pipe] = []
+        self._pipes: list[Pipe] = []
         self.properties: dict[str, tuple[str, object]] = {
             "InhibitDelayMaxUSec": ("t", DELAY_MAX_US),
             "PreparingForSleep": ("b", False),
@@ -78,7 +79,10 @@ class FakeLogind(Service):
         if any(self.properties[name][1] for name in ("PreparingForSleep", "PreparingForShutdown")):
             text = "The operation inhibition has been requested for is already running"
             return new_error(message, "org.freedesktop.login1.OperationInProgress", "s", (text,))
-        pipe = Pipe(reactor)
+        if message.body[0] == "sleep":
+            self._pipes.append(Pipe(reactor))
+            return reply(message, "h", self._pipes[-1].taken)
+        pipe = self._pipes[-1]
         self.locks.append(pipe)
         reactor.callLater(0, os.close, pipe.taken)  # once the reply is sent
         return reply(message, "h", pipe.taken)
@@ -92,8 +96,8 @@ class FakeLogind(Service):
             self.emit(MANAGER, f"PrepareFor{what}", "b", begins)
 
     def close(self) -> None:
-        for lock in self.locks:
-            lock.close()
+        for pipe in self._pipes:
+            pipe.close()
         super().close()
 
 
@@ -144,9 +148,8 @@ class LockTests(LogindCase):
         fake = self.start_logind()
         self.start()
         yield self.wait_for("connected")
-        self.assertEqual(
-            fake.calls[-1], ("Inhibit", ("sleep:shutdown", "txvbcast", "node node1 announces its absence", "delay"))
-        )
+        details = ("txvbcast", "node node1 announces its absence", "delay")
+        self.assertEqual(fake.calls[-2:], [("Inhibit", (each, *details)) for each in ("sleep", "shutdown")])
         for time in range(2):
             lock = fake.locks[time]
             fake.prepare(what, True)
@@ -750,8 +753,8 @@ class RealTests(LogindCase):
         return kind, {"shutdown": method.lower()}
 
     def is_locked(self) -> bool:
-        """Return whether logind has any inhibitor lock."""
-        return any(self.locks.iterdir())
+        """Return whether logind has a lock for each operation."""
+        return len(list(self.locks.glob("*.ref"))) == len(logind.OPERATIONS)
 
     @inlineCallbacks
     def check(self, method: str, kind: str, source_id: str, outcome: str, gives_clearance: bool) -> Any:

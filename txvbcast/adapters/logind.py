@@ -9,6 +9,7 @@ org.freedesktop.login1(5).
 from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping
+from contextlib import ExitStack
 from typing import Any, Final
 
 from jeepney import DBusAddress
@@ -111,7 +112,7 @@ class LogindAdapter:
         self._owner = ""
         self._hold_s = 0.0
         self._shutdown = ""
-        self._lock: FileDescriptor | None = None
+        self._lock: ExitStack | None = None
         self._is_holding = False
         self._preparing: set[str] = set()
         self._stopped: Deferred[None] | None = None
@@ -204,21 +205,27 @@ class LogindAdapter:
     # --- the lock ------------------------------------------------------------------------
 
     async def _take_lock(self) -> None:
-        if self._bus is None:
+        """Lock each operation separately, because logind 252 refuses a combined lock to services without root."""
+        bus = self._bus
+        if bus is None:
             return
-        wanted = (":".join(OPERATIONS), "txvbcast", self._why, "delay")
-        try:
-            reply = await self._bus.call(MANAGER, "Inhibit", "ssss", *wanted)
-        except BusError as error:
-            if self._preparing:
-                return  # too late for this operation: logind grants no locks while it is preparing
-            raise PlatformUnreachable(
-                f"cannot acquire a delay lock: {error}; run the node as root, or allow it in polkit"
-            ) from error
-        if len(reply.body) != 1 or not isinstance(reply.body[0], FileDescriptor):
-            raise PlatformUnreachable(f"invalid reply from logind: received {reply.body!r} instead of a delay lock")
-        self._unlock()
-        self._lock = reply.body[0]
+        with ExitStack() as lock:
+            for operation in OPERATIONS:
+                try:
+                    reply = await bus.call(MANAGER, "Inhibit", "ssss", operation, "txvbcast", self._why, "delay")
+                except BusError as error:
+                    if self._preparing:
+                        return  # too late for this operation: logind grants no locks while it is preparing
+                    raise PlatformUnreachable(
+                        f"cannot acquire a delay lock: {error}; run the node as root, or allow it in polkit"
+                    ) from error
+                if len(reply.body) != 1 or not isinstance(reply.body[0], FileDescriptor):
+                    raise PlatformUnreachable(
+                        f"invalid reply from logind: received {reply.body!r} instead of a delay lock"
+                    )
+                lock.callback(reply.body[0].close)
+            self._unlock()
+            self._lock = lock.pop_all()
 
     def _unlock(self) -> None:
         self._is_holding = False
@@ -289,7 +296,7 @@ class LogindAdapter:
         if operation in self._sink.in_progress():
             self._sink.end(operation, OPERATIONS[operation][3])
 
-    def _release(self, lock: FileDescriptor) -> None:
+    def _release(self, lock: ExitStack) -> None:
         if lock is self._lock:
             self._unlock()
 
