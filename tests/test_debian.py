@@ -1,85 +1,32 @@
-"""Install, upgrade, remove and purge the Debian package from ``scripts/deb``, in an isolated copy of this machine."""
+"""Install, upgrade, remove and purge the Debian package from ``scripts/deb``, under systemd in a container."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import runpy
 import shlex
 import shutil
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import ClassVar
+from typing import Final
 
 import click
 from twisted.trial import unittest
 
-from tests import ROOT, child_timeouts
+from tests import ROOT, container
 from tests.blackbox import machine
 from tests.tiers import extended
 
-#: Mounts an overlay on the root file system, so that all changes disappear with the mount.
-SETUP = """\
-mount -t tmpfs tmpfs {folder}
-mkdir {folder}/upper {folder}/work {folder}/root
-mount -t overlay overlay -o lowerdir=/,upperdir={folder}/upper,workdir={folder}/work {folder}/root
-cd {folder}/root
-mount --rbind /dev dev
-mount -t proc proc proc
-mount -t tmpfs tmpfs run
-mount -t tmpfs tmpfs tmp
-ip link set lo up
-exec chroot . sh -c 'echo ready; exec sleep infinity'
-"""
-
-#: A fake systemctl that records its arguments.
-SYSTEMCTL = '#!/bin/sh\necho "$*" >>/tmp/asked'
+UUID: Final = "/sys/class/dmi/id/product_uuid"
 
 
 def lack() -> str:
     """Return why this machine cannot run the test, or an empty string if it can."""
-    if os.geteuid() != 0:
-        return "only root can install packages"
-    missing = [name for name in ("dpkg-deb", "adduser", "py3compile", "unshare", "ip") if shutil.which(name) is None]
+    missing = [name for name in ("dpkg-deb", "adduser", "py3compile", "pkaction") if shutil.which(name) is None]
     if missing:
         return f"not installed: {', '.join(missing)}"
-    return machine.failure(["/usr/bin/python3", "-c", "import ensurepip, venv"])
-
-
-class Machine:
-    """A copy of this machine with its own files, processes and network."""
-
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        command = machine.isolated("sh", "-ec", SETUP.format(folder=folder))
-        self._outer = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        assert self._outer.stdout is not None
-        line = self._outer.stdout.readline()
-        assert line == "ready\n", line + self._outer.stdout.read()
-        (self._first,) = Path(f"/proc/{self._outer.pid}/task/{self._outer.pid}/children").read_text().split()
-
-    def command(self, script: str) -> list[str]:
-        """Return the command line that runs a script in the machine."""
-        inside = ("nsenter", "--target", self._first, "--mount", "--net", "--pid", "--root", "--wd")
-        return [*inside, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "bash", "-euc", script]
-
-    def run(self, script: str) -> str:
-        """Run a script that must succeed, and return its output."""
-        done = child_timeouts.run(self.command(script), 300, text=True)
-        assert done.returncode == 0, f"{script}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout + done.stderr
-
-    def succeeds(self, script: str) -> bool:
-        """Run a script, and return whether it succeeded."""
-        return child_timeouts.run(self.command(script), 300).returncode == 0
-
-    def end(self) -> None:
-        """Kill all processes in the machine."""
-        self._outer.kill()  # unshare ignores other signals
-        self._outer.communicate()
+    return container.lack() or machine.failure(["/usr/bin/python3", "-c", "import ensurepip, venv"])
 
 
 def last_stage(containerfile: str) -> dict[str, str]:
@@ -122,7 +69,6 @@ class ManPageTests(unittest.SynchronousTestCase):
 @extended
 class DebianTests(unittest.TestCase):
     timeout = 600
-    folder: ClassVar[Path]
 
     def setUp(self) -> None:
         if missing := lack():
@@ -133,86 +79,123 @@ class DebianTests(unittest.TestCase):
         self.assertEqual(built.returncode, 0, built.stderr)
         self.package = Path(built.stdout.splitlines()[-1])
         self.before = self.make_before(folder / "before")
-        self.machine = Machine(folder / "machine")
-        self.addCleanup(self.machine.end)
+        self.host = container.Container(folder / "container.log")
+        self.addCleanup(self.host.end)
+        self.host.wait_for_boot()
 
     def make_before(self, folder: Path) -> Path:
-        """Build a copy of the package with a lower version and one extra file."""
+        """Build a copy of the package with a lower version, one extra file, and a unit that does not copy the UUID."""
         subprocess.run(["dpkg-deb", "--raw-extract", self.package, folder], check=True)
-        control = folder / "DEBIAN/control"
+        control, unit = folder / "DEBIAN/control", folder / "lib/systemd/system/txvbcast@.service"
         control.write_text(re.sub("(?m)^Version: .*", "Version: 0.0.1", control.read_text()))
+        unit.write_text(unit.read_text().replace("\nExecStart=", "\nExecStartPre=\nExecStart="))
         (folder / "usr/lib/txvbcast/lib/of_before.py").write_text("")
         subprocess.run(["dpkg-deb", "-Znone", "--build", folder], check=True, stdout=subprocess.DEVNULL)
         return folder.with_suffix(".deb")
 
     def install(self, package: Path) -> None:
         """Install a package, and check that dpkg prints no warning."""
-        shutil.copy(package, f"/proc/{self.machine._first}/root/tmp/a.deb")
-        self.assertNotIn("warning", self.machine.run("dpkg --install /tmp/a.deb"))
+        self.host.copy_in(package, "/tmp/a.deb")
+        self.assertNotIn("warning", self.host.run("dpkg --install /tmp/a.deb"))
 
-    def start(self) -> subprocess.Popen[bytes]:
-        """Run the node as systemd would, and wait until it serves."""
-        unit = self.machine.run("cat /lib/systemd/system/txvbcast@.service").replace("%i", "node1")
-        user, command = (re.findall(f"(?m)^{key}=(.*)$", unit)[0] for key in ("User", "ExecStart"))
-        as_user = f"exec setpriv --reuid={user} --regid={user} --init-groups"
-        node = subprocess.Popen(self.machine.command(f"{as_user} {command} >/tmp/log 2>&1"))
-        self.wait(lambda: self.machine.succeeds("vbcast status | grep 'node1) is normal; master is node 1'"))
-        return node
+    def service(self, name: str, unit: str = "txvbcast@node1.service") -> str:
+        """Return a property of a unit."""
+        return self.host.run(f"systemctl show --value --property {name} {unit}").strip()
 
-    def wait(self, condition: Callable[[], bool]) -> None:
-        """Poll until ``condition`` holds. This needs its own timeout, because trial's cannot interrupt it."""
-        until_s = time.monotonic() + 60
-        while not condition():
-            self.assertLess(time.monotonic(), until_s, self.machine.run("cat /tmp/log"))
-            time.sleep(0.1)
-
-    def stop(self, node: subprocess.Popen[bytes]) -> None:
-        """Stop the node with SIGTERM, as systemd would."""
-        self.machine.run("kill $(cat /var/lib/txvbcast/node1/lock)")
-        self.assertEqual(node.wait(60), 0)
+    def assert_serves(self) -> None:
+        """Check that the node is running and still has its data."""
+        self.assertEqual(self.service("ActiveState"), "active")
+        self.host.wait("vbcast kv get greeting | grep -x hello")
 
     def test_package_can_be_installed_run_upgraded_removed_and_purged(self) -> None:
-        run = self.machine.run
+        self.host.run(f"mount -t tmpfs tmpfs /sys/class; install -D -m 400 <(echo first-uuid) {UUID}")
+        self.check_installation()
+        self.check_upgrade()
+        self.check_sandbox_and_logind()
+        self.check_clone()
+        self.check_container_image()
+        self.check_removal_and_reinstallation()
+        self.check_purge()
+
+    def check_installation(self) -> None:
+        run = self.host.run
         self.install(self.before)
-        self.assertIn("systemctl enable --now txvbcast@node1", run("vbcast create --host 127.0.0.1"))
+        self.assertIn("Started the service txvbcast@node1", run("vbcast create --host 127.0.0.1"))
+        self.host.wait("vbcast kv put greeting hello")
+        self.assertEqual(self.service("ActiveState", "txvbcast-renew@node1.timer"), "active")
+        run("systemctl start txvbcast-renew@node1.service")
         for words, completed in (("vbcast stat", "status"), ("vbcast kv pu", "put")):
             asked = f"COMP_WORDS=({words}) COMP_CWORD={words.count(' ')}; _vbcast_completion vbcast"
             script = f"source /usr/share/bash-completion/completions/vbcast; {asked}; echo ${{COMPREPLY[*]}}"
             self.assertEqual(run(script), f"{completed}\n")
         self.assertIn(".SH NAME\nvbcast\\-kv\\-put", run("zcat /usr/share/man/man1/vbcast-kv-put.1.gz"))
-        node = self.start()
-        run("vbcast kv put greeting hello")
-        self.stop(node)
-        run("test -e /usr/lib/txvbcast/lib/of_before.py")
+
+    def check_upgrade(self) -> None:
+        """An upgrade restarts only running nodes. The UUID becomes readable, and the disk keeps its identity."""
+        run = self.host.run
+        run("test -e /usr/lib/txvbcast/lib/of_before.py; test ! -e /run/txvbcast@node1/product_uuid")
+        run("systemctl enable txvbcast@stopped")
+        pid, disk = self.service("MainPID"), self.disk_id()
         self.install(self.package)
         run("test ! -e /usr/lib/txvbcast/lib/of_before.py")
-        node = self.start()
-        self.assertEqual(run("vbcast kv get greeting"), "hello")
-        self.stop(node)
-        self.check_container()
-        self.check_with_systemd()
-        run("test ! -e /usr/lib/txvbcast; test -e /etc/txvbcast/node1.yaml; test -e /var/lib/txvbcast/node1/log.sqlite")
-        run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
+        self.assertNotEqual(self.service("MainPID"), pid)
+        self.assert_serves()
+        self.assertEqual(run("runuser -u txvbcast cat /run/txvbcast@node1/product_uuid"), "first-uuid\n")
+        self.assertEqual(self.disk_id(), disk)
+        self.assertEqual(self.service("ActiveState", "txvbcast@stopped"), "inactive")
+        run("systemctl disable txvbcast@stopped")
 
-    def check_container(self) -> None:
+    def disk_id(self) -> str:
+        return str(json.loads(self.host.run("vbcast status --json"))["disk_id"])
+
+    def check_sandbox_and_logind(self) -> None:
+        """The manual's commands enable the sandbox, in which the node serves, reloads and gets a delay lock."""
+        run = self.host.run
+        page = (ROOT / "docs/operations/install.md").read_text()
+        (commands,) = [each for each in re.findall("(?s)```\n(.*?)```", page) if "sandbox.conf" in each]
+        run("echo 'adapters: [{plugin: logind}]' >>/etc/txvbcast/node1.yaml")
+        run(commands.replace("sudo ", ""))
+        self.assert_serves()
+        self.assertIn("NoNewPrivs:\t1\n", run(f"cat /proc/{self.service('MainPID')}/status"))
+        run("systemd-analyze security --threshold=30 txvbcast@node1")
+        self.host.wait("systemd-inhibit --list | grep txvbcast")
+        run("systemctl reload txvbcast@node1")
+        self.host.wait("journalctl --unit txvbcast@node1 | grep 'reloaded the configuration'")
+
+    def check_clone(self) -> None:
+        """After a crash, systemd restarts the node, which detects that the UUID has changed."""
+        disk = self.disk_id()
+        self.host.run(f"echo second-uuid >{UUID}; kill -KILL {self.service('MainPID')}")
+        self.host.wait("journalctl --unit txvbcast@node1 | grep \"was 'first-uuid' and is 'second-uuid'\"")
+        self.host.wait("systemctl is-active txvbcast@node1")
+        self.assert_serves()
+        self.assertNotEqual(self.disk_id(), disk)
+
+    def check_container_image(self) -> None:
         """Check the Containerfile's user, command and health check against the package, which the image also uses."""
+        self.host.run("systemctl stop txvbcast@node1")
+        self.assertEqual(self.service("Result"), "success")
         stage = last_stage((ROOT / "Containerfile").read_text())
         command = [*json.loads(stage["ENTRYPOINT"]), *json.loads(stage["CMD"])]
         as_user = ["setpriv", f"--reuid={stage['USER']}", f"--regid={stage['USER']}", "--init-groups"]
         as_first = shlex.join(["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", *as_user, *command])
-        node = subprocess.Popen(self.machine.command(f"exec {as_first} >/tmp/log 2>&1"))
-        healthy = shlex.join([*as_user, *json.loads(stage["HEALTHCHECK"].partition("CMD ")[2])])
-        self.wait(lambda: self.machine.succeeds(healthy))
-        self.machine.run("kill $(pgrep --full '^/usr/lib/txvbcast/bin/python3 .*/twistd ')")
-        self.assertEqual(node.wait(60), 0)
+        node = subprocess.Popen(self.host.command(f"exec {as_first} >/tmp/log 2>&1"))
+        self.host.wait(shlex.join([*as_user, *json.loads(stage["HEALTHCHECK"].partition("CMD ")[2])]))
+        self.host.run("kill $(pgrep --full '^/usr/lib/txvbcast/bin/python3 .*/twistd ')")
+        self.assertEqual(node.wait(container.TIMEOUT_S), 0)
+        self.host.run("systemctl start txvbcast@node1")
 
-    def check_with_systemd(self) -> None:
-        """Check that an upgrade restarts running nodes, and that removal stops them first."""
-        run = self.machine.run
-        run(f"echo '{SYSTEMCTL}' >/usr/local/bin/systemctl; chmod 755 /usr/local/bin/systemctl")
-        run("mkdir -p /run/systemd/system; rm -f /usr/sbin/policy-rc.d")  # policy-rc.d would block service actions
-        nodes, reloaded = "txvbcast@*.service", "--system daemon-reload"
-        self.install(self.package)
-        self.assertEqual(run("cat /tmp/asked; rm /tmp/asked").splitlines(), [reloaded, f"try-restart {nodes}"])
+    def check_removal_and_reinstallation(self) -> None:
+        """Removal stops the node and keeps its files. The next installation starts the node again."""
+        run = self.host.run
         self.assertNotIn("warning", run("dpkg --remove txvbcast"))
-        self.assertEqual(run("cat /tmp/asked").splitlines(), [f"stop {nodes}", reloaded])
+        self.assertEqual(self.service("ActiveState"), "inactive")
+        self.assertEqual(self.service("ActiveState", "txvbcast-renew@node1.timer"), "inactive")
+        run("test ! -e /usr/lib/txvbcast; test -e /etc/txvbcast/node1.yaml; test -e /var/lib/txvbcast/node1/log.sqlite")
+        self.install(self.package)
+        self.assert_serves()
+
+    def check_purge(self) -> None:
+        run = self.host.run
+        run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
+        self.assertEqual(run("find /etc/systemd/system -lname '*txvbcast*'; pgrep --uid txvbcast || true"), "")

@@ -76,6 +76,11 @@ After=network-online.target
 [Service]
 Type=notify
 User={user}
+# Only root can read the machine's UUID, by which the node detects a clone and adapters find their VM.
+RuntimeDirectory=%N
+RuntimeDirectoryMode=0700
+ExecStartPre=-+/bin/sh -c 'umask 022; test ! -e $$0 || dd if=$$0 of=$$1 conv=excl status=none' \\
+    /sys/class/dmi/id/product_uuid %t/%N/product_uuid
 ExecStart={command}
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure

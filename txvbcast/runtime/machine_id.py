@@ -10,12 +10,19 @@ from typing import Final
 #: generates for each guest. Only root can read the second file.
 IDENTIFIER_PATHS: Final = ("/etc/machine-id", "/sys/class/dmi/id/product_uuid")
 
+#: The copy of the board's UUID that the systemd units make. It is an identifier of its own: a command that ran as root
+#: may have recorded the original long ago, and a change that the node could not see since then is no sign of a clone.
+UUID_COPY: Final = "$RUNTIME_DIRECTORY/product_uuid"
+
 _IDENTIFIER_CHARS_MAX: Final = 200
 
 
 def signs(paths: Sequence[str] = IDENTIFIER_PATHS) -> dict[str, str]:
-    """Return the machine identifiers in ``paths``, by path. Missing, empty and unreadable files are omitted."""
-    found = {path: _read(path) for path in paths}
+    """Return the machine identifiers in ``paths`` and :data:`UUID_COPY`, by path.
+
+    Missing, empty and unreadable files are omitted.
+    """
+    found = {path: _read(path) for path in paths} | {UUID_COPY: _read_uuid_copy()}
     return {path: text for path, text in found.items() if text}
 
 
@@ -28,6 +35,11 @@ def difference(before: Mapping[str, str], now: Mapping[str, str]) -> str:
         if path in now and now[path] != text:
             return f"{path} was {text!r} and is {now[path]!r}"
     return ""
+
+
+def _read_uuid_copy() -> str:
+    directories = filter(None, os.environ.get("RUNTIME_DIRECTORY", "").split(":"))
+    return next(filter(None, (_read(f"{each}/product_uuid") for each in directories)), "")
 
 
 def _read(path: str) -> str:
