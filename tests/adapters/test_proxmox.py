@@ -167,6 +167,7 @@ class ConnectionTests(ProxmoxCase):
                 ("token_file", b"5ec4e7" * 9000, "is larger than"),
                 ("token_file", b"5ec4e7", "USER@REALM!ID=SECRET"),
                 ("ca_file", b"5ec4e7", "PEM format"),
+                ("ca_file", b"-----BEGIN CERTIFICATE-----\n5ec4e7\n-----END CERTIFICATE-----", "PEM format"),
             )
         ):
             path = bad.with_suffix(f".{number}")

@@ -5,6 +5,7 @@ Errors never quote a response, because a server or proxy may repeat the credenti
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -13,8 +14,7 @@ from urllib.parse import urlsplit
 
 import attrs
 import msgspec
-from cryptography import x509
-from OpenSSL.crypto import X509
+from OpenSSL import crypto
 from twisted.internet.ssl import Certificate, optionsForClientTLS, trustRootFromCertificates
 from twisted.web.iweb import IPolicyForHTTPS
 from zope.interface import implementer
@@ -27,6 +27,7 @@ Document = TypeVar("Document")
 
 _SECRET_BYTES_MAX: Final = 16 << 10
 _CA_BYTES_MAX: Final = 4 << 20
+_PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _ALL_STATUSES: Final = range(1000)
 _REMEDIES: Final = {
     401: "; check that the credential is correct and has not expired",
@@ -103,12 +104,20 @@ class ApiFiles:
         ca_file = settings.ca_file or ssl.get_default_verify_paths().cafile
         if ca_file is None:
             raise PlatformUnreachable("this system has no CA bundle; set the option ca_file")
-        try:
-            authorities = x509.load_pem_x509_certificates(_read(Path(ca_file), _CA_BYTES_MAX))
-        except ValueError as error:
-            raise PlatformUnreachable(f"{ca_file} must contain CA certificates in PEM format") from error
-        trusted = trustRootFromCertificates([Certificate(X509.from_cryptography(each)) for each in authorities])
+        trusted = trustRootFromCertificates(_read_authorities(Path(ca_file)))
         return cls(secret, _OneHostPolicy(optionsForClientTLS(urlsplit(settings.url).hostname or "", trusted)))
+
+
+def _read_authorities(path: Path) -> list[Certificate]:
+    # OpenSSL parses them, because cryptography deprecates the serial number 0, which some public roots have.
+    problem = f"{path} must contain CA certificates in PEM format"
+    try:
+        authorities = [Certificate.loadPEM(pem) for pem in _PEM_CERTIFICATE.findall(_read(path, _CA_BYTES_MAX))]
+    except crypto.Error as error:
+        raise PlatformUnreachable(problem) from error
+    if not authorities:
+        raise PlatformUnreachable(problem)
+    return authorities
 
 
 def _read(path: Path, bytes_max: int) -> bytes:
