@@ -348,6 +348,22 @@ class PermissionTests(SynchronousTestCase):
         errors = (self.failureResultOf(waiting, CallError).value, renewals[-1])
         self.assertEqual({error.message for error in errors}, {"etcdserver: invalid auth token"})
 
+    def test_waiting_lock_and_snapshot_end_when_a_user_with_a_certificate_is_removed(self) -> None:
+        self.ours.call_json("auth/user/grant", {"user": "eve", "role": "write"}, OPEN)
+        lock = self.ours.by_json["/v3/lock/lock"]
+        self.ours.driver.submit("kv", encode_command(GrantLease(LEASE + 1, 60)))
+        self.ours.driver.submit("kv", encode_command(PutOp(b"lock/1", b"")))
+        waiting = Deferred.fromCoroutine(lock.call(lock.request(name=b"lock", lease=LEASE + 1), CallInfo({}, "", EVE)))
+        ends: list[CallError] = []
+        stream: Any = SimpleNamespace(caller=CallInfo({}, "", EVE), end=ends.append)
+        self.ours.methods["/etcdserverpb.Maintenance/Snapshot"].open(stream)
+        self.ours.clock.pump([0.0] * 20)
+        self.assertNoResult(waiting)
+        self.ours.call_json("auth/user/delete", {"name": "eve"}, OPEN)
+        self.ours.clock.pump([0.0] * 20)
+        errors = (self.failureResultOf(waiting, CallError).value, *ends)
+        self.assertEqual([error.message for error in errors], [DENIED[1]] * 2)
+
     def test_role_name_and_permission_beyond_the_limits_are_rejected_with_the_limit(self) -> None:
         for path, body, limit in (
             ("auth/role/add", {"name": "r" * 65}, "64 characters"),

@@ -11,10 +11,11 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionDone
 
 from tests.api.http.test_app import HttpCase, until
+from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.errors import NoQuorum, StoreError
-from txvbcast.security.access import NOBODY
+from txvbcast.security.access import NOBODY, AuthContext, Trust
 from txvbcast.security.users import Token, User
 from txvbcast.wire.kv import put_payload
 
@@ -56,6 +57,10 @@ class BackupTests(HttpCase):
         self.without_quorum = without_quorum
         self.begun.append(FakeBackup(self.chunks))
         return self.begun[-1]
+
+    def make(self) -> HttpApi:
+        kv = self.node.service(self.clock)
+        return HttpApi(self.node, 1, self.clock, kv, limits=self.limits, backups=self.backups, access=self.node.users)
 
     async def test_backup_is_sent_whole_with_its_seq(self) -> None:
         code, body, headers = await self.ask("GET", "/v1/backup")
@@ -118,12 +123,24 @@ class BackupTests(HttpCase):
     async def test_removing_the_callers_token_aborts_the_backup(self) -> None:
         users, site = self.node.users, self.api.site
         users.put("eve", User(("operate",), tokens=(Token(sha256(b"secret").digest()),)))
-        site.access, site.by_authorization = users, Authenticator(users, self.clock).by_header
+        site.by_authorization = Authenticator(users, self.clock).by_header
         self.patch(site.protocol, "auth", NOBODY)
         self.patch(FakeBackup, "read", lambda backup: Deferred())
         client = await self.raw(GET.replace(b"Host", b"Authorization: Bearer secret\r\nHost"))
         await until(lambda: self.begun)
         users.put("eve", User(("operate",)))
+        users.recheck_held()
+        await client.lost
+        await until(lambda: self.begun[0].closed)
+
+    async def test_removing_a_user_with_a_certificate_aborts_the_backup(self) -> None:
+        users = self.node.users
+        users.put("eve", User(("operate",)))
+        self.patch(self.api.site.protocol, "auth", AuthContext(Trust.NAMED, "eve"))
+        self.patch(FakeBackup, "read", lambda backup: Deferred())
+        client = await self.raw(GET)
+        await until(lambda: self.begun)
+        users.put("eve", None)
         users.recheck_held()
         await client.lost
         await until(lambda: self.begun[0].closed)

@@ -36,8 +36,8 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import OPEN, Action, AuthContext
 from txvbcast.security.audit import AuditTrail
-from txvbcast.security.requirements import NOTHING, check_lease
-from txvbcast.wire.key_range import KeyRange
+from txvbcast.security.requirements import NOTHING, SNAPSHOT, check_lease
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
 
 DENIED: Final = CallError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 NO_USER_NAME: Final = invalid("user name is empty")
@@ -61,7 +61,8 @@ def cancel_reason(auth: AuthContext) -> str:
 class PermissionGuard:
     """A wrapper that passes a call to its service only if the caller has the required permission.
 
-    It also ends the streams and the waits for a lock whose caller's credential is withdrawn.
+    It also ends the streams whose caller's credential is withdrawn, and the snapshots and the waits for a lock whose
+    caller loses the permission.
     """
 
     def __init__(self, node: Backend) -> None:
@@ -89,30 +90,41 @@ class PermissionGuard:
             except Forbidden as error:
                 raise denial(auth, method.path) from error
             if method.check is may_queue:
-                return self._until_withdrawn(auth, ensureDeferred(method.call(request, caller)))
+                assert isinstance(request, LockRequest | CampaignRequest)
+                waiting = ensureDeferred(method.call(request, caller))
+                return self._while_queued(auth, method.path, request.name, waiting)
         return method.call(request, caller)
 
-    async def _until_withdrawn(self, auth: AuthContext, waiting: Deferred[object]) -> object:
-        release = self._node.access.on_withdrawal(auth, waiting.cancel)
+    async def _while_queued(self, auth: AuthContext, path: str, name: bytes, waiting: Deferred[object]) -> object:
+        access, queue = self._node.access, queue_range(name)
+        release = access.hold(auth, Action.WRITE, queue, lambda _: waiting.cancel())
         try:
             return await waiting
         except CancelledError:
-            if self._node.access.is_withdrawn(auth):
-                raise BAD_TOKEN from None
+            if not access.may(auth, Action.WRITE, queue):
+                raise self._loss(auth, path) from None
             raise
         finally:
             release()
 
     def _open(self, method: Any, stream: CallStream) -> StreamReceiver:
         assert method.open is not None
-        auth = stream.caller.auth
+        access, auth = self._node.access, stream.caller.auth
         try:
             if not method.is_checked_by_service:
-                method.requirement.check(self._node.access, auth)
+                method.requirement.check(access, auth)
         except Forbidden as error:
             raise denial(auth) from error
         receiver: StreamReceiver = method.open(stream)
-        return _Releasing(receiver, self._node.access.on_withdrawal(auth, lambda: stream.end(BAD_TOKEN)))
+        if method.requirement is SNAPSHOT:
+            release = access.hold(auth, Action.READ, EVERYTHING, lambda _: stream.end(self._loss(auth)))
+        else:
+            release = access.on_withdrawal(auth, lambda: stream.end(BAD_TOKEN))
+        return _Releasing(receiver, release)
+
+    def _loss(self, auth: AuthContext, path: str = "") -> CallError:
+        """Return the error for a call that has lost its credential or its permission."""
+        return BAD_TOKEN if self._node.access.is_withdrawn(auth) else denial(auth, path)
 
 
 class _Releasing:

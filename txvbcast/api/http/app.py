@@ -104,7 +104,7 @@ class HttpApi:
         self.access = access = access or Open()
         limits = limits or HttpLimits()
         submitter = Submitter(node, limits.payload_bytes_max, access)
-        self._backups = BackupRequests(node, backups, limits, timeouts or clock)
+        self._backups = BackupRequests(node, backups, limits, timeouts or clock, access)
         self._dashboard = DashboardRequests(node, node_id, limits, clock, access, viewer_tokens or ViewerTokens())
         self._events = EventRequests(node, limits, clock, access)
         self._health = HealthRequests(node, Metrics(node, clock), access, stalled)

@@ -14,11 +14,13 @@ from zope.interface import implementer
 from txvbcast.api.http.parsing import read_query
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.routing import route
-from txvbcast.api.http.site import abort_connection
+from txvbcast.api.http.site import abort_connection, auth_of
 from txvbcast.api.interfaces import BackupProvider, BackupStreamSource, HttpLimits
 from txvbcast.errors import NoQuorum
 from txvbcast.node.interfaces import AdminNode
+from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import OPERATE
+from txvbcast.wire.key_range import EVERYTHING
 
 _log = Logger()
 
@@ -118,8 +120,9 @@ class BackupRequests:
     """
 
     def __init__(
-        self, node: AdminNode, backups: BackupProvider | None, limits: HttpLimits, clock: IReactorTime
+        self, node: AdminNode, backups: BackupProvider | None, limits: HttpLimits, clock: IReactorTime, access: Access
     ) -> None:
+        self._access = access
         self._node = node
         self._backups = backups
         self._limits = limits
@@ -157,6 +160,8 @@ class BackupRequests:
         request.setHeader(b"Vbcast-Quorum", b"false" if without_quorum else b"true")
         if request.method == b"HEAD":
             return b""
+        release = self._access.hold(auth_of(request), Action.OPERATE, EVERYTHING, lambda _: abort_connection(request))
+        request.notifyFinish().addBoth(lambda _: release())
         stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_stall_s, self._clock)
         self._streams.add(stream)
         try:
