@@ -186,15 +186,12 @@ class ScriptTests(unittest.TestCase):
         self.assertEqual(self.run_script("a b", failing="a b")[1], 1)
 
     def test_ci_runs_both_tiers_and_fails_if_either_does(self) -> None:
-        for name in ("apt-get", "apt-cache", "mkdir"):  # the test must not change the machine
+        for name in ("apt-get", "apt-cache", "micromamba", "mkdir"):  # the test must not change the machine
             self.with_program(name, "exit 0")
         (self.root / "scripts/get-tools").write_text("#!/bin/sh\necho tools\n")
         stdout, status = self.run_script(script=".ci/run")
-        self.assertEqual(
-            (stdout.splitlines()[-3:], status), (["tools", "<-m><tests.runner>", "<-m><tests.runner><--extended>"], 0)
-        )
-        for failing in ("tests.runner", "--extended"):
-            self.assertEqual(self.run_script(script=".ci/run", failing=failing)[1], 1)
+        self.assertEqual((stdout.splitlines()[-2:], status), (["tools", "<-m><tests.runner><--ci><--slowest><40>"], 0))
+        self.assertEqual(self.run_script(script=".ci/run", failing="40")[1], 1)
 
     def test_installs_only_when_something_changed(self) -> None:
         def installs() -> int:

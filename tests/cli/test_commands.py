@@ -103,7 +103,16 @@ class CliCase(unittest.TestCase):
         return number
 
     def canned(self, answer: bytes | None, closes: bool = True) -> str:
-        kind = type("Canned", (Canned,), {"answer": answer, "closes": closes})
+        transports = []
+
+        async def disconnect() -> None:
+            for transport in transports:
+                transport.abortConnection()
+            await until(lambda: all(transport.disconnected for transport in transports))
+
+        self.addCleanup(disconnect)
+        made = {"connectionMade": lambda protocol: transports.append(protocol.transport)}
+        kind = type("Canned", (Canned,), {"answer": answer, "closes": closes, **made})
         return f"http://127.0.0.1:{self.listen(Factory.forProtocol(kind))}"
 
     def answering(self, document: str, status: str = "200 OK") -> str:
@@ -469,8 +478,10 @@ class UsageTests(CliCase):
 
         commands = leaves(cli.root)
         self.assertGreater(len(commands), 14)
+        silent = {("hook", "freeze"), ("hook", "thaw"), ("hook", "freezeFail")}  # they write nothing to stdout
         for path, command in commands:
-            self.assertIn("--json", [word for each in command.params for word in each.opts], path)
+            if path not in silent:
+                self.assertIn("--json", [word for each in command.params for word in each.opts], path)
             shown = " ".join((await self.text(*path, "--help")).split())
             self.assertIn(command.help.splitlines()[0], shown)
 

@@ -88,16 +88,18 @@ class RunTests(unittest.TestCase):
         (line,) = child.out.splitlines()
         report = json.loads(line)
         self.assertEqual((status, report["ok"], report["broken"]), (0, True, []), child.err.decode())
-        for step, role, how, changes in zip(
+        for step, role, how, possible in zip(
             report["steps"],
             ["master", "follower", "follower", "master"],
             ["announced", "announced", "unannounced", "killed"],
-            [[2, 1], [], [], [2, 1]],
+            # After a crash, node 3 may win the election, and then first hand back to node 2.
+            [[[2, 1]], [[]], [[]], [[2, 1], [3, 1], [3, 2, 1]]],
             strict=True,
         ):
-            self.assertEqual((step["role"], step["how"], step["changes"]), (role, how, changes))
+            self.assertEqual((step["role"], step["how"]), (role, how))
+            self.assertIn(step["changes"], possible)
             self.assertEqual([step[f"master_{when}"] for when in ("before", "after")], [1, 1])
-            self.assertEqual(step["master_during"], changes[0] if changes else 1)
+            self.assertIn(step["master_during"], step["changes"][:-1] or [1])
             self.assertGreater(step["commits"], 0)
             self.assertGreater(step["longest_gap_ms"], 0)
             self.assertIsNotNone(step["catch_up_ms"])

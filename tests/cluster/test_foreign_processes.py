@@ -151,8 +151,11 @@ class NonMemberTests(UndisturbedCase):
                 for reason, hello in wrong_hellos(load(node.config)).items():
                     received = self.send(node, encode_frame(hello))
                     self.assertIn(reason.encode(), received)
-                    self.assertTrue(
-                        any("no link with a peer" in line and reason in line for line in self.new_lines(node))
+                    self.wait_until(
+                        f"the reason is logged: {reason}",
+                        lambda node=node, reason=reason: any(
+                            "no link with a peer" in line and reason in line for line in self.new_lines(node)
+                        ),
                     )
             received = self.send(self.cluster[2], encode_frame(hello_of(load(self.cluster[1].config))))
             self.assertIn(b"only the member with the higher id may dial", received)

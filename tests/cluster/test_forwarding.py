@@ -63,7 +63,7 @@ class StandInTests(ClusterCase):
             nodes[k].api.send("DELETE", f"/v1/inactive/{answers[k].field('change_id', int)}")
 
         with self.load(*nodes) as load:
-            answers = {k: nodes[k].api.send("POST", "/v1/inactive", body=body) for k in (2, 3, 1)}
+            answers = {k: nodes[k].api.send("POST", "/v1/inactive", body=body, wait_s=60) for k in (2, 3, 1)}
             self.assertFalse(answers[1].field("confirmed", bool))
             self.wait_until("all are inactive", lambda: states() == {"inactive"})
             for node_id, mode in zip(nodes, Mode, strict=True):

@@ -117,4 +117,4 @@ class PrometheusTests(ClusterCase):
         names = {f"{each.name}_bucket" if each.kind == "histogram" else each.name for each in METRICS}
         self.assertLessEqual({name for name in names if not prometheus.seen(name)}, RARE)
         (group,) = prometheus.ask("rules")["groups"]
-        self.assertEqual({(rule["health"], rule["state"]) for rule in group["rules"]}, {("ok", "inactive")})
+        self.assertEqual({(rule["health"], rule["state"]) for rule in group["rules"]}, {("ok", "inactive")}, group)

@@ -71,9 +71,10 @@ class NewDiskTests(unittest.SynchronousTestCase):
         self.assertFalse(self.driver.is_catching_up)
 
     def test_node_lacks_a_master_after_a_lost_quorum_and_a_start_but_not_in_a_handover(self):
-        self.world.nodes[1].driver.move_master(2)
+        moved = self.world.nodes[1].driver.move_master(3)
         self.world.run_until(lambda: not self.driver.replica.master, 1.0, "the handover", every_s=0.00001)
         self.assertFalse(self.driver.lacks_master)
+        self.world.run_until(lambda: moved.called, 1.0, "the end of the handover")
         self.world.freeze(1)
         self.world.freeze(2)
         self.world.run_until(lambda: self.driver.lacks_master, 3.0, "node 3 gives up")

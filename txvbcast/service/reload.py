@@ -77,7 +77,7 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
         use_credentials(components, started, credentials)
         _accept_plaintext(started, config.insecure)
     if started is not None:
-        if lockout:
+        if drop_ca:
             started.node.network.reset_links("a CA is no longer trusted")
         started.node.driver.reconfigure(protocol_config(config))
         trace_flights(started.node.driver, config)

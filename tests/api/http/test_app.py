@@ -18,7 +18,6 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 from twisted.web.client import Agent, HTTPConnectionPool
-from twisted.web.server import Request
 from twisted.web.test.requesthelper import DummyChannel
 
 from tests.api.fake_node import FakeEvents, FakeNode
@@ -181,7 +180,7 @@ class NodeTests(HttpCase):
             document = await self.refused(405, "method-not-allowed", method, path)
             self.assertIn(expected, document["detail"])
         headers = (await self.ask("BREW", "/v1/inactive"))[2]
-        self.assertEqual(headers.getRawHeaders("allow"), ["GET, HEAD, POST"])
+        self.assertEqual(headers.getRawHeaders("allow"), ["DELETE, GET, HEAD, POST"])
 
     async def test_unknown_query_parameter_is_rejected_by_name(self) -> None:
         for method, path in [
@@ -288,7 +287,7 @@ class TransactionTests(HttpCase):
         self.assertEqual(headers.getRawHeaders("retry-after"), ["1"])
 
     def test_status_line_has_a_reason_phrase_that_twisted_lacks(self) -> None:
-        request = Request(DummyChannel(), False)
+        request = ApiRequest(DummyChannel(), False)
         problem_body(request, Problem("overloaded", "full"))
         self.assertEqual((request.code, request.code_message), (429, b"Too Many Requests"))
 

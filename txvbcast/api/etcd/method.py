@@ -29,7 +29,7 @@ class Receiver(StreamReceiver, Protocol[Received]):
         """Handle a request from the client."""
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen
 class UnaryMethod(Method, Generic[Request, Response]):
     """A unary method of etcd's API.
 
@@ -37,15 +37,15 @@ class UnaryMethod(Method, Generic[Request, Response]):
     :ivar validate: rejects an invalid request, which etcd does before it checks permissions.
     """
 
-    check: RequestCheck[Request] | None
-    validate: Callable[[Request], None] | None
+    check: RequestCheck[Request] | None = attrs.field(kw_only=True)
+    validate: Callable[[Request], None] | None = attrs.field(kw_only=True)
 
     def bind(self, call: Callable[[Request, CallInfo], Response | Awaitable[Response | ChunkedResponse]]) -> Self:
         """Return this method with ``call`` as its handler."""
         return attrs.evolve(self, call=call)
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen
 class StreamingMethod(Method, Generic[Request]):
     """A streaming method of etcd's API.
 
@@ -53,7 +53,7 @@ class StreamingMethod(Method, Generic[Request]):
         range. One denied watch then does not end the other watches on its stream.
     """
 
-    is_checked_by_service: bool
+    is_checked_by_service: bool = attrs.field(kw_only=True)
 
     def bind(self, open: Callable[[CallStream], Receiver[Request]]) -> Self:
         """Return this method with ``open`` as its handler."""
