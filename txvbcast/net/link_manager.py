@@ -215,6 +215,7 @@ class LinkManager:
 
     def drop_revoked(self) -> None:
         """Close the links and discard the datagram keys of the peers whose key is revoked."""
+        self.encryption.forget_revoked_links()
         for peer in self.encryption.revoked_peers():
             self.encryption.forget(peer)
             if peer in self._up:

@@ -51,7 +51,7 @@ class Encryption:
         self.has_plain = has_plain
         self.is_revoked: Callable[[bytes], bool] = lambda key: False
         self._seals = Seals()
-        self._keys: dict[int, bytes] = {}  # the digest of each peer's key on its last link
+        self._keys: dict[int, list[bytes]] = {}  # the digests of each peer's keys on its last links, oldest first
         self._had_tls: dict[int, bool] = {}  # whether the last link with each peer used TLS
 
     def use(self, credentials: Credentials) -> None:
@@ -112,9 +112,7 @@ class Encryption:
 
         From now on, datagrams to it are encrypted if and only if that link uses TLS.
         """
-        if self._keys.get(peer) != connection.key:  # datagram keys must not outlive the revocation of their TLS key
-            self._seals.forget(peer)
-        self._keys[peer] = connection.key
+        self._keys[peer] = [*self._keys.get(peer, ()), connection.key][-sealing.KEYS_MAX :]
         self._had_tls[peer] = connection.shown is not None
         if connection.shown is not None:
             self._seals.renew(peer, keying_material(connection.transport), connection.is_dialled)
@@ -125,7 +123,13 @@ class Encryption:
 
     def revoked_peers(self) -> list[int]:
         """Return the peers whose current or last link was authenticated with a key that is revoked."""
-        return [peer for peer, key in self._keys.items() if self.is_revoked(key)]
+        return [peer for peer, keys in self._keys.items() if self.is_revoked(keys[-1])]
+
+    def forget_revoked_links(self) -> None:
+        """Discard the datagram keys of a peer's earlier links if one of them used a key that is revoked."""
+        for peer, keys in self._keys.items():
+            if any(map(self.is_revoked, keys[:-1])):
+                self._seals.forget_earlier(peer)
 
     def forget(self, peer: int) -> None:
         """Discard the datagram keys of a peer that is no longer a member, or whose key is revoked."""

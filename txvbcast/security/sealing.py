@@ -158,6 +158,11 @@ class Seals:
         key_ids = self._key_ids.pop(peer, [])
         self._drop(key_ids, len(key_ids))
 
+    def forget_earlier(self, peer: int) -> None:
+        """Discard the keys of all links to a peer but the latest."""
+        key_ids = self._key_ids.get(peer, [])
+        self._drop(key_ids, len(key_ids) - 1)
+
     def seal(self, peer: int, message: bytes) -> bytes:
         """Encrypt and authenticate ``message`` for ``peer``, and return the datagram.
 
