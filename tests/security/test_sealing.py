@@ -139,6 +139,13 @@ class RenewalTests(TwoNodesCase):
         self.assertIn("belongs to no current link", self.open_error(datagram))
         self.assertRaises(LocalProtocolError, self.two.seal, 1, b"hello")
 
+    def test_forgetting_earlier_links_keeps_only_the_latest_keys(self) -> None:
+        earlier = self.seal()
+        linked(self.one, self.two, os.urandom(32))
+        self.two.forget_earlier(1)
+        self.assertIn("belongs to no current link", self.open_error(earlier))
+        self.assertEqual(self.two.open(self.seal())[0], 1)
+
     def test_installing_the_same_keys_twice_fails(self) -> None:
         material = os.urandom(32)
         linked(self.one, self.two, material)
