@@ -15,6 +15,8 @@ import attrs
 
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, HOOK_TIMEOUT_S_MIN, ActionConfig
 from txvbcast.config.declaration import REQUIRED, Section, Setting, declared, section, setting
+from txvbcast.config.etcd import DRAIN_MODES as DRAIN_MODES
+from txvbcast.config.etcd import EtcdConfig as EtcdConfig
 from txvbcast.config.value_types import (
     ADDRESS,
     BOOLEAN,
@@ -299,53 +301,6 @@ class LeasesConfig:
         "Longest total time that members' absences suspend a [lease](../development/key-value-store.md) after its last"
         " renewal; 0s disables suspension.",
         cluster_wide=True,
-    )
-
-
-#: The values of ``etcd.drain``.
-DRAIN_MODES: Final = ("auto", "always", "never")
-
-
-@attrs.frozen
-class EtcdConfig:
-    """Settings of the etcd API."""
-
-    drain: str = setting(
-        "drain",
-        Choice(DRAIN_MODES),
-        "auto",
-        "Which gRPC clients are [moved to other nodes](../development/etcd-compatibility.md#announced-pauses) before "
-        "an absence. `auto` moves those that are also connected to another member.",
-        reloadable=True,
-    )
-    drain_timeout_s: float = setting(
-        "drain_timeout",
-        DURATION,
-        2.0,
-        "Longest time for which moving clients delays the confirmation of an absence, or a shutdown.",
-        reloadable=True,
-    )
-    progress_interval_s: float = setting(
-        "progress_interval",
-        DURATION,
-        600.0,
-        "Time between progress notifications for an idle watch that asks for them.",
-        minimum=0.1,
-    )
-    strict_health: bool = setting(
-        "strict_health",
-        BOOLEAN,
-        True,
-        "With `false`, [`/health`](../development/etcd-compatibility.md#health-and-metrics) fails only while the node "
-        "has no master.",
-    )
-    connections: int = setting(
-        "connections",
-        WHOLE,
-        16_384,
-        "Maximum number of [connections](../development/etcd-compatibility.md#limits) with watches or other calls in "
-        "progress. The node raises its open file limit to fit them; if it cannot, it logs how many fit.",
-        minimum=1,
     )
 
 
