@@ -114,6 +114,10 @@ class UndisturbedCase(ClusterCase):
             log.seek(self._written[node.node_id])
             return log.read().decode().splitlines()
 
+    def wait_logged(self, node: LocalNode, text: str) -> None:
+        """Wait until a node has logged ``text`` since :meth:`start_watched`."""
+        self.wait_until(f"node {node.node_id} logs: {text}", lambda: any(text in line for line in self.new_lines(node)))
+
     def peer(self, node: LocalNode) -> Address:
         """Return a node's peer address."""
         return load(node.config).listen.peer
@@ -184,7 +188,6 @@ class NonMemberTests(UndisturbedCase):
         self.assert_all_committed(clients)
         self.check_undisturbed()
         for node in self.cluster.nodes.values():
-            output = "\n".join(self.new_lines(node))
             for reason in (
                 "invalid frame: its body is 4294967295 bytes, but must be",
                 "its CRC-32 does not match",
@@ -192,7 +195,7 @@ class NonMemberTests(UndisturbedCase):
                 "have not sent Hello; closed the oldest",
                 "a datagram was dropped",
             ):
-                self.assertIn(reason, output)
+                self.wait_logged(node, reason)
 
 
 @extended

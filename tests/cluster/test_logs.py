@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from typing import Any
 
 from tests.cluster.running import ClusterCase
@@ -14,8 +15,14 @@ class LogsTests(ClusterCase):
         return [
             {**json.loads(line), "of": node_id}
             for node_id, node in self.cluster.nodes.items()
-            for line in node.log.read_text().splitlines()
+            for line in node.log.read_text().split("\n")[:-1]
         ]
+
+    def flush_logs(self) -> None:
+        """Wait until all nodes have written the lines that they have queued."""
+        for node in self.cluster.nodes.values():
+            node.process.send_signal(signal.SIGHUP)
+            self.wait_until("the reload is logged", lambda node=node: "reloaded the" in node.log.read_text())
 
     def test_absence_and_election_lines_have_the_same_id_on_all_nodes(self) -> None:
         for node in self.make().nodes.values():
@@ -27,6 +34,8 @@ class LogsTests(ClusterCase):
             self.wait_until("another node is master", lambda: self.cluster.master() in (2, 3))
             api.send("DELETE", f"/v1/inactive/{away['change_id']}")
             self.wait_home()
+        self.flush_logs()
+        for number in (1, 2):
             lines = [line for line in self.lines() if line.get("absence") == f"1.1.{number}"]
             kinds = {(line["of"], line["event"]["kind"]) for line in lines if "event" in line}
             expected_kinds = ("node_inactive", "node_catching_up", "node_normal")

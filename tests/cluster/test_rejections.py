@@ -96,7 +96,7 @@ class NodeCertificateTests(RejectionCase):
         self.use_certificate(node, CERTS, "node3")
         cluster[1].api.send("DELETE", "/v1/members/3")
         self.check_start_refused(node, "node 3 was removed from this cluster", exit_status.REMOVED)
-        self.assertIn("node 3", self.lines(1))
+        self.wait_logged(1, "node 3")
         del cluster.nodes[3]
 
 
@@ -187,13 +187,13 @@ class ClientTests(RejectionCase):
         reader, writer = self.user("reader", "read"), self.user("writer", "app")
         kind, why = self.refusal(self.with_token("wrong").get, "/v1/status")
         self.assertEqual((kind, "invalid token" in why), ("unauthenticated", True), why)
-        self.assertIn("authentication failed: wrong token or password from 127.0.0.1", self.lines(1))
+        self.wait_logged(1, "authentication failed: wrong token or password from 127.0.0.1")
         writer.send("PUT", "/v1/kv/app/x", body=b"1")
         self.assertEqual(reader.get("/v1/kv/app/x").content, b"1")
         for api, key, what in ((reader, "app/x", "user reader may not write"), (writer, "apq", "may not write 'apq'")):
             kind, why = self.refusal(api.send, "PUT", f"/v1/kv/{key}", body=b"2")
             self.assertEqual((kind, what in why, "'vbcast user grant" in why), ("forbidden", True, True), why)
-            self.assertIn(f"permission denied: {why}", self.lines(1))
+            self.wait_logged(1, f"permission denied: {why}")
 
     @extended
     def test_plaintext_clients_are_told_to_use_tls_and_reported_once_per_port(self) -> None:

@@ -90,7 +90,7 @@ class TransferTests(SnapshotCase):
             absent.start()
             cluster.wait("node 3 is normal", lambda: (absent.status() or {}).get("standing") == "normal")
         self.check(cluster, load)
-        self.assertIn("receiving a snapshot", absent.log.read_text())
+        cluster.wait("the transfer is logged", lambda: "receiving a snapshot" in absent.log.read_text())
 
     def test_wiped_node_catches_up_after_the_log_is_compacted(self) -> None:
         cluster = self.started()

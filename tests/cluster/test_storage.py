@@ -44,7 +44,8 @@ class StorageTests(ClusterCase):
             self.wait_home()
             load.wait_committed(20)
         self.assertEqual(load.failed(), [])
-        self.assertIn("has stalled: a write has taken longer", cluster[1].log.read_text())
+        stalled = "has stalled: a write has taken longer"
+        self.wait_until("the stall is logged", lambda: stalled in cluster[1].log.read_text())
 
     def test_master_of_three_hands_over_when_its_disk_stalls(self) -> None:
         self.check_master_stall(3)

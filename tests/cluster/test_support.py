@@ -84,7 +84,7 @@ class SupportTests(unittest.TestCase):
         self.assertIn("with diagnostics from node 1, node 2.\n", output)
         self.assertIn(f"Not included: {self.cluster[3].api.url}: cannot reach", output)
         self.assertEqual(self.file.stat().st_mode & 0o777, 0o600)
-        self.assertIn(MARK, self.cluster[1].log.read_text())
+        self.cluster.wait("the value is logged", lambda: MARK in self.cluster[1].log.read_text())
         files = self.files()
         for name, text in files.items():
             for secret in (MARK, *secrets):

@@ -196,21 +196,22 @@ class ProcessTests(unittest.TestCase):
             self.config.write_text(f"{before}log: {{format: json, to: stderr, levels: {{core: debug}}}}\n")
             process.send_signal(signal.SIGHUP)
             wait("each step is logged", lambda: flights() == {"applied", "replied"})
-            names = Counter(line["flight"] for line in self.lines() if "flight" in line)
-            self.assertEqual(set(names.values()), {2}, names)
             self.config.write_text(before)
             process.send_signal(signal.SIGHUP)
             wait("the reload is logged", lambda: "log.levels; needs a restart: log.format, log.to" in self.printed())
-            count = len(self.lines())
+            names = Counter(line["flight"] for line in self.lines() if "flight" in line)
+            self.assertEqual(set(names.values()), {2}, names)
             flights()
-            self.assertEqual(len(self.lines()), count)
+            process.terminate()  # the node writes its queued lines before it exits
+            process.wait(TIMEOUT_S)
+        self.assertEqual(Counter(line["flight"] for line in self.lines() if "flight" in line), names)
 
     def test_lines_have_priority_prefixes_when_output_goes_to_the_journal(self) -> None:
         (self.directory / "printed").touch()
         found = (self.directory / "printed").stat()
         self.configure("limits: {clients: 100000}")  # too many, so that the node logs a warning
         with self.running(JOURNAL_STREAM=f"{found.st_dev}:{found.st_ino}"):
-            wait("the node serves", self.serves)
+            wait("the node logs", lambda: self.serves() and "#warn]" in self.printed() and "#info]" in self.printed())
         lines = self.printed().splitlines()
         self.assertEqual({line[:3] for line in lines}, {"<4>", "<6>"})
         self.assertEqual([line[:3] for line in lines if "#warn]" in line], ["<4>"])
@@ -301,8 +302,7 @@ class ProcessTests(unittest.TestCase):
     def test_logfile_option_overrides_the_configuration(self) -> None:
         self.configure("log:\n  file: own.log")
         with self.running("--logfile", str(self.log)):
-            wait("the node serves", self.serves)
-        self.assertIn("#info", self.log.read_text())
+            wait("the node logs", lambda: self.serves() and "#info" in self.log.read_text())
         self.assertFalse((self.directory / "own.log").exists())
 
     def test_unwritable_log_file_exits_with_status_one(self) -> None:
