@@ -29,7 +29,7 @@ class LogsTests(ClusterCase):
             node.config.write_text(f"{node.config.read_text()}\nlog: {{format: json}}\n")
         self.run_cluster()
         api = self.cluster[1].api
-        for number in (1, 2):
+        for _ in range(2):
             away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).to_json()
             self.wait_until("another node is master", lambda: self.cluster.master() in (2, 3))
             api.send("DELETE", f"/v1/inactive/{away['change_id']}")
