@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 
 import click
 from twisted.trial import unittest
@@ -15,6 +16,11 @@ from txvbcast.cli.main import COMMANDS, root
 
 CLI_PAGE = DOCS / "reference/cli.md"
 HELP_COLUMNS = 100
+#: An option is described only once if this many commands share it.
+COMMON_MIN = 3
+
+#: The names of an option, and its description.
+OptionRow = tuple[str, str]
 
 
 def commands(page: str) -> Iterator[list[str]]:
@@ -54,18 +60,64 @@ def _options(command: click.Command) -> dict[str, click.Option]:
 
 def cli_page() -> str:
     """Generate ``docs/reference/cli.md`` from the current help texts."""
+    context = click.Context(root, info_name="vbcast", terminal_width=HELP_COLUMNS, **root.context_settings)
+    found = list(_walk("vbcast", root, context))
+    common = _common_options(row for _, command, inner in found for row in _option_rows(command, inner))
+    formatter = context.make_formatter()
+    formatter.write_dl(sorted(common))
     lines = [
         "# Command reference",
         "",
         "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->",
         "",
-        "This page lists the `--help` text of every command. `--node` and `--json` may come before or after the",
-        "command name. For exit codes, see [running.md](../operations/running.md#exit-codes).",
+        "This page has the help text of every command, which `-h` or `--help` prints. `--node` and `--json` may come",
+        "before or after the command name. For exit codes, see [running.md](../operations/running.md#exit-codes).",
+        "",
+        "## Common options",
+        "",
+        "A command's usage line names those of these options that it accepts.",
+        "",
+        f"```text\n{formatter.getvalue()}```",
     ]
-    context = click.Context(root, info_name="vbcast", terminal_width=HELP_COLUMNS, **root.context_settings)
-    for name, command, inner in _walk("vbcast", root, context):
-        lines += ["", f"## {name}", "", "```text", command.get_help(inner), "```"]
+    for name, command, inner in found:
+        is_alias = (command.help or "").startswith("Alias for ")
+        lines += ["", f"## {name}", "", command.help if is_alias else f"```text\n{_help(command, inner, common)}```"]
     return "\n".join(lines) + "\n"
+
+
+def _option_rows(command: click.Command, context: click.Context) -> list[OptionRow]:
+    """Return the rows of a command's table of options, without ``--help``. An alias has none of its own."""
+    if (command.help or "").startswith("Alias for "):
+        return []
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    return [row for option in options if (row := option.get_help_record(context))]
+
+
+def _common_options(rows: Iterable[OptionRow]) -> set[OptionRow]:
+    """Return the most frequent description of each option, if several commands share it."""
+    by_name: dict[str, OptionRow] = {}
+    for row, count in Counter(rows).most_common():
+        if count >= COMMON_MIN:
+            by_name.setdefault(row[0].split()[0], row)
+    return set(by_name.values())
+
+
+def _help(command: click.Command, context: click.Context, common: set[OptionRow]) -> str:
+    """Return a command's help, in which the common options are only named. Only the root lists its commands."""
+    rows = _option_rows(command, context)
+    named = [f"[{row[0].split()[0]}]" for row in rows if row in common]
+    own = [row for row in rows if row not in common]
+    arguments = [piece for piece in command.collect_usage_pieces(context) if piece != "[OPTIONS]"]
+    formatter = context.make_formatter()
+    formatter.write(" ".join([context.command_path, *named, *(["[OPTIONS]"] if own else []), *arguments]) + "\n")
+    command.format_help_text(context, formatter)
+    if own:
+        with formatter.section("Options"):
+            formatter.write_dl(own)
+    if command is root:
+        root.format_commands(context, formatter)
+    command.format_epilog(context, formatter)
+    return formatter.getvalue()
 
 
 def _walk(

@@ -2,12 +2,10 @@
 
 Each mutant is a context manager that patches the production code. Random runs look for it with a fault profile, which
 is a set of options that triggers the bug within a few virtual seconds. The model checker looks for it in a scope.
-``docs/contributing/mutants.md`` records where each was found, and ``TXVBCAST_REWRITE_DOCS=1`` regenerates that list.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -15,7 +13,6 @@ from typing import Any
 import attrs
 import msgspec
 
-from tests import ROOT
 from txvbcast.core import (
     disk_identity,
     election_quorum,
@@ -178,6 +175,7 @@ class Mutant:
 
     :ivar trips: the invariants that random runs may report for this mutant.
     :ivar profile: the fault profile for random runs, or an empty string if they rarely find it.
+    :ivar seed: the seed that random runs try first, because it has found the mutant before.
     :ivar scope: the model checker's scope, or an empty string if the model checker is not used.
     :ivar broken: the invariant that the model checker must report.
     """
@@ -186,6 +184,7 @@ class Mutant:
     patch: Patch
     trips: tuple[int, ...]
     profile: str
+    seed: int
     scope: str
     broken: int
 
@@ -200,54 +199,16 @@ MUTANTS: dict[str, Mutant] = {}
 
 
 def mutant(
-    *trips: int, profile: str = "", scope: str = "", broken: int = 0
+    *trips: int, profile: str = "", seed: int = 0, scope: str = "", broken: int = 0
 ) -> Callable[[Callable[[], Iterator[None]]], Patch]:
     """Return a decorator that registers a generator function as a mutant."""
 
     def register(function: Callable[[], Iterator[None]]) -> Patch:
         patch = contextmanager(function)
-        MUTANTS[function.__name__] = Mutant(function.__name__, patch, trips, profile, scope, broken)
+        MUTANTS[function.__name__] = Mutant(function.__name__, patch, trips, profile, seed, scope, broken)
         return patch
 
     return register
-
-
-# --- the page ---------------------------------------------------------------------------------
-
-PAGE = ROOT / "docs" / "contributing/mutants.md"
-HEAD = "| mutant | bug | random runs | model checker |\n| --- | --- | --- | --- |\n"
-
-
-@attrs.frozen
-class Line:
-    """One row of the table of mutants. ``runs`` and ``search`` say how each method found it, or are empty."""
-
-    name: str
-    what: str
-    runs: str = ""
-    search: str = ""
-
-
-def listed() -> list[Line]:
-    """Parse the table of mutants from the page."""
-    rows = PAGE.read_text("utf-8").split(HEAD)[1].splitlines()
-    cells = (row.removeprefix("| ").removesuffix(" |").split(" | ") for row in rows)
-    return [Line(name.strip("`"), *rest) for name, *rest in cells]
-
-
-def relist(column: str, found: Mapping[str, str]) -> None:
-    """If ``TXVBCAST_REWRITE_DOCS`` is 1, update one column of the page's table with ``found``."""
-    if os.environ.get("TXVBCAST_REWRITE_DOCS") != "1":
-        return
-    old = {line.name: line for line in listed()}
-    rows = ""
-    for name, mutation in MUTANTS.items():
-        kept = old.get(name, Line(name, mutation.what))
-        line = Line(name, mutation.what, mutation.profile and kept.runs, mutation.scope and kept.search)
-        if name in found:
-            line = attrs.evolve(line, **{column: found[name]})
-        rows += f"| `{name}` | {line.what} | {line.runs} | {line.search} |\n"
-    PAGE.write_text(PAGE.read_text("utf-8").split(HEAD)[0] + HEAD + rows, "utf-8")
 
 
 # --- the mutants ------------------------------------------------------------------------------
@@ -301,7 +262,7 @@ def start_below_promise_accepted() -> Iterator[None]:
         yield
 
 
-@mutant(7, profile="crashes", scope="crash", broken=9)
+@mutant(7, profile="crashes", seed=16, scope="crash", broken=9)
 def promise_lost_at_restart() -> Iterator[None]:
     """A restarted node forgets any promise above its log epoch."""
     init = Journal.__init__
@@ -326,7 +287,7 @@ def grants_counted_by_own_table() -> Iterator[None]:
         yield
 
 
-@mutant(3, profile="elections", scope="three", broken=3)
+@mutant(3, profile="elections", seed=2, scope="three", broken=3)
 def candidate_keeps_own_log() -> Iterator[None]:
     """A candidate keeps its own log, even if a grantor has a better one."""
 
@@ -372,7 +333,7 @@ def stored_of_another_epoch_counted() -> Iterator[None]:
         yield
 
 
-@mutant(1, 6, profile="elections with slow disks", scope="three", broken=1)
+@mutant(1, 6, profile="elections with slow disks", seed=113, scope="three", broken=1)
 def committed_trusted_with_another_log() -> Iterator[None]:
     """A follower trusts COMMITTED although its log belongs to another epoch."""
 
@@ -451,14 +412,14 @@ def _changing_members(waits: Callable[[MasterTerm, Journal], object]) -> Abstrac
     return replaced(Reconfiguration, "on_change", on_change)
 
 
-@mutant(14, profile="membership changes")
+@mutant(14, profile="membership changes", seed=32)
 def member_changed_before_start_has_majority() -> Iterator[None]:
     """The master orders a membership change before a majority has its initial log."""
     with _changing_members(lambda term, journal: term.blocked_reason or journal.open_standings):
         yield
 
 
-@mutant(14, 22, profile="membership changes", scope="members", broken=14)
+@mutant(14, 22, profile="membership changes", seed=7, scope="members", broken=14)
 def members_changed_two_at_a_time() -> Iterator[None]:
     """The master orders a membership change before the previous one is committed."""
     with _changing_members(lambda term, journal: not term.opened):
@@ -587,7 +548,7 @@ def half_is_a_majority() -> Iterator[None]:
         yield
 
 
-@mutant(14, 9, profile="elections")
+@mutant(14, 9, profile="elections", seed=6)
 def heartbeat_replies_counted_for_any_log() -> Iterator[None]:
     """The master counts the watermark in a heartbeat reply, regardless of its log epoch."""
     on_reply = Heartbeats.on_reply
@@ -624,7 +585,7 @@ def committed_decreases() -> Iterator[None]:
         yield
 
 
-@mutant(1, 0, 9, 15, profile="absences and elections (4 nodes)")
+@mutant(1, 0, 9, 15, profile="absences and elections (4 nodes)", seed=23)
 def dropped_tail_keeps_its_table() -> Iterator[None]:
     """A standing entry stays in effect after it is truncated from the log."""
     truncate = Journal._truncate
@@ -638,7 +599,7 @@ def dropped_tail_keeps_its_table() -> Iterator[None]:
         yield
 
 
-@mutant(9, profile="absences (2 nodes)")
+@mutant(9, profile="absences (2 nodes)", seed=6)
 def returning_member_counts_early() -> Iterator[None]:
     """The master counts acknowledgements from a catching-up member that has no vote."""
 
@@ -656,7 +617,7 @@ def returning_member_counts_early() -> Iterator[None]:
         yield
 
 
-@mutant(1, 3, 0, 23, profile="elections (5 nodes)")
+@mutant(1, 3, 0, 23, profile="elections (5 nodes)", seed=5)
 def own_entries_kept_below_start() -> Iterator[None]:
     """START lists only the last epoch, and a node assumes that its earlier entries match."""
     matching = Journal.matching
@@ -690,7 +651,7 @@ def sent_entry_by_entry() -> Iterator[None]:
         yield
 
 
-@mutant(3, 1, 6, 23, profile="elections", scope="windows", broken=3)
+@mutant(3, 1, 6, 23, profile="elections", seed=2, scope="windows", broken=3)
 def log_epoch_raised_with_first_chunk() -> Iterator[None]:
     """A node raises its log epoch as soon as it has the first chunk of the new log."""
 
@@ -716,7 +677,7 @@ def log_gets_shorter_while_it_is_adopted() -> Iterator[None]:
         yield
 
 
-@mutant(1, 3, profile="elections", scope="windows", broken=9)
+@mutant(1, 3, profile="elections", seed=13, scope="windows", broken=9)
 def committed_applied_to_old_entries() -> Iterator[None]:
     """While a node adopts a log, it applies the master's committed watermark to its old entries."""
     advance = Transfer.advance
@@ -730,7 +691,7 @@ def committed_applied_to_old_entries() -> Iterator[None]:
         yield
 
 
-@mutant(6, 7, profile="crashes")
+@mutant(6, 7, profile="crashes", seed=1)
 def chunks_written_before_the_promise() -> Iterator[None]:
     """A node persists its promise with the last chunk of an adopted log instead of the first."""
     persist = Journal._persist
@@ -807,14 +768,14 @@ def payloads_forgotten_once_applied() -> Iterator[None]:
 # --- flights ----------------------------------------------------------------------------------
 
 
-@mutant(5, 18, profile="absences and elections (4 nodes)")
+@mutant(5, 18, profile="absences and elections (4 nodes)", seed=7)
 def fenced_flights_take_effect() -> Iterator[None]:
     """A flight from before its coordinator's absence is both applied and proposed again."""
     with replaced(Journal, "is_fenced", lambda self, flight, members: False):
         yield
 
 
-@mutant(5, profile="elections")
+@mutant(5, profile="elections", seed=5)
 def dedup_forgotten_over_epoch_change() -> Iterator[None]:
     """A new master does not check the adopted log tail for duplicate flights."""
     adopt = Journal.adopt
@@ -841,7 +802,7 @@ def first_vote_is_enough() -> Iterator[None]:
         yield
 
 
-@mutant(8, profile="absences")
+@mutant(8, profile="absences", seed=28)
 def one_absence_excuses_all() -> Iterator[None]:
     """When one member becomes absent, a coordinator stops waiting for all votes."""
     on_peer_absent = Coordinator.on_peer_absent
@@ -857,7 +818,7 @@ def one_absence_excuses_all() -> Iterator[None]:
         yield
 
 
-@mutant(10, profile="slow members")
+@mutant(10, profile="slow members", seed=3)
 def everywhere_forgets_members_at_once() -> Iterator[None]:
     """The third phase stops waiting for a member once its absence is ordered, before it is committed."""
 
@@ -902,7 +863,7 @@ def withdrawal_ignored() -> Iterator[None]:
         yield
 
 
-@mutant(15, profile="elections")
+@mutant(15, profile="elections", seed=4)
 def flights_not_sent_to_the_next_master() -> Iterator[None]:
     """A flight that was lost with its master is not resent to the next master."""
 
@@ -930,7 +891,7 @@ def pending_not_counted() -> Iterator[None]:
         yield
 
 
-@mutant(21, profile="quiet")
+@mutant(21, profile="quiet", seed=1)
 def items_applied_in_reverse_order() -> Iterator[None]:
     """A node that has voted on a flight applies its transactions in reverse order."""
     original_apply = ResourceManagers.apply
@@ -952,14 +913,14 @@ def items_applied_in_reverse_order() -> Iterator[None]:
 # --- reads --------------------------------------------------------------------------------------
 
 
-@mutant(16, profile="stale masters")
+@mutant(16, profile="stale masters", seed=4)
 def reads_without_a_quorum() -> Iterator[None]:
     """The master serves reads without confirming with a quorum that it is still master."""
     with replaced(reads, "is_quorum", lambda voters, nodes: True):
         yield
 
 
-@mutant(16, profile="quiet")
+@mutant(16, profile="quiet", seed=1)
 def reads_served_from_local_state() -> Iterator[None]:
     """A node serves a linearizable read from its local state."""
 
@@ -986,7 +947,7 @@ def vote_restored_before_catch_up() -> Iterator[None]:
         yield
 
 
-@mutant(12, profile="absences (5 nodes)")
+@mutant(12, profile="absences (5 nodes)", seed=13)
 def handback_while_others_are_away() -> Iterator[None]:
     """Mastership is handed back while other members are inactive or catching up."""
 
@@ -998,7 +959,7 @@ def handback_while_others_are_away() -> Iterator[None]:
         yield
 
 
-@mutant(11, profile="pauses")
+@mutant(11, profile="pauses", seed=1)
 def own_lateness_held_against_others() -> Iterator[None]:
     """A node that was paused counts its own pause as silence from its peers."""
 
@@ -1060,7 +1021,7 @@ def grants_report_an_empty_log() -> Iterator[None]:
         yield
 
 
-@mutant(15, profile="proxy announcements")
+@mutant(15, profile="proxy announcements", seed=96)
 def proxy_change_id_ignored() -> Iterator[None]:
     """A member reports its return with a lower change ID than the proxy announcement used."""
 
@@ -1071,7 +1032,7 @@ def proxy_change_id_ignored() -> Iterator[None]:
         yield
 
 
-@mutant(15, profile="lost proxy announcements")
+@mutant(15, profile="lost proxy announcements", seed=2)
 def proxy_announcement_never_expires() -> Iterator[None]:
     """A proxy announcement that had no effect never expires."""
 
@@ -1082,7 +1043,7 @@ def proxy_announcement_never_expires() -> Iterator[None]:
         yield
 
 
-@mutant(11, profile="proxy announcements")
+@mutant(11, profile="proxy announcements", seed=3)
 def proxy_ends_the_members_own_announcement() -> Iterator[None]:
     """Withdrawing a proxy announcement also ends the member's own later announcement."""
 
@@ -1193,7 +1154,7 @@ def orders_follow_a_disk_at_once() -> Iterator[None]:
         yield
 
 
-@mutant(3, 9, profile="disks (2 nodes)")
+@mutant(3, 9, profile="disks (2 nodes)", seed=1)
 def bootstrap_counts_before_all_know() -> Iterator[None]:
     """A log that ends with a bootstrap entry already elects with the voters that the entry lists."""
     with replaced(Journal, "is_bootstrapped", property(lambda self: self.tail > 0)):
@@ -1203,14 +1164,14 @@ def bootstrap_counts_before_all_know() -> Iterator[None]:
 # --- snapshots --------------------------------------------------------------------------------
 
 
-@mutant(5, 21, profile="snapshots")
+@mutant(5, 21, profile="snapshots", seed=3)
 def dedup_table_left_out_of_the_snapshot() -> Iterator[None]:
     """A node that restores a snapshot forgets which requests were applied."""
     with replaced(DedupTable, "restore_rows", lambda self, rows: None):
         yield
 
 
-@mutant(0, 3, 15, profile="frequent snapshots")
+@mutant(0, 3, 15, profile="frequent snapshots", seed=3)
 def log_compacted_before_the_snapshot_is_durable() -> Iterator[None]:
     """Fully replicated entries are deleted even if no snapshot on disk covers them."""
     on_tick = Compaction.on_tick
@@ -1226,14 +1187,14 @@ def log_compacted_before_the_snapshot_is_durable() -> Iterator[None]:
 # --- diverged logs ----------------------------------------------------------------------------
 
 
-@mutant(23, profile="lossy disks")
+@mutant(23, profile="lossy disks", seed=25)
 def logs_compared_by_epochs_alone() -> Iterator[None]:
     """The log has no hash chain, so different entries from an epoch that was claimed twice look the same."""
     with replaced(hash_chain, "next_hash", lambda parent, entry: 1):
         yield
 
 
-@mutant(23, profile="lossy disks and snapshots")
+@mutant(23, profile="lossy disks and snapshots", seed=122)
 def chain_compared_only_in_hello() -> Iterator[None]:
     """Once two nodes are linked, they ignore the chain hashes in orders, heartbeats and fetched entries."""
     with replaced(Journal, "check_hash", lambda self, peer, seq, value: None):
@@ -1247,7 +1208,7 @@ def chain_not_compared_in_hello() -> Iterator[None]:
         yield
 
 
-@mutant(0, 23, profile="elections")
+@mutant(0, 23, profile="elections", seed=5)
 def uncommitted_entries_taken_for_divergence() -> Iterator[None]:
     """Nodes reject each other because of entries that one of them has not committed."""
     differs = Divergence._differs
@@ -1265,7 +1226,7 @@ def chain_left_out_of_the_snapshot() -> Iterator[None]:
 # --- progress during absences -----------------------------------------------------------------
 
 
-@mutant(24, profile="queued absences")
+@mutant(24, profile="queued absences", seed=13)
 def inactive_node_stays_master() -> Iterator[None]:
     """A node that becomes master while it is inactive confirms its predecessor's absence, and stays master."""
     continue_leaving, check_slot = AbsenceProtocol.continue_leaving, DeferrableChange._check_slot
@@ -1293,14 +1254,14 @@ def inactive_node_stays_master() -> Iterator[None]:
         yield
 
 
-@mutant(24, profile="evacuations")
+@mutant(24, profile="evacuations", seed=2)
 def inactive_master_coordinates_nothing() -> Iterator[None]:
     """An inactive master proposes no transactions, even if no member can take over."""
     with replaced(AbsenceProtocol, "stands_in", property(lambda self: False)):
         yield
 
 
-@mutant(24, profile="evacuations")
+@mutant(24, profile="evacuations", seed=2)
 def stand_in_not_followed() -> Iterator[None]:
     """Members count an inactive master as lost, even if no normal voter can replace it."""
     with replaced(Election, "_must_be_replaced", Election._is_leaving):

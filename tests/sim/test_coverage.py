@@ -1,12 +1,8 @@
-"""Tests of coverage probes: their placement, their counting, and that they do not affect behaviour.
-
-``TXVBCAST_REWRITE_DOCS=1`` regenerates ``docs/contributing/coverage-probes.md``.
-"""
+"""Tests of coverage probes: their placement, their counting, and that they do not affect behaviour."""
 
 from __future__ import annotations
 
 import ast
-import os
 from collections import Counter
 from collections.abc import Iterator
 from enum import Enum
@@ -19,17 +15,12 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import RUNS_MAX
 from txvbcast.core.states import MastershipRole
-from txvbcast.sim.coverage import KINDS, CoverageReport, CoverageWatcher, page
+from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 
-PAGE = ROOT / "docs" / "contributing/coverage-probes.md"
-
 #: Minimum number of coverage probes in the protocol.
 PROBES_MIN = 80
-
-if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    PAGE.write_text(page())
 
 
 def attributes(folder: str) -> Iterator[tuple[Path, ast.Attribute]]:
@@ -56,16 +47,15 @@ class Stone(Enum):
 class RegistryTests(unittest.TestCase):
     def test_each_probe_is_used_exactly_once(self) -> None:
         """An unused probe can never be hit, and a probe in two branches does not show which one ran."""
-        for kind in KINDS.values():
-            uses = Counter(
-                node.attr
-                for _, node in attributes("txvbcast")
-                if isinstance(node.value, ast.Name) and node.value.id == kind.__name__
-            )
-            self.assertEqual(uses, Counter(probe.name for probe in kind))
+        uses = Counter(
+            node.attr
+            for _, node in attributes("txvbcast")
+            if isinstance(node.value, ast.Name) and node.value.id == CoverageProbe.__name__
+        )
+        self.assertEqual(uses, Counter(probe.name for probe in CoverageProbe))
 
-    def test_each_description_is_a_unique_sentence_that_fits_a_table(self) -> None:
-        sentences = [probe.value for kind in KINDS.values() for probe in kind]
+    def test_each_description_is_a_unique_sentence(self) -> None:
+        sentences = [probe.value for probe in CoverageProbe]
         self.assertEqual([each for each, times in Counter(sentences).items() if times > 1], [])
         for sentence in sentences:
             self.assertRegex(sentence, r"^[A-Z][^|]*[^.|]\.$")
@@ -158,14 +148,3 @@ class RunTests(unittest.SynchronousTestCase):
         without = Swarm(seed, watchers=(unmarked,)).run().network.digest()
         self.assertEqual(unmarked.reached, frozenset())
         self.assertEqual(with_marks, without)
-
-
-class PageTests(unittest.TestCase):
-    """``docs/contributing/coverage-probes.md``."""
-
-    def test_page_is_up_to_date(self) -> None:
-        self.assertEqual(PAGE.read_text(), page(), "regenerate it with TXVBCAST_REWRITE_DOCS=1")
-
-    def test_prose_lines_fit_120_columns(self) -> None:
-        long = [line for line in page().splitlines() if len(line) > 120 and not line.startswith("|")]
-        self.assertEqual(long, [])

@@ -1,7 +1,4 @@
-"""Tests of the model checker: it finds mutants, its counterexamples replay, and the real protocol passes.
-
-``TXVBCAST_REWRITE_DOCS=1`` regenerates the model checker's column in ``docs/contributing/mutants.md``.
-"""
+"""Tests of the model checker: it finds mutants, its counterexamples replay, and the real protocol passes."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import TestCase
 
 from tests.core.samples import config, stored
-from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log, relist
+from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log
 from tests.tiers import cpu_bound, extended, thorough
 from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
@@ -71,8 +68,6 @@ class MutantSearchTests(TestCase):
         self.assertEqual(again, found.what)
         self.flushLoggedErrors()  # the driver logs an exception from its core
         self.assertIn(found.what, shown(found))
-        ways = f"{result.states:,} states, {len(found.steps)} step{'s' if len(found.steps) != 1 else ''}"
-        relist("search", {mutation.name: f"`{mutation.scope}`: {by} after {ways}"})
 
 
 def _add_mutant_tests() -> None:

@@ -1,14 +1,11 @@
 """Tests that random runs find the protocol's mutants, and that each invariant check is triggered by one.
 
-Each search starts with the seed recorded in ``docs/contributing/mutants.md``, so most need only one run.
-``TXVBCAST_REWRITE_DOCS=1`` starts from seed 0 instead, and regenerates that column of the page.
+Each search starts with the mutant's ``seed``, so most need only one run.
 """
 
 from __future__ import annotations
 
 import multiprocessing
-import os
-import re
 from collections.abc import Iterable
 from functools import cache
 
@@ -16,7 +13,7 @@ import attrs
 from twisted.logger import globalLogBeginner
 from twisted.trial import unittest
 
-from tests.sim.mutants import MUTANTS, PROFILES, listed, relist
+from tests.sim.mutants import MUTANTS, PROFILES
 from tests.tiers import cpu_bound, thorough
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.swarm import Swarm
@@ -47,21 +44,13 @@ def hunt(name: str) -> Find:
     """Run seeds with the named mutant until one causes a violation."""
     mutation = MUTANTS[name]
     options = PROFILES[mutation.profile]
-    for seed in _seeds(name):
+    for seed in sorted(range(SEEDS_TO_FIND), key=lambda seed: seed != mutation.seed):
         try:
             with mutation.patch():
                 Swarm(seed, options).run()
         except Violation as violation:
             return Find(name, seed, violation.invariant, str(violation))
     return Find(name)
-
-
-def _seeds(name: str) -> list[int]:
-    """Return the seeds to try for a mutant, starting with the one that found it last time."""
-    known = next((re.search(r"after (\d+) seed", line.runs) for line in listed() if line.name == name), None)
-    if known is None or os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-        return [*range(SEEDS_TO_FIND)]
-    return sorted(range(SEEDS_TO_FIND), key=lambda seed: (seed != int(known[1]) - 1, seed))
 
 
 def baseline_violation(profile: str, seed: int) -> str:
@@ -97,12 +86,6 @@ def baseline_violations(finds: Iterable[Find]) -> dict[tuple[str, int], str]:
         }
 
 
-def _describe(find: Find) -> str:
-    seeds = 0 if find.seed is None else find.seed + 1
-    by = f"invariant {find.invariant}" if find.invariant else "the core stops"
-    return f"{MUTANTS[find.name].profile}: {by} after {seeds} seed{'s' if seeds != 1 else ''}"
-
-
 @thorough
 @cpu_bound
 class MutantTests(unittest.SynchronousTestCase):
@@ -110,7 +93,6 @@ class MutantTests(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.finds = hunt_all()
-        relist("runs", {find.name: _describe(find) for find in self.finds.values()})
 
     def test_every_mutant_is_found(self) -> None:
         self.assertEqual([find.name for find in self.finds.values() if find.seed is None], [])
@@ -134,18 +116,6 @@ class CatalogTests(unittest.SynchronousTestCase):
                     pass
             except Exception as error:
                 raise AssertionError(f"mutant {name} no longer applies") from error
-
-    def test_page_lists_every_mutant_with_its_profile_and_scope(self) -> None:
-        again = "TXVBCAST_REWRITE_DOCS=1 with tests.sim.test_explore and tests.sim.test_mutants"
-        lines = listed()
-        self.assertEqual(
-            [(line.name, line.what) for line in lines],
-            [(name, mutation.what) for name, mutation in MUTANTS.items()],
-            again,
-        )
-        for line, mutation in zip(lines, MUTANTS.values(), strict=True):
-            self.assertEqual(line.runs.partition(":")[0], mutation.profile, f"{line.name}: {again}")
-            self.assertEqual(line.search.partition(":")[0].strip("`"), mutation.scope, f"{line.name}: {again}")
 
     def test_at_least_thirty_mutants_have_a_profile_or_scope(self) -> None:
         self.assertGreaterEqual(len(MUTANTS), 30)

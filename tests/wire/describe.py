@@ -8,7 +8,7 @@ import json
 import re
 import types
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Union
 
 import msgspec
@@ -17,6 +17,13 @@ from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.messages import DATAGRAM_TYPES, INT64_MAX, OPCODES, Entry
 
 _PLAIN = {bool: "bool", str: "str", bytes: "bin", int: "int"}
+#: The names of the integer ranges, which ``docs/protocol/framing.md`` defines.
+INTEGERS = {
+    (0, INT64_MAX): "uint",
+    (1, INT64_MAX): "positive",
+    (1, 65535): "node",
+    (-INT64_MAX - 1, INT64_MAX): "int64",
+}
 #: The possible origins of the annotation ``X | Y``, which depend on X and Y.
 UNIONS = (types.UnionType, Union)
 
@@ -24,14 +31,14 @@ UNIONS = (types.UnionType, Union)
 def message_tables() -> str:
     """Return the Markdown for peer messages: type numbers, messages, nested structures and enumerations."""
     roots = [*OPCODES.values(), Entry]
-    return _tables("peer", _type_numbers(), list(OPCODES.values()), _reachable(roots))
+    return _tables("peer", _type_numbers(OPCODES), list(OPCODES.values()), _reachable(roots))
 
 
 def client_tables() -> str:
     """Return the Markdown for client messages, omitting the types that the peer tables describe."""
     messages = list(CLIENT_OPCODES.values())
     peer_types = _reachable([*OPCODES.values(), Entry])
-    return _tables("client", _client_type_numbers(), messages, _reachable(messages) - peer_types)
+    return _tables("client", _type_numbers(CLIENT_OPCODES), messages, _reachable(messages) - peer_types)
 
 
 def _tables(family: str, numbers: str, messages: Sequence[type], reachable: set[type]) -> str:
@@ -65,26 +72,21 @@ def _named(hint: object) -> Iterator[type]:
         yield from _named(inner)
 
 
-def _type_numbers() -> str:
+def _type_numbers(opcodes: Mapping[int, type]) -> str:
     rows = [
-        (str(number), _link(cls), "yes" if cls in DATAGRAM_TYPES else "", _summary(cls))
-        for number, cls in OPCODES.items()
+        (str(number), _link(cls) + (", also as datagram" if cls in DATAGRAM_TYPES else ""))
+        for number, cls in opcodes.items()
     ]
-    return _table(("type", "message", "also as datagram", "purpose"), rows)
-
-
-def _client_type_numbers() -> str:
-    rows = [(str(number), _link(cls), _summary(cls)) for number, cls in CLIENT_OPCODES.items()]
-    return _table(("type", "message", "purpose"), rows)
+    return _table(("type", "message"), rows)
 
 
 def _fields(cls: type) -> str:
     descriptions = _descriptions(cls)
     rows = [
-        (f"`{field.name}`", _shape(field.type), _default(field), descriptions.get(field.name, ""))
+        (f"`{field.name}`", _shape(field.type) + _default(field), descriptions.get(field.name, ""))
         for field in msgspec.structs.fields(cls)
     ]
-    return f"#### {_title(cls)}\n\n{_summary(cls)}\n\n{_table(('field', 'type', 'default', 'description'), rows)}"
+    return f"#### {_title(cls)}\n\n{_summary(cls)}\n\n{_table(('field', 'type', 'description'), rows)}"
 
 
 def _shape(hint: Any) -> str:
@@ -96,7 +98,7 @@ def _shape(hint: Any) -> str:
         return f"array of {_shape(typing.get_args(hint)[0])}"
     if typing.get_origin(hint) is Annotated:
         _, limits = typing.get_args(hint)
-        return f"int {limits.ge} to {'2^63-1' if limits.le == INT64_MAX else limits.le}"
+        return INTEGERS[limits.ge, limits.le]
     if hint in _PLAIN:
         return _PLAIN[hint]
     if issubclass(hint, enum.Enum):
@@ -106,12 +108,13 @@ def _shape(hint: Any) -> str:
 
 
 def _default(field: msgspec.structs.FieldInfo) -> str:
+    """Return the suffix that gives an optional field's default."""
     if field.required:
-        return "required"
+        return ""
     if field.default is msgspec.UNSET:
-        return "absent"
+        return ", default absent"
     default = field.default.value if isinstance(field.default, enum.Enum) else field.default
-    return "nil" if default is None else json.dumps(default)
+    return f", default {'nil' if default is None else json.dumps(default)}"
 
 
 def _summary(cls: type) -> str:

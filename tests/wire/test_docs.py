@@ -11,7 +11,7 @@ import re
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.wire.describe import client_tables, message_tables
+from tests.wire.describe import INTEGERS, client_tables, message_tables
 from tests.wire.samples import CLIENT_TYPICAL, TYPICAL
 from tests.wire.test_hello import DIGEST_OF_TWO
 from txvbcast.api.native import protocol, queries, session
@@ -57,7 +57,7 @@ class PageTests(unittest.TestCase):
     def test_every_message_is_listed_and_every_link_resolves(self) -> None:
         tables = message_tables()
         for number, cls in OPCODES.items():
-            self.assertIn(f"| {number} | [{cls.__name__}](#{cls.__name__.lower()}) |", tables)
+            self.assertIn(f"| {number} | [{cls.__name__}](#{cls.__name__.lower()})", tables)
         of_clients = client_tables()
         for number, cls in CLIENT_OPCODES.items():
             self.assertIn(f"| {number} | [{cls.__name__}](#client-{cls.__name__.lower()}) |", of_clients)
@@ -75,18 +75,25 @@ class PageTests(unittest.TestCase):
     def test_each_kind_of_field_is_rendered_correctly(self) -> None:
         tables = message_tables()
         for row in (
-            "| `node_id` | int 1 to 65535 | required |",
-            "| `accepted` | array of int 0 to 2^63-1 or nil | nil |",
-            "| `items` | array of bin | required | one opaque payload per transaction",
-            "| `flight` | map [FlightId](#flightid) or nil | nil |",
-            "| `refused` | array of map [Refusal](#refusal) | [] |",
-            "| `mode` | str [Mode](#mode) | required |",
-            "| `times` | array of tuple [LeaseTime](#leasetime) | required |",
-            "| `sticky` | bool | false |",
-            '| `source` | str | "self" |',
+            "| `node_id` | node |",
+            "| `accepted` | array of uint or nil, default nil |",
+            "| `items` | array of bin | one opaque payload per transaction",
+            "| `flight` | map [FlightId](#flightid) or nil, default nil |",
+            "| `refused` | array of map [Refusal](#refusal), default [] |",
+            "| `mode` | str [Mode](#mode) |",
+            "| `times` | array of tuple [LeaseTime](#leasetime) |",
+            "| `parent` | positive, default absent |",
+            "| `sticky` | bool, default false |",
+            '| `source` | str, default "self" |',
+            "| 60 | [Heartbeat](#heartbeat), also as datagram |",
             '`"broadcast"`, `"2pc"`, `"3pc"`',
         ):
             self.assertIn(row, tables)
+
+    def test_framing_page_defines_each_integer_range(self) -> None:
+        page = (FOLDER / "framing.md").read_text().replace("-2^63", str(-(2**63))).replace("2^63-1", str(2**63 - 1))
+        for (low, high), name in INTEGERS.items():
+            self.assertIn(f"| {name} | an int from {low} to {high}", page)
 
     def test_annotated_examples_match_encoded_messages(self) -> None:
         pages = (FOLDER / "framing.md").read_text() + (FOLDER / "clients.md").read_text()

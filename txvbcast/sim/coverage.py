@@ -7,7 +7,7 @@ final report lists the probes that no run hit. The idea comes from FoundationDB'
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Set
 from enum import Enum
 
 import attrs
@@ -16,8 +16,6 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 
-#: Every enum of coverage probes, keyed by its heading in docs/contributing/coverage-probes.md.
-KINDS: Mapping[str, type[Enum]] = {"Protocol probes": CoverageProbe}
 #: Number of least frequently hit probes that a report lists.
 RAREST = 10
 
@@ -76,28 +74,3 @@ class CoverageReport:
             lines.append(f"hit by the fewest runs: {rarest}")
         lines += [f"never hit: {probe.name}: {probe.value}" for probe in missing]
         return lines
-
-
-_INTRODUCTION = """\
-# Coverage probes
-
-<!-- Generated from txvbcast/sim/coverage.py: TXVBCAST_REWRITE_DOCS=1 trial tests.sim.test_coverage -->
-
-A simulation proves nothing about a branch that it never takes. Each coverage probe below marks one rare branch in which
-a bug could hide. A replica records the probes that it hits in a set, which costs one insertion and never affects its
-behaviour. The [simulator](simulation.md) merges the sets of all incarnations of all nodes over all seeds of a campaign,
-and prints the probes that were never hit. With `--marks`, and in the test suite, a probe that was never hit is a
-failure.
-
-The idea comes from FoundationDB's code probes and Antithesis's "sometimes" assertions.
-"""
-
-
-def page() -> str:
-    """Return the text of ``docs/contributing/coverage-probes.md``."""
-    lines = [_INTRODUCTION]
-    for title, kind in KINDS.items():
-        lines += [f"## {title}", "", "| probe | situation |", "| --- | --- |"]
-        lines += [f"| `{probe.name}` | {probe.value} |" for probe in kind]
-        lines.append("")
-    return "\n".join(lines)
