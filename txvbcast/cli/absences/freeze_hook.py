@@ -6,7 +6,6 @@ Guest agents fail a backup if their hook fails, so these commands report every e
 from __future__ import annotations
 
 import os
-import syslog
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.admin_client.local_node import local_nodes
+from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.session import DURATION, NODE_VARIABLE, Duration, to_ms
 from txvbcast.config.units import format_duration
@@ -126,6 +126,6 @@ def _on_each_node(node: str | None, call: Callable[[Api], None], limit_s: float)
 def _warn(text: str) -> None:
     """Write a warning to stderr and to syslog, because guest agents discard the output of their hooks."""
     line = f"vbcast hook: {printable(text)}"
-    syslog.syslog(syslog.LOG_WARNING, line)
+    log_warning(line)
     with suppress(OSError):
         os.write(2, f"{line}\n".encode(errors="replace"))  # unbuffered, so that a failure cannot change the exit code

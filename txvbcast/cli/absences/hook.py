@@ -7,7 +7,6 @@ import os
 import shlex
 import subprocess
 import sys
-import syslog
 import threading
 import time
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.absences.absence_end import end_change
 from txvbcast.cli.absences.freeze_hook import freeze, freeze_fail, thaw
+from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.runtime.text import printable
@@ -125,7 +125,7 @@ def hand_over(session: CommandSession, state: Path, guest: str) -> None:
 def warn(text: str) -> None:
     """Write a warning to stderr and to syslog, because libvirt discards the stderr of a hook that succeeds."""
     click.echo(f"vbcast: {printable(text)}", err=True)
-    syslog.syslog(syslog.LOG_WARNING, f"vbcast hook libvirt: {printable(text)}")
+    log_warning(f"vbcast hook libvirt: {printable(text)}")
 
 
 def _state(chosen: Path | None) -> Path:
