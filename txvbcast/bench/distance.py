@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import statistics
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
@@ -16,7 +17,7 @@ from txvbcast.bench import baselines
 from txvbcast.bench.absence import announce
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes
 from txvbcast.bench.conditions import NODES, with_baselines
-from txvbcast.bench.options import seconds_option, several_option
+from txvbcast.bench.options import count_option, seconds_option, several_option
 from txvbcast.bench.report import number, progress, show_conditions, write_report
 from txvbcast.bench.runner import OURS
 from txvbcast.cli.output.tables import console, table
@@ -77,6 +78,7 @@ class Plan:
     """The workloads to run against each system, and their sizes."""
 
     workloads: Sequence[str]
+    rounds: int
     seconds: float
     freeze_s: float
     missed_mib: int
@@ -84,7 +86,8 @@ class Plan:
 
 @click.command(short_help="Measure single requests, throughput and catch-up beside etcd.")
 @several_option("--only", "workloads", click.Choice(WORKLOADS), "NAME", WORKLOADS, "The workloads to run.")
-@seconds_option(2.0)
+@count_option("--rounds", 5, 99, "Number of rounds of writes. The median is used.")
+@seconds_option(1.0)
 @click.option(
     "--freeze",
     "freeze_s",
@@ -104,7 +107,9 @@ class Plan:
     help="Amount of data that a member misses, in MiB.",
 )
 @json_command
-def distance(workloads: Sequence[str], seconds: float, freeze_s: float, missed_mib: int, as_json: bool) -> int:
+def distance(
+    workloads: Sequence[str], rounds: int, seconds: float, freeze_s: float, missed_mib: int, as_json: bool
+) -> int:
     """Measure three TLS-only nodes with a stock gRPC client, and then etcd if it is installed (scripts/get-tools).
 
     writes measures single puts and gets, and 256 outstanding puts. freeze stops a follower under 4 MB/s of writes, and
@@ -115,8 +120,9 @@ def distance(workloads: Sequence[str], seconds: float, freeze_s: float, missed_m
     """
     if find_spec("grpc") is None:
         raise click.UsageError("this benchmark needs grpcio; install it with: pip install 'txvbcast[bench]'")
-    plan = Plan(workloads, seconds, freeze_s, missed_mib)
-    conditions = with_baselines((), seconds, freeze_s=freeze_s, missed_mib=missed_mib) | {"warm_up_s": 0.0}
+    plan = Plan(workloads, rounds, seconds, freeze_s, missed_mib)
+    conditions = with_baselines((), seconds, rounds=rounds, freeze_s=freeze_s, missed_mib=missed_mib)
+    conditions["warm_up_s"] = 0.0
     with local_nodes(tls=True, quota_bytes=baselines.ETCD_QUOTA_BYTES) as nodes:
         certs = CertDirectory(nodes.cluster.admin.parent)
         nodes.wait_until_settled()
@@ -139,7 +145,7 @@ def _measure(system: str, servers: Servers, certs: CertDirectory, plan: Plan) ->
     found: Results = {}
     with contextlib.closing(Workloads(servers, certs.files(ADMIN))) as loads:
         runs: dict[str, Callable[[], Mapping[str, float | None]]] = {
-            "writes": lambda: loads.writes(plan.seconds),
+            "writes": lambda: _medians([loads.writes(plan.seconds) for _ in range(plan.rounds)]),
             "freeze": lambda: loads.freeze(plan.freeze_s),
             "missed": lambda: loads.missed(plan.missed_mib),
         }
@@ -150,6 +156,10 @@ def _measure(system: str, servers: Servers, certs: CertDirectory, plan: Plan) ->
             except grpc.RpcError as error:
                 raise CommandError("unreachable", f"a single request to {system} failed: {error.details()}") from error
         return found | {"failed": loads.failed, "elections": max(0, len(loads.terms) - 1)}
+
+
+def _medians(rounds: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    return {name: statistics.median(results[name] for results in rounds) for name in rounds[0]}
 
 
 def _our_servers(nodes: LocalNodes) -> Servers:

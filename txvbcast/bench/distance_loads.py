@@ -178,8 +178,8 @@ class Workloads:
         return max(0, *(peak - max(own, data) for peak, own in zip(peaks, before, strict=True))) / (1 << 20)
 
 
-def _keys(goes_on: Callable[[], bool]) -> Iterator[bytes]:
-    return (b"load/%04d" % (number % KEYS) for number in itertools.takewhile(lambda _: goes_on(), itertools.count()))
+def _keys(is_running: Callable[[], bool]) -> Iterator[bytes]:
+    return (b"load/%04d" % (number % KEYS) for number in itertools.takewhile(lambda _: is_running(), itertools.count()))
 
 
 def _timed(call: Any, request: object, seconds: float) -> Iterator[float]:
