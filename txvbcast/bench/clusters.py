@@ -130,7 +130,7 @@ class LocalNodes(Nodes):
         nodes = cluster.nodes.values()
         addresses = [str(load_config(node.config).listen.client) for node in nodes]
         super().__init__([node.api for node in nodes], addresses)
-        self._etcd_addresses = {node.api.url: str(load_config(node.config).listen.etcd) for node in nodes}
+        self._etcd_addresses = {node.api.url: str(load_config(node.config).advertised.etcd) for node in nodes}
         self.cluster = cluster
         self.directory = cluster.directory
         self.cert = str(cluster.admin) if cluster.credentials else ""

@@ -94,6 +94,18 @@ def is_wildcard(host: str) -> bool:
     return ip is not None and ip.is_unspecified
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether ``host`` is ``localhost`` or a loopback address."""
+    ip = _ip_address(host)
+    return host.lower() == "localhost" if ip is None else ip.is_loopback
+
+
+def ip_version(host: str) -> int | None:
+    """Return 4 or 6 for an IP address, and None for a host name."""
+    ip = _ip_address(host)
+    return None if ip is None else ip.version
+
+
 def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(host)

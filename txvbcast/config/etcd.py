@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
 import attrs
 
 from txvbcast.config.declaration import setting
-from txvbcast.config.value_types import BOOLEAN, DURATION, WHOLE, Choice
+from txvbcast.config.value_types import BOOLEAN, DURATION, FILE, WHOLE, Choice
 
 #: The values of ``etcd.drain``.
 DRAIN_MODES: Final = ("auto", "always", "never")
@@ -53,4 +54,34 @@ class EtcdConfig:
         "Maximum number of [connections](../development/etcd-compatibility.md#limits) with watches or other calls in "
         "progress. The node raises its open file limit to fit them; if it cannot, it logs how many fit.",
         minimum=1,
+    )
+    cert: Path | None = setting(
+        "cert",
+        FILE,
+        None,
+        "Server certificate of the [etcd port](../operations/security.md#existing-etcd-clients) only.",
+        default_doc="the node's own",
+        reloadable=True,
+    )
+    key: Path | None = setting("key", FILE, None, "The private key of `etcd.cert`.", reloadable=True)
+    client_ca: Path | None = setting(
+        "client_ca",
+        FILE,
+        None,
+        "CA certificates that only the etcd port trusts. The common name of a client's certificate is its user.",
+        reloadable=True,
+    )
+    admit_certificates: bool = setting(
+        "admit_certificates",
+        BOOLEAN,
+        False,
+        "Grant all keys and etcd's maintenance calls to every certificate of `etcd.client_ca`.",
+        reloadable=True,
+    )
+    admit_plaintext: bool = setting(
+        "admit_plaintext",
+        BOOLEAN,
+        False,
+        "Grant all keys and etcd's maintenance calls to anyone who connects to the etcd port without TLS.",
+        reloadable=True,
     )

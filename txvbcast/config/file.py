@@ -168,7 +168,7 @@ def _kind(value_type: types.ValueType[Any]) -> Kind:
             return schema.one_of(value_type.names)
         case types.ListOf():
             return schema.list_of(_kind(value_type.item))
-        case types.OneOrMore():
+        case types.OneOrMore() | types.OneOrList():
             return schema.one_or_more(_kind(value_type.item))
         case types.MapOf():
             return schema.mapping_of(_kind(value_type.item), value_type.names, value_type.noun)
@@ -221,6 +221,8 @@ class _Builder:
                 return tuple(self.build(value_type.item, each, f"{key}[{at}]") for at, each in enumerate(written))
             case types.MapOf():
                 return {name: self.build(value_type.item, each, f"{key}.{name}") for name, each in written.items()}
+            case types.OneOrList() if len(written) == 1:
+                return written[0]
             case types.FILE | types.DIRECTORY:
                 self.problems += self._path_problems(written, key)
                 return self.folder / written

@@ -14,6 +14,7 @@ from typing import Final
 import attrs
 
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, HOOK_TIMEOUT_S_MIN, ActionConfig
+from txvbcast.config.addresses import is_loopback
 from txvbcast.config.declaration import REQUIRED, Section, Setting, declared, section, setting
 from txvbcast.config.etcd import DRAIN_MODES as DRAIN_MODES
 from txvbcast.config.etcd import EtcdConfig as EtcdConfig
@@ -35,6 +36,7 @@ from txvbcast.config.value_types import (
     Choice,
     ListOf,
     MapOf,
+    OneOrList,
     OneOrMore,
 )
 
@@ -421,13 +423,28 @@ class ListenConfig:
     http: Address = attrs.field(
         metadata=declared("http", ADDRESS, REQUIRED, "Address of the [HTTP API](http-api.md) and dashboard.")
     )
-    etcd: Address | None = setting(
+    etcd: Address | tuple[Address, ...] | None = setting(
         "etcd",
-        ADDRESS,
+        OneOrList(ADDRESS),
         None,
-        "Address of the [etcd API](../development/etcd-compatibility.md).",
+        "Addresses of the [etcd API](../development/etcd-compatibility.md).",
         default_doc="disabled",
     )
+
+    @property
+    def etcd_addresses(self) -> tuple[Address, ...]:
+        """All addresses of the etcd API."""
+        return (self.etcd,) if isinstance(self.etcd, Address) else self.etcd or ()
+
+    def by_key(self) -> dict[str, Address]:
+        """Return every configured address by its YAML key, such as ``listen.http`` or ``listen.etcd[1]``."""
+        found: dict[str, Address] = {}
+        for name, value in attrs.asdict(self, recurse=False).items():
+            if isinstance(value, tuple):
+                found |= {f"listen.{name}[{index}]": each for index, each in enumerate(value)}
+            elif value is not None:
+                found[f"listen.{name}"] = value
+        return found
 
 
 @attrs.frozen
@@ -834,9 +851,13 @@ class Config:
 
     @property
     def advertised(self) -> AdvertiseConfig:
-        """The addresses from ``advertise``, or else from ``listen``, where the host may be a wildcard."""
+        """The addresses from ``advertise``, or else from ``listen``, where the host may be a wildcard.
+
+        Of several etcd addresses, the first one that other machines can reach is chosen.
+        """
         advertise, listen = self.advertise, self.listen
-        etcd = None if self.protocol.witness else advertise.etcd or listen.etcd
+        first = min(listen.etcd_addresses, key=lambda address: is_loopback(address.host), default=None)
+        etcd = None if self.protocol.witness else advertise.etcd or first
         return AdvertiseConfig(advertise.client or listen.client, advertise.http or listen.http, etcd)
 
     @property

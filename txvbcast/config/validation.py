@@ -17,7 +17,7 @@ import attrs
 from txvbcast.config import value_types as types
 from txvbcast.config.actions import ACTION_NAME
 from txvbcast.config.actions import HOOK_TIMEOUT_S_MIN as HOOK_TIMEOUT_S_MIN
-from txvbcast.config.addresses import address_key, check_address, check_host, is_wildcard
+from txvbcast.config.addresses import address_key, check_address, check_host, ip_version, is_wildcard
 from txvbcast.config.declaration import Section, Setting, dotted
 from txvbcast.config.names import check_name, short_repr
 from txvbcast.config.settings import ACTIONS_MAX as ACTIONS_MAX
@@ -68,7 +68,7 @@ def problems(config: Config) -> list[ConfigProblem]:
     """Return all problems with the values of ``config``, including conflicts between them."""
     checks: tuple[Callable[[Config], Iterator[ConfigProblem]], ...] = (
         _own_membership, _members, _unique_names, _listening, _advertising, _heartbeat, _payload, _estimates,
-        _action_arguments, _security, _log,
+        _action_arguments, _security, _etcd_security, _log,
     )  # fmt: skip
     return [*_value(CONFIG, config, ""), *(problem for check in checks for problem in check(config))]
 
@@ -97,6 +97,12 @@ def _value(value_type: types.ValueType[Any], value: Any, path: str) -> Iterator[
                 yield ConfigProblem(path, f"expected one of {', '.join(value_type.item.names)}, got none")
             for item in value:
                 yield from _value(value_type.item, item, path)
+        case types.OneOrList():
+            if value == ():
+                yield ConfigProblem(path, f"expected {value_type.describe()}, got an empty list")
+            yield from _value(
+                types.ListOf(value_type.item) if isinstance(value, tuple) else value_type.item, value, path
+            )
         case types.MapOf():
             yield from _mapping(value_type, value, path)
 
@@ -202,17 +208,15 @@ def _members(config: Config) -> Iterator[ConfigProblem]:
 
 
 def _listening(config: Config) -> Iterator[ConfigProblem]:
-    listen = config.listen
     seen: dict[str, Address] = {}
-    for name, address in attrs.asdict(listen, recurse=False).items():
-        if address is None:
-            continue
+    for key, address in config.listen.by_key().items():
         for other, taken in seen.items():
-            if _clash(address, taken):
-                yield ConfigProblem(
-                    f"listen.{name}", f"{address} clashes with listen.{other} ({taken}); use another port"
-                )
-        seen[name] = address
+            # An IPv6 socket leaves IPv4 to another address of the same list.
+            is_same_list = key.partition("[")[0] == other.partition("[")[0]
+            is_apart = is_same_list and {ip_version(address.host), ip_version(taken.host)} == {4, 6}
+            if _clash(address, taken) and not is_apart:
+                yield ConfigProblem(key, f"{address} clashes with {other} ({taken}); use another port")
+        seen[key] = address
 
 
 def _advertising(config: Config) -> Iterator[ConfigProblem]:
@@ -278,6 +282,16 @@ def _security(config: Config) -> Iterator[ConfigProblem]:
         except ValueError as error:
             wanted = "expected a host name, *.DOMAIN, an address, or a network such as 192.0.2.0/24"
             yield ConfigProblem(f"security.allowed_hosts[{index}]", f"{error}; {wanted}")
+
+
+def _etcd_security(config: Config) -> Iterator[ConfigProblem]:
+    etcd = config.etcd
+    for key, needed in (("cert", "key"), ("key", "cert"), ("admit_certificates", "client_ca")):
+        if getattr(etcd, key) and getattr(etcd, needed) is None:
+            yield ConfigProblem(f"etcd.{key}", f"needs etcd.{needed}: set it, or remove this key")
+    for key in ("cert", "client_ca"):
+        if getattr(etcd, key) is not None and config.security is None:
+            yield ConfigProblem(f"etcd.{key}", "TLS is disabled: add the section 'security', or remove this key")
 
 
 def _log(config: Config) -> Iterator[ConfigProblem]:

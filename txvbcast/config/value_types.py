@@ -97,6 +97,19 @@ class OneOrMore(ValueType[tuple[str, ...]]):
 
 
 @attrs.frozen(eq=False)
+class OneOrList(ValueType[T_co | tuple[T_co, ...]]):
+    """One value, or a list of at least one. Only several values are a tuple in Python."""
+
+    item: Scalar[T_co]
+
+    def describe(self) -> str:
+        return f"{self.item.describe()}, or a list of them"
+
+    def to_yaml(self, value: Any) -> object:
+        return (ListOf(self.item) if isinstance(value, tuple) else self.item).to_yaml(value)
+
+
+@attrs.frozen(eq=False)
 class MapOf(ValueType[Mapping[str, T_co]]):
     """A mapping with keys that the user chooses.
 

@@ -32,6 +32,7 @@ class Trust(enum.Enum):
     OPEN = "open"  # a plaintext connection to a port that is open to everyone
     LOCAL = "local"  # a node of the cluster, or the socket that only the node's own user and root can use
     NAMED = "named"  # the caller presented a certificate, a token or a password
+    ADMITTED = "admitted"  # a client that the etcd port serves as etcd does without authentication
     NONE = "none"
     UNSAFE = "unsafe"  # a plaintext connection to a port that requires TLS; every request is rejected
 
@@ -78,6 +79,7 @@ class AuthContext:
 
     :ivar trust: how the caller was authenticated.
     :ivar user: the user name, if :attr:`trust` is ``NAMED``. This does not imply that the user has any permissions.
+        For an ``ADMITTED`` caller, it is only a label for the log.
     :ivar credential: the credential that the caller presented, if any. It does not count in comparisons.
     """
 
@@ -90,12 +92,18 @@ class AuthContext:
         """Whether the caller has every permission, so that no roles need to be looked up."""
         return self.trust in _TRUSTED
 
+    @property
+    def is_admitted(self) -> bool:
+        """Whether a setting of the etcd port decides the caller's permissions, regardless of users and roles."""
+        return self.trust is Trust.ADMITTED
+
     def __str__(self) -> str:
         return f"user {self.user}" if self.user else "an anonymous caller"
 
 
 OPEN: Final = AuthContext(Trust.OPEN)
 LOCAL: Final = AuthContext(Trust.LOCAL)
+ADMITTED: Final = AuthContext(Trust.ADMITTED)  # without TLS
 NOBODY: Final = AuthContext(Trust.NONE)
 WITHOUT_TLS: Final = AuthContext(Trust.UNSAFE)
 

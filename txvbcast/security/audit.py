@@ -68,6 +68,8 @@ def _limited(value: object) -> object:
 
 
 def _credential(auth: AuthContext) -> str:
+    if auth.is_admitted:
+        return f"admitted {auth.credential or 'plaintext'}"
     if auth.credential is not None:
         return str(auth.credential)
     return "local socket" if auth.trust is Trust.LOCAL else "none"

@@ -18,9 +18,11 @@ from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IOpenSS
 from zope.interface import implementer
 
 from txvbcast.security.credentials import Credentials
+from txvbcast.security.etcd_credentials import EtcdCredentials
+from txvbcast.security.files import decode_certificates
 from txvbcast.security.identity import Principal, principal_of
 from txvbcast.security.signing_requests import key_digest
-from txvbcast.security.tls_errors import check_peer, refusal
+from txvbcast.security.tls_errors import CertificateRefused, check_peer, refusal
 
 #: The ALPN protocols for HTTP, in order of preference.
 HTTP_PROTOCOLS: Final = (b"h2", b"http/1.1")
@@ -31,6 +33,8 @@ _TLS12_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
 #: RFC 5705 allows labels that start with "EXPERIMENTAL" to be used without registration.
 _EXPORTER_LABEL: Final = b"EXPERIMENTAL txvbcast datagrams"
 _MATERIAL_BYTES: Final = 32
+
+_NO_ETCD: Final = EtcdCredentials()
 
 
 def keying_material(transport: Any) -> bytes:
@@ -53,6 +57,11 @@ def peer_chain_of(transport: Any) -> list[x509.Certificate]:
     own: x509.Certificate = transport.getPeerCertificate().to_cryptography()
     others = transport.getHandle().get_peer_cert_chain() or ()  # OpenSSL includes the leaf only for a server
     return list(dict.fromkeys([own, *(each.to_cryptography() for each in others)]))
+
+
+def verified_chain_of(transport: Any) -> list[x509.Certificate]:
+    """Return the path from the other end's certificate to a trusted one, or an empty list if it presented none."""
+    return [each.to_cryptography() for each in transport.getHandle().get_verified_chain() or ()]
 
 
 def peer_key_of(transport: Any) -> bytes:
@@ -113,17 +122,35 @@ class PortTLS(_Connections):
         self._tls12 = tls12
         self.use(credentials)
 
-    def use(self, credentials: Credentials) -> None:
-        """Use these credentials for subsequent connections."""
-        context = _context(
-            credentials.authorities, credentials, SSL.TLS1_2_VERSION if self._tls12 else SSL.TLS1_3_VERSION
-        )
-        context.set_verify(SSL.VERIFY_PEER, _verifier(credentials.principal.cluster_id, nodes_only=False))
-        for authority in credentials.authorities:
+    def use(self, credentials: Credentials, etcd: EtcdCredentials = _NO_ETCD) -> None:
+        """Use these credentials for subsequent connections.
+
+        :param etcd: a server certificate to present instead, and further CAs to trust.
+        """
+        authorities = dict.fromkeys((*credentials.authorities, *etcd.client_authorities))
+        oldest = SSL.TLS1_2_VERSION if self._tls12 else SSL.TLS1_3_VERSION
+        context = _context(authorities, etcd if etcd.chain else credentials, oldest)
+        verify = _verifier(credentials.principal.cluster_id, nodes_only=False)
+        context.set_verify(SSL.VERIFY_PEER, _verify_chain if etcd.client_authorities else verify)
+        for authority in authorities:
             context.add_client_ca(authority)  # browsers then offer only certificates issued by these CAs
         if self._protocols:
             context.set_alpn_select_callback(self._choose)
-        self._context = context
+        self._context, self._credentials = context, credentials
+
+    def member_or_user_of(self, transport: Any) -> Principal | None:
+        """Return the node or user of the cluster that a client's certificate identifies, if any.
+
+        A URI counts only if the chain ends in one of the cluster's own CAs. The handshake must be complete.
+        """
+        chain = verified_chain_of(transport)
+        if not chain or chain[-1] not in self._credentials.authorities:
+            return None
+        try:
+            peer = principal_of(chain[0])
+        except ValueError:
+            return None
+        return peer if peer.cluster_id == self._credentials.principal.cluster_id else None
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
         """Create the TLS connection for an incoming client."""
@@ -162,7 +189,7 @@ class ClientTLS(_Connections):
 
 
 def _context(
-    authorities: Iterable[x509.Certificate], own: Credentials | None, oldest: int = SSL.TLS1_3_VERSION
+    authorities: Iterable[x509.Certificate], own: Credentials | EtcdCredentials | None, oldest: int = SSL.TLS1_3_VERSION
 ) -> SSL.Context:
     context = SSL.Context(SSL.TLS_METHOD)
     context.set_min_proto_version(oldest)
@@ -174,12 +201,23 @@ def _context(
     store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
     for authority in authorities:
         store.add_cert(crypto.X509.from_cryptography(authority))
-    if own is not None:
+    if own is not None and own.key is not None:
         context.use_certificate(own.chain[0])
         for intermediate in own.chain[1:]:
             context.add_extra_chain_cert(intermediate)
         context.use_privatekey(own.key)
     return context
+
+
+def _verify_chain(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
+    """Accept every certificate that OpenSSL has verified and that can be parsed, whomever it names."""
+    if not is_valid:
+        raise refusal(error, depth)
+    try:
+        decode_certificates(crypto.dump_certificate(crypto.FILETYPE_PEM, certificate))
+    except ValueError as problem:
+        raise CertificateRefused("the other end's certificate is malformed; have it reissued") from problem
+    return True
 
 
 def _verifier(cluster_id: str | None, nodes_only: bool) -> Callable[[SSL.Connection, crypto.X509, int, int, int], bool]:

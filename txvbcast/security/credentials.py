@@ -63,7 +63,7 @@ class Credentials:
     @functools.cached_property
     def first_to_expire(self) -> x509.Certificate:
         """The certificate whose expiry ends these credentials: the leaf, or a CA on its path to the root."""
-        return _first_to_expire(self.chain, self.authorities)
+        return first_to_expire(self.chain, self.authorities)
 
     @functools.cached_property
     def ca_end(self) -> datetime.datetime:
@@ -81,11 +81,15 @@ class Credentials:
         needed = [each for each in self.chain if each in self.authorities or each.public_key() not in trusted]
         candidates = [(self.files.certificate, certificate, "renew it") for certificate in needed]
         candidates += [(self.files.ca, certificate, "renew or remove it") for certificate in self.authorities]
-        return [
-            f"{path}: the certificate of {subject_of(certificate)} {_expiry(certificate, now)}; {advice}"
-            for path, certificate, advice in candidates
-            if certificate.not_valid_after_utc <= now + EXPIRY_WARNING
-        ]
+        found = (expiry_warning(path, certificate, now, advice) for path, certificate, advice in candidates)
+        return [warning for warning in found if warning]
+
+
+def expiry_warning(path: Path | None, certificate: x509.Certificate, now: datetime.datetime, advice: str) -> str:
+    """Return a warning if a certificate from the file ``path`` expires within 30 days, or else an empty string."""
+    if certificate.not_valid_after_utc > now + EXPIRY_WARNING:
+        return ""
+    return f"{path}: the certificate of {subject_of(certificate)} {_expiry(certificate, now)}; {advice}"
 
 
 def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity | None = None) -> Credentials:
@@ -102,7 +106,7 @@ def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity 
         if chain[0].public_key() != key.public_key():
             raise ValueError(f"does not match the key in {files.key}; specify a matching certificate and key")
         principal = principal_of(chain[0])
-        _check_time(chain[0], _first_to_expire(chain, authorities), now)
+        _check_time(chain[0], first_to_expire(chain, authorities), now)
         _check_principal(principal, expected)
         _check_uses(chain[0], principal)
         _check_chain(chain, authorities, files.ca, now)
@@ -134,7 +138,7 @@ def read_authorities(path: Path) -> tuple[x509.Certificate, ...]:
     """
     certificates = read_certificates(path)
     for certificate in certificates:
-        if not _is_authority(certificate):
+        if not is_authority(certificate):
             raise ConfigError(
                 f"{path}: {subject_of(certificate)} is not a CA; specify the file with the cluster's CA certificates"
             )
@@ -152,7 +156,7 @@ def subject_of(certificate: x509.Certificate) -> str:
     return subject if subject.isprintable() else repr(subject)
 
 
-def _first_to_expire(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> x509.Certificate:
+def first_to_expire(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> x509.Certificate:
     """Return the certificate on the path from the leaf to the root that expires first.
 
     Of several that expire together, the one nearest to the root is returned, because it must be replaced first.
@@ -175,7 +179,8 @@ def _expiry(certificate: x509.Certificate, now: datetime.datetime) -> str:
     return f"{'expired' if end <= now else 'expires'} on {format_time(end)}"
 
 
-def _is_authority(certificate: x509.Certificate) -> bool:
+def is_authority(certificate: x509.Certificate) -> bool:
+    """Return whether a certificate belongs to a CA."""
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except x509.ExtensionNotFound:

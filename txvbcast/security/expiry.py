@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from twisted.logger import Logger
@@ -29,8 +29,10 @@ def now() -> datetime.datetime:
 def client_hosts(config: Config) -> list[str]:
     """Return the host names and addresses by which clients reach a node, and which its certificate should contain."""
     own = [member.peer for member in config.members if member.id == config.node_id]
-    addresses = [config.listen.client, config.listen.http, config.listen.etcd]
-    addresses += [config.advertise.client, config.advertise.http, config.advertise.etcd]
+    listen, advertise = config.listen, config.advertise
+    addresses = [listen.client, listen.http, advertise.client, advertise.http]
+    if config.etcd.cert is None:
+        addresses += [*listen.etcd_addresses, advertise.etcd]
     hosts = [address.host for address in addresses if address is not None]
     return list(dict.fromkeys(own[0].host if is_wildcard(host) else host for host in hosts))
 
@@ -57,11 +59,19 @@ class ExpiryMonitor:
 
     :param reactor: an IReactorTime provider.
     :param hosts: the host names and addresses by which clients reach the node.
+    :param other_warnings: returns the warnings about the node's other certificates.
     """
 
     log = Logger()
 
-    def __init__(self, credentials: Credentials, reactor: Any, hosts: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        credentials: Credentials,
+        reactor: Any,
+        hosts: Sequence[str] = (),
+        other_warnings: Callable[[], list[str]] = list,
+    ) -> None:
+        self._other_warnings = other_warnings
         self._credentials = credentials
         self._hosts = hosts
         self._loop = periodic(reactor, self._check)
@@ -102,5 +112,6 @@ class ExpiryMonitor:
         }
 
     def _check(self) -> None:
-        for warning in [*self._credentials.warnings(now()), *host_warnings(self._credentials, self._hosts)]:
+        own = [*self._credentials.warnings(now()), *host_warnings(self._credentials, self._hosts)]
+        for warning in own + self._other_warnings():
             self.log.warn("{notice}", notice=warning)

@@ -31,6 +31,9 @@ log = Logger()
 _QUOTED_CHARS_MAX: Final = 100
 _BEHIND: Final = "this node is catching up, so its users and roles may be outdated; retry, or use another node"
 
+#: The permissions of an admitted client. It exists only on the etcd port, where ``operate`` means maintenance.
+_ADMITTED: Final = PermissionSet((Action.WRITE, Action.OPERATE), ())
+
 
 class NodeProgress(Protocol):
     """The part of a node's state that decides whether its users and roles can be relied on."""
@@ -203,7 +206,11 @@ class Users:
         return auth.has_all_permissions and not self.is_withdrawn(auth)
 
     def _granted(self, auth: AuthContext) -> PermissionSet:
-        return NO_PERMISSIONS if self.is_withdrawn(auth) else self._permissions_of(auth.user)
+        if self.is_withdrawn(auth):
+            return NO_PERMISSIONS
+        if auth.is_admitted:  # a new disk does not know the revoked keys yet
+            return _ADMITTED if auth.credential is None or self.progress.has_caught_up else NO_PERMISSIONS
+        return self._permissions_of(auth.user)
 
     def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
         """Require permission for ``action`` on every key in ``key_range``.
@@ -321,9 +328,11 @@ class Users:
 
     def _reason(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> str:
         """Explain why a request was denied, and how to grant the permission."""
-        if self.is_withdrawn(auth) and (auth.user in self.users or not auth.user):
+        if self.is_withdrawn(auth) and (auth.user in self.users or not auth.user or auth.is_admitted):
             why = ", or its node is not a member" if auth.credential and auth.credential.node_id else ""
             return f"authentication required: the {auth.credential} has been withdrawn{why}; use another credential"
+        if auth.is_admitted:
+            return f"{auth} is admitted without authentication, and may not {_describe_action(action, key_range)}"
         if not auth.user:
             return "authentication required; present a user certificate, a token, or a user name and password"
         name = shlex.quote(auth.user)

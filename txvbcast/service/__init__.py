@@ -31,7 +31,7 @@ from txvbcast.runtime.clock import check_thread
 from txvbcast.runtime.disk_calls import DiskCalls
 from txvbcast.security.requirements import check_manager
 from txvbcast.service.api_servers import ApiContext, ApiServers
-from txvbcast.service.certificates import FileWatcher, Renewer
+from txvbcast.service.certificates import EtcdFileWatcher, FileWatcher, Renewer
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started, shut_down
 from txvbcast.service.reload import ConfigFiles, apply_files, read_files
@@ -86,7 +86,9 @@ class Service(service.Service):
             reactor = default
         self._components = Components(config, managers, reactor)
         self._reloads = DiskCalls(reactor)
-        self._certificate_tasks = [kind(self._components, self._started) for kind in (FileWatcher, Renewer)]
+        self._certificate_tasks = [
+            kind(self._components, self._started) for kind in (FileWatcher, EtcdFileWatcher, Renewer)
+        ]
         self._has_on_halt = on_halt is not None
         self._on_halt = on_halt or (lambda error: reactor.callWhenRunning(reactor.stop))
         self._callbacks = NodeCallbacks(

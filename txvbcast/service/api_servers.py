@@ -31,6 +31,7 @@ from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
 from txvbcast.config import Address
+from txvbcast.config.addresses import ip_version
 from txvbcast.config.reloading import Reloaded
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
@@ -84,6 +85,7 @@ class ApiContext:
             access=components.users,
             emit_event=node.driver.emit_event,
         )
+        listeners.use_for_etcd(config.etcd, components.etcd_credentials)
         return cls(
             components=components,
             node=node,
@@ -149,8 +151,11 @@ class ApiServers:
         await self._listen_tcp("client", addresses.client, self.listeners.for_native(self._native))
         await self._listen_tcp("http", addresses.http, self.listeners.for_http(site))
         self._listen_on_local_socket()
-        if addresses.etcd is not None and self._etcd is not None:
-            await self._listen_tcp("etcd", addresses.etcd, self.listeners.for_etcd(self._etcd))
+        if self._etcd is not None:
+            listener = self.listeners.for_etcd(self._etcd)
+            ipv4_ports = {address.port for address in addresses.etcd_addresses if ip_version(address.host) == 4}
+            for address in addresses.etcd_addresses:
+                await self._listen_tcp("etcd", address, listener, ipv6_only=address.port in ipv4_ports)
 
     def connection_counts(self) -> dict[str, int]:
         """Return the number of open connections of each port."""
@@ -180,9 +185,11 @@ class ApiServers:
             await self._etcd.close()
         await self._native.close()
 
-    async def _listen_tcp(self, key: str, address: Address, factory: IProtocolFactory) -> None:
+    async def _listen_tcp(self, key: str, address: Address, factory: IProtocolFactory, ipv6_only: bool = False) -> None:
         def listen(hosts: tuple[str, ...]) -> None:
-            port = ScheduledPort(self._scheduler, address.port, factory, LISTEN_BACKLOG, hosts[0], self._reactor)
+            port = ScheduledPort(
+                self._scheduler, address.port, factory, LISTEN_BACKLOG, hosts[0], self._reactor, ipv6_only
+            )
             try:
                 port.startListening()
             except CannotListenError as error:

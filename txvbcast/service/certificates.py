@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import attrs
@@ -15,13 +16,13 @@ from txvbcast.config import Config
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.runtime.disk_calls import DiskCalls
-from txvbcast.security import renewal
-from txvbcast.security.credentials import CredentialFiles, Credentials
+from txvbcast.security import etcd_credentials, renewal
+from txvbcast.security.credentials import Credentials
 from txvbcast.security.expiry import now
 from txvbcast.security.files import check_complete
 from txvbcast.service.components import Components, load_credentials
 from txvbcast.service.lifecycle import Started
-from txvbcast.service.reload import needed_authorities, use_credentials
+from txvbcast.service.reload import needed_authorities, use_credentials, use_etcd_credentials
 
 log = Logger()
 
@@ -89,8 +90,9 @@ class FileWatcher(_Task):
     _used: tuple[_Stamps, Credentials] | None = None
 
     async def _step(self, current: Credentials) -> None:
-        config = self._components.config
-        before, self._seen = self._seen, await self._calls.run(lambda: _stamps(current.files))
+        config, files = self._components.config, current.files
+        paths = files.ca, files.certificate, files.key, files.ca_key
+        before, self._seen = self._seen, await self._calls.run(lambda: _stamps(paths))
         if self._seen != before:
             return
         if self._used == (self._seen, current):
@@ -112,6 +114,35 @@ class FileWatcher(_Task):
             self._report(why)
         else:
             self._used, self.problem = (self._seen, wanted), ""
+
+
+class EtcdFileWatcher(_Task):
+    """Does the same as :class:`FileWatcher` for the etcd port's files, so that neither set can block the other."""
+
+    _seen: _Stamps | None = None
+    _used: _Stamps | None = None
+
+    async def _step(self, current: Credentials) -> None:
+        components, config = self._components, self._components.config
+        paths = etcd_credentials.files_of(config)
+        if not any(paths):
+            self.problem = ""
+            return
+        before, self._seen = self._seen, await self._calls.run(lambda: _stamps(paths))
+        if self._seen != before or self._seen == self._used:
+            return
+        self._used = None
+        try:
+            found = await self._calls.run(lambda: etcd_credentials.load(config))
+        except ConfigError as error:
+            self._report(f"keeping the etcd port's previous certificates: {error}")
+            return
+        if not self._loop.running or components.config is not config:  # stopped, or overtaken by a reload
+            return
+        if found != components.etcd_credentials:
+            use_etcd_credentials(components, self._started(), found)
+            log.info("using the etcd port's new certificates for new connections")
+        self._used, self.problem = self._seen, ""
 
 
 class Renewer(_Task):
@@ -146,9 +177,9 @@ class Renewer(_Task):
         return [known[node_id].http for node_id in others]
 
 
-def _stamps(files: CredentialFiles) -> _Stamps:
+def _stamps(paths: Iterable[Path | None]) -> _Stamps:
     stamps: _Stamps = []
-    for path in (files.ca, files.certificate, files.key, files.ca_key):
+    for path in paths:
         stamps.append(None)
         if path is not None:
             with suppress(OSError):

@@ -25,7 +25,7 @@ from txvbcast.node.managers.witness import Witness
 from txvbcast.node.processes.hooks import Hooks
 from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
 from txvbcast.runtime.memory import memory_limit_bytes
-from txvbcast.security import credentials, identity
+from txvbcast.security import credentials, etcd_credentials, identity
 from txvbcast.security.expiry import ExpiryMonitor, client_hosts, now
 from txvbcast.security.users import Users
 from txvbcast.wire import arguments
@@ -58,6 +58,7 @@ class Components:
     :ivar timeouts: the reactor for timeouts that judge a peer or connection, which leaves out this node's pauses.
     :ivar credentials: the TLS credentials in effect, or None if TLS is not configured.
     :ivar reloaded_credentials: the credentials as of the last reload, which reports later changes.
+    :ivar etcd_credentials: the etcd port's own certificate and client CAs in effect.
     :ivar expiry_monitor: monitors the expiry of ``credentials``, or None if TLS is not configured.
     :ivar memory_bytes: the memory that the process could use when the node was created.
     :ivar member_ids: node IDs by member name.  Adapters and hooks share this dictionary, so it is updated in place.
@@ -75,9 +76,10 @@ class Components:
         self.events = EventLog()
         self.memory_bytes = memory_limit_bytes()
         self.credentials = self.reloaded_credentials = load_credentials(config)
-        self.expiry_monitor = (
-            None if self.credentials is None else ExpiryMonitor(self.credentials, reactor, client_hosts(config))
-        )
+        self.etcd_credentials = self.reloaded_etcd_credentials = etcd_credentials.load(config)
+        self.expiry_monitor = None
+        if self.credentials is not None:
+            self.expiry_monitor = ExpiryMonitor(self.credentials, reactor, client_hosts(config), self.etcd_warnings)
 
         configured = () if config.protocol.witness else config.resource_managers
         loaded = [*cast(Iterable[IResourceManager], managers), *map(loader.load, configured)]
@@ -97,6 +99,10 @@ class Components:
         )
         self.adapters = AdapterSupervisor(config.adapters, context)
         self.hooks = Hooks(config, self.member_ids, reactor)
+
+    def etcd_warnings(self) -> list[str]:
+        """Return the warnings about the etcd port's own certificates."""
+        return etcd_credentials.warnings(self.config, self.etcd_credentials, now())
 
     def compared_settings(self) -> dict[str, str]:
         """Return the settings in effect that should be the same on every member."""

@@ -15,7 +15,9 @@ from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded, differences, with_reloadable
 from txvbcast.net.network import Network
 from txvbcast.node.processes.hooks import check_programs
+from txvbcast.security import etcd_credentials
 from txvbcast.security.credentials import Credentials, is_trusted_by, subject_of
+from txvbcast.security.etcd_credentials import EtcdCredentials
 from txvbcast.security.expiry import now
 from txvbcast.security.files import decode_certificates
 from txvbcast.service.components import Components, load_credentials, protocol_config
@@ -37,6 +39,7 @@ class ConfigFiles:
     on_disk: Config
     config: Config
     credentials: Credentials | None
+    etcd_credentials: EtcdCredentials
     hook_problems: Sequence[str]
     action_problems: Sequence[str]
     adapters: Sequence[LoadedAdapter]
@@ -50,7 +53,8 @@ def read_files(before: Config, adapters: AdapterSupervisor) -> ConfigFiles:
     on_disk = before if before.file is None else load(before.file)
     config = with_reloadable(before, on_disk)
     problems = check_programs(config.hooks), action_problems(config.actions)
-    return ConfigFiles(on_disk, config, load_credentials(config), *problems, adapters.prepare(config.adapters))
+    credentials = load_credentials(config), etcd_credentials.load(config)
+    return ConfigFiles(on_disk, config, *credentials, *problems, adapters.prepare(config.adapters))
 
 
 def apply_files(components: Components, started: Started | None, files: ConfigFiles, drop_ca: bool) -> Reloaded:
@@ -62,7 +66,7 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
     """
     before, config, credentials = components.config, files.config, files.credentials
     if started is not None and before.insecure and not config.insecure:
-        _check_all_use_tls(before, started)
+        _check_all_use_tls(config, started)
     lockout = ""
     if started is not None and components.credentials is not None and credentials is not None:
         _, lockout = needed_authorities(components.credentials, credentials, started.node.network)
@@ -72,7 +76,10 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
     changed = differences(before, config)
     if credentials != components.reloaded_credentials and "security" not in changed:
         changed = ("security", *changed)  # The files have the same names but new contents.
-    components.reloaded_credentials = credentials
+    changed += tuple(
+        key for key in _replaced(components.reloaded_etcd_credentials, files.etcd_credentials) if key not in changed
+    )
+    components.reloaded_credentials, components.reloaded_etcd_credentials = credentials, files.etcd_credentials
     if credentials is not None:
         use_credentials(components, started, credentials)
         _accept_plaintext(started, config.insecure)
@@ -90,6 +97,7 @@ def apply_files(components: Components, started: Started | None, files: ConfigFi
     if config.adapters != before.adapters:
         components.adapters.use(files.adapters)
     components.config = config
+    use_etcd_credentials(components, started, files.etcd_credentials)
     if started is not None:
         started.node.network.share_settings(components.compared_settings())
     return Reloaded(changed, differences(config, files.on_disk))
@@ -139,6 +147,22 @@ def use_credentials(components: Components, started: Started | None, credentials
         started.api.listeners.use(credentials)
 
 
+def use_etcd_credentials(components: Components, started: Started | None, credentials: EtcdCredentials) -> None:
+    """Apply ``credentials`` and the settings in effect to the etcd port."""
+    components.etcd_credentials = credentials
+    if started is not None and started.api is not None:
+        started.api.listeners.use_for_etcd(components.config.etcd, credentials)
+
+
+def _replaced(before: EtcdCredentials, after: EtcdCredentials) -> list[str]:
+    """Return the keys of the etcd port's files whose contents have changed."""
+    is_new = {
+        "etcd.cert": before.chain != after.chain,
+        "etcd.client_ca": before.client_authorities != after.client_authorities,
+    }
+    return [key for key in is_new if is_new[key]]
+
+
 def _accept_plaintext(started: Started | None, insecure: bool) -> None:
     if started is None:
         return
@@ -148,7 +172,7 @@ def _accept_plaintext(started: Started | None, insecure: bool) -> None:
 
 
 def _check_all_use_tls(config: Config, started: Started) -> None:
-    clients = [] if started.api is None else started.api.listeners.connected_plain()
+    clients = [] if started.api is None else started.api.listeners.connected_plain(not config.etcd.admit_plaintext)
     found = [f"node {node_id} has not presented a certificate yet" for node_id in started.node.network.unready()]
     found += [f"a client at {address} is connected without TLS" for address in clients]
     if found:

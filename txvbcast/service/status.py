@@ -6,6 +6,7 @@ import datetime
 from collections.abc import Iterable
 
 from txvbcast.runtime.version import VERSION
+from txvbcast.security.etcd_credentials import status_of
 from txvbcast.security.expiry import now
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started
@@ -52,10 +53,10 @@ def status_details(
 
 
 def _security(components: Components, started: Started, problems: Iterable[str]) -> SecurityStatus:
-    network = started.node.network
+    config, network = components.config, started.node.network
     if components.expiry_monitor is None:
         return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
-    mode = "both" if components.config.insecure else "tls"
+    mode = "both" if config.insecure else "tls"
     client_end = None if started.api is None else started.api.listeners.certificates.earliest_end()
     return {
         "mode": mode,
@@ -63,4 +64,5 @@ def _security(components: Components, started: Started, problems: Iterable[str])
         **components.expiry_monitor.to_json(),
         "client_valid_ms": None if client_end is None else (client_end - now()) // datetime.timedelta(milliseconds=1),
         "problems": [problem for problem in problems if problem],
+        "etcd": None if config.listen.etcd is None else status_of(config, components.etcd_credentials, now()),
     }

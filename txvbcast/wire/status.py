@@ -260,6 +260,16 @@ class CertificateStatus(TypedDict):
     ca_valid_ms: NotRequired[int | None]
 
 
+class EtcdPortStatus(TypedDict):
+    """The clients that the etcd port admits, and the validity of its own certificates."""
+
+    admit_certificates: bool
+    admit_plaintext: bool
+    valid_ms: int | None
+    client_ca_valid_ms: int | None
+    missing_hosts: list[str]
+
+
 class SecurityStatus(CertificateStatus):
     """The node's use of TLS."""
 
@@ -267,6 +277,7 @@ class SecurityStatus(CertificateStatus):
     plain_members: list[int]
     client_valid_ms: NotRequired[int | None]
     problems: NotRequired[list[str]]
+    etcd: NotRequired[EtcdPortStatus | None]
 
 
 class NodeDetails(TypedDict):

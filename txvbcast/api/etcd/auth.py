@@ -79,6 +79,9 @@ NOT_GRANTED: Final = _precondition("role is not granted to the user")
 AUTH_FAILED: Final = invalid("authentication failed, invalid user ID or password")
 INVALID: Final = invalid("invalid auth management")
 
+#: The callers to whom authentication appears to be disabled.
+_WITHOUT_LOGIN: Final = (Trust.OPEN, Trust.ADMITTED)
+
 _FAILURES: Final[Mapping[UserFailure, CallError]] = {
     UserFailure.USER_EXISTS: _precondition("user name already exists"),
     UserFailure.NO_SUCH_USER: NO_SUCH_USER,
@@ -214,12 +217,12 @@ class AuthService:
         """Report whether this connection requires authentication, and the revision of the users and roles."""
         await self._catch_up()
         revision = 0 if self._node.users is None else self._node.users.users.revision
-        is_enabled = caller.auth.trust is not Trust.OPEN
+        is_enabled = caller.auth.trust not in _WITHOUT_LOGIN
         return AuthStatusResponse(header=self._node.header(), enabled=is_enabled, authRevision=max(1, revision))
 
     async def log_in(self, request: AuthenticateRequest, caller: CallInfo) -> AuthenticateResponse:
         """Handle Authenticate: exchange a user name and password for a session token."""
-        if caller.auth.trust is Trust.OPEN:
+        if caller.auth.trust in _WITHOUT_LOGIN:
             raise NOT_ENABLED
         is_current = await self._catch_up()
         users, by_password = self._admin.users, self._node.by_password

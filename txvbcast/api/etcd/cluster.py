@@ -41,7 +41,7 @@ from txvbcast.api.etcd.ranges import ROWS_AT_ONCE
 from txvbcast.api.grpc.calls import CallError, Code
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import NoQuorum, Unsafe
-from txvbcast.security.access import OPEN
+from txvbcast.security.access import ADMITTED, OPEN
 from txvbcast.wire.kv_limits import Alarm, AlarmKind
 from txvbcast.wire.kv_operations import not_yet
 from txvbcast.wire.messages import Role
@@ -99,7 +99,8 @@ class ClusterService:
             await self._node.read_barrier()
         view, addresses = self._node.driver.view, self._node.addresses()
         peer_scheme = "https" if self._node.has_tls else "http"
-        client_scheme = "http" if caller.auth == OPEN else "https"  # the scheme that the caller itself used
+        is_plaintext = caller.auth in (OPEN, ADMITTED) and caller.auth.credential is None
+        client_scheme = "http" if is_plaintext else "https"  # the scheme that the caller itself used
         found = []
         for member in view.members:
             role, address = view.table[member.id].role, addresses.get(member.id)

@@ -48,7 +48,7 @@ def denial(auth: AuthContext, path: str = "") -> CallError:
 
     As in etcd, the code is UNKNOWN if ``path`` belongs to the Lock or Election service.
     """
-    error = DENIED if auth.user else NO_USER_NAME
+    error = DENIED if auth.user or auth.is_admitted else NO_USER_NAME
     return CallError(Code.UNKNOWN, error.message) if path.startswith("/v3") else error
 
 
@@ -234,14 +234,14 @@ def may_see_leader(node: Backend, auth: AuthContext, request: LeaderRequest) -> 
 
 def may_see_user(node: Backend, auth: AuthContext, request: AuthUserGetRequest) -> None:
     """Require an administrator, unless the caller asks about its own user."""
-    if request.name != auth.user:
+    if request.name != auth.user or auth.is_admitted:
         node.access.check(auth, Action.ADMIN)
 
 
 def may_see_role(node: Backend, auth: AuthContext, request: AuthRoleGetRequest) -> None:
     """Require an administrator, unless the caller has the role."""
     user = None if node.users is None else node.users.users.users.get(auth.user)
-    if user is None or request.role not in user.roles:
+    if user is None or request.role not in user.roles or auth.is_admitted:
         node.access.check(auth, Action.ADMIN)
 
 

@@ -78,7 +78,7 @@ def documents(
     async def metrics(request: WebRequest) -> Page:
         auth, header = request.auth, request.fields.get("authorization")
         try:
-            if header and not auth.has_all_permissions:
+            if header and not (auth.has_all_permissions or auth.is_admitted):
                 auth = await by_header(header, request.peer.rpartition(":")[0])
             node.access.check_known(auth)
         except (Unauthenticated, Forbidden) as error:

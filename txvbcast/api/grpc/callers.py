@@ -34,7 +34,7 @@ def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInf
 
     :raises CallError: if the token is invalid, or the connection lacks the required TLS.
     """
-    if caller.auth.has_all_permissions:
+    if caller.auth.has_all_permissions or caller.auth.is_admitted:
         return caller
     if caller.auth == WITHOUT_TLS:
         raise TLS_REQUIRED

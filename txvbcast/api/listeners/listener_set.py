@@ -11,13 +11,15 @@ from twisted.internet.error import CannotListenError
 
 from txvbcast.api.listeners import local_socket
 from txvbcast.api.listeners.client_certificates import ClientCertificates
+from txvbcast.api.listeners.etcd_clients import EtcdClients
 from txvbcast.api.listeners.http_request import is_own_name
 from txvbcast.api.listeners.tls_sniffer import TlsSniffer
-from txvbcast.config import Address
-from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
+from txvbcast.config import Address, EtcdConfig
+from txvbcast.security.access import ADMITTED, LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
 from txvbcast.security.credentials import Credentials
+from txvbcast.security.etcd_credentials import EtcdCredentials
 from txvbcast.security.log_once import LogOnce
 from txvbcast.wire.status import PlaintextClient
 
@@ -72,7 +74,9 @@ class ListenerSet:
         self._access = access
         self._emit = emit_event
         self._is_new = LogOnce(reactor.seconds)
+        self._etcd = EtcdClients()
         self._contexts: list[PortTLS] = []
+        self._etcd_contexts: list[PortTLS] = []
         self._plaintext_seen: dict[tuple[str, str], float] = {}  # by address and port, the latest last
         self._from: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # the origin of each plaintext connection
 
@@ -82,6 +86,15 @@ class ListenerSet:
         self._names = self._own_names()
         for tls in self._contexts:
             tls.use(credentials)
+        for tls in self._etcd_contexts:
+            tls.use(credentials, self._etcd.credentials)
+
+    def use_for_etcd(self, settings: EtcdConfig, credentials: EtcdCredentials) -> None:
+        """Set the etcd port's own certificates and whom it admits. Clients whose identity changes are disconnected."""
+        self._etcd.settings, self._etcd.credentials = settings, credentials
+        if self._credentials is not None:
+            self.use(self._credentials)
+        self._etcd.recheck()
 
     def for_native(self, port: Any) -> TlsSniffer:
         """Return the listener for the native client port.
@@ -115,7 +128,11 @@ class ListenerSet:
         if self._credentials is None:
             return TlsSniffer(inner, self._reactor, no_tls=no_tls)
 
+        etcd = self._etcd if name == "etcd" else None
+
         def plain(transport: Any) -> AuthContext:
+            if etcd is not None and etcd.track(transport, lambda: etcd.plaintext(self._plain)).is_admitted:
+                return ADMITTED
             host = str(transport.getPeer().host)
             self._from[transport] = f"{host} ({name})"
             self._note_plain(host, name)
@@ -124,8 +141,14 @@ class ListenerSet:
             return self._plain
 
         tls = PortTLS(self._credentials, protocols, tls12)
-        self._contexts.append(tls)
-        return TlsSniffer(inner, self._reactor, plain, tls, access=self._access, certificates=self.certificates)
+        if etcd is None:
+            self._contexts.append(tls)
+        else:
+            tls.use(self._credentials, etcd.credentials)
+            self._etcd_contexts.append(tls)
+        return TlsSniffer(
+            inner, self._reactor, plain, tls, access=self._access, certificates=self.certificates, etcd=etcd
+        )
 
     @property
     def _plain(self) -> AuthContext:
@@ -155,9 +178,10 @@ class ListenerSet:
             for (address, port), came_s in reversed(self._plaintext_seen.items())
         ]
 
-    def connected_plain(self) -> list[str]:
+    def connected_plain(self, with_etcd: bool = True) -> list[str]:
         """Describe each client that is still connected in plaintext although TLS is configured."""
-        return sorted({origin for transport, origin in self._from.items() if transport.connected})
+        origins = {origin for transport, origin in self._from.items() if transport.connected}
+        return sorted(origin for origin in origins if with_etcd or not origin.endswith("(etcd)"))
 
     def accept_plaintext(self, is_open: bool) -> None:
         """Set whether new plaintext clients are accepted with all permissions.  Open connections are unaffected."""

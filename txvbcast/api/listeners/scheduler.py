@@ -177,20 +177,32 @@ class ScheduledPort(tcp.Port):
 
     It accepts no faster than handshakes begin, so that a burst waits in the listen backlog, where no timeout of the
     node runs and nothing is evicted.
+
+    :param ipv6_only: whether an IPv6 socket leaves IPv4 connections to another socket.
     """
 
     transport = _ScheduledConnection
 
     def __init__(
-        self, scheduler: ClientScheduler, port: int, factory: Any, backlog: int, interface: str, reactor: Any
+        self,
+        scheduler: ClientScheduler,
+        port: int,
+        factory: Any,
+        backlog: int,
+        interface: str,
+        reactor: Any,
+        ipv6_only: bool = False,
     ) -> None:
         super().__init__(port, factory, backlog, interface, reactor)
         self.scheduler = scheduler
+        self._ipv6_only = ipv6_only
 
     def createInternetSocket(self) -> socket.socket:
         """Create the listening socket, with TCP keepalive options that accepted connections inherit."""
         listener: socket.socket = super().createInternetSocket()  # type: ignore[no-untyped-call]
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if self._ipv6_only and listener.family == socket.AF_INET6:
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL"):
             if hasattr(socket, name):  # not on every platform
                 listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), KEEPALIVE_S)

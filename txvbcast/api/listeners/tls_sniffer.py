@@ -19,9 +19,10 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.api.listeners.client_certificates import ClientCertificates
+from txvbcast.api.listeners.etcd_clients import EtcdClients
 from txvbcast.security.access import NOBODY, OPEN, Access, AuthContext, Credential, CredentialKind, Open, Trust
-from txvbcast.security.contexts import PortTLS, peer_key_of, peer_of
-from txvbcast.security.credentials import EXPIRY_WARNING, format_time
+from txvbcast.security.contexts import PortTLS, peer_key_of, verified_chain_of
+from txvbcast.security.credentials import EXPIRY_WARNING, format_time, subject_of
 from txvbcast.security.expiry import now
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity
 from txvbcast.security.log_once import LogOnce
@@ -59,6 +60,7 @@ class TlsSniffer(Factory):
     :param no_tls: the plaintext response to a handshake if TLS is disabled.  If empty, the inner protocol responds.
     :param access: decides whether a certificate has been withdrawn.
     :param certificates: records when the users' certificates expire.
+    :param etcd: on the etcd port, identifies the clients whose certificate is not one of the cluster's.
     """
 
     noisy = False
@@ -72,7 +74,9 @@ class TlsSniffer(Factory):
         no_tls: bytes = b"",
         access: Access | None = None,
         certificates: ClientCertificates | None = None,
+        etcd: EtcdClients | None = None,
     ) -> None:
+        self._etcd = etcd
         self.plain = plain
         self.tls = tls
         self.no_tls = no_tls
@@ -122,31 +126,52 @@ class TlsSniffer(Factory):
         if self._is_new((host, reason)):
             log.warn("TLS handshake with the client at {host} failed: {reason}", host=host, reason=reason)
 
-    def check_expiry(self, transport: Any, peer: Principal | None) -> None:
-        """Record when a user's certificate expires, and warn if that is soon, so that the operator can renew it."""
-        if not isinstance(peer, UserIdentity):
-            return
+    def authenticate(self, transport: Any, tcp: Any, host: str) -> AuthContext:
+        """Return the identity of a client at ``host`` that has completed its handshake."""
+        assert self.tls is not None
+        peer = self.tls.member_or_user_of(transport)
+        if isinstance(peer, UserIdentity):
+            self._check_expiry(transport, f"user {peer.name}", "renew it with vbcast cert renew")
+        if peer is not None:
+            return self._identify(peer, peer_key_of(transport), host)
+        chain = verified_chain_of(transport)
+        if self._etcd is None or not chain:
+            return NOBODY
+        auth, subject = self._etcd.by_chain(chain, tcp), subject_of(chain[0])
+        self._check_expiry(transport, subject, "renew it with the CA that issued it")
+        if self._access.is_withdrawn(auth):
+            self._log_ignored(host, f"the key of {subject} is revoked")
+            return AuthContext(Trust.NONE, "", auth.credential)
+        if auth.trust is Trust.NONE:
+            self._log_ignored(
+                host, f"{subject} names no user; it needs etcd.client_ca, and a common name other than admin"
+            )
+        return auth
+
+    def _log_ignored(self, host: str, why: str) -> None:
+        if self._is_new((host, why)):
+            log.warn("ignoring the certificate of the client at {host}: {why}", host=host, why=why)
+
+    def _check_expiry(self, transport: Any, owner: str, advice: str) -> None:
+        """Record when a client's certificate expires, and warn if that is soon, so that the operator can renew it."""
         end = transport.getPeerCertificate().to_cryptography().not_valid_after_utc
         self._certificates.add(end, transport)
-        if end <= now() + EXPIRY_WARNING and self._is_new((peer, end)):
-            message = "the certificate of user {name} expires on {end}; renew it with vbcast cert renew"
-            log.warn(message, name=peer.name, end=format_time(end))
+        if end <= now() + EXPIRY_WARNING and self._is_new((owner, end)):
+            message = "the certificate of {owner} expires on {end}; {advice}"
+            log.warn(message, owner=owner, end=format_time(end), advice=advice)
 
-    def identify(self, peer: Principal | None, key: bytes, host: str) -> AuthContext:
+    def _identify(self, peer: Principal, key: bytes, host: str) -> AuthContext:
         """Return the identity of a client at ``host`` whose certificate names ``peer``, and has the digest ``key``."""
-        if peer is None:
-            return NOBODY
         if isinstance(peer, UserIdentity):
             auth = AuthContext(Trust.NAMED, peer.name, Credential(CredentialKind.CERTIFICATE, key))
         else:
             auth = AuthContext(Trust.LOCAL, "", Credential(CredentialKind.CERTIFICATE, key, peer.node_id))
         if not self._access.is_withdrawn(auth):
             return auth
-        if self._is_new((host, peer)):
-            why = f"the key of {peer} is revoked"
-            if isinstance(peer, NodeIdentity) and not self._access.is_withdrawn(_with_key(key)):
-                why = f"it belongs to node {peer.node_id}, which is not a member"
-            log.warn("ignoring the certificate of the client at {host}: {why}", host=host, why=why)
+        why = f"the key of {peer} is revoked"
+        if isinstance(peer, NodeIdentity) and not self._access.is_withdrawn(_with_key(key)):
+            why = f"it belongs to node {peer.node_id}, which is not a member"
+        self._log_ignored(host, why)
         return AuthContext(Trust.NONE, "", auth.credential)
 
     def close_on_withdrawal(self, auth: AuthContext, tcp: Any) -> Callable[[], None]:
@@ -178,6 +203,7 @@ class _SniffingProtocol(Protocol):
         self._own = own
         self._host = ""
         self._timeout: IDelayedCall | None = None  # set during the handshake
+        self._tcp: Any = None
         self._below: Any = None  # the transport beneath TLS
 
     def connectionMade(self) -> None:
@@ -202,7 +228,7 @@ class _SniffingProtocol(Protocol):
         if self._timeout is None:
             tcp.abortConnection()
             return
-        self._host = host
+        self._host, self._tcp = host, tcp
         tcp.unregisterProducer()
         start_tls(self, tls, is_client=False)
         self._below = self.transport.transport
@@ -215,9 +241,7 @@ class _SniffingProtocol(Protocol):
         self._end_handshake()
         self.transport.transport = self._below
         self.transport.wrappedProtocol = self._own
-        peer = peer_of(self.transport)
-        self._sniffer.check_expiry(self.transport, peer)
-        auth = self._sniffer.identify(peer, peer_key_of(self.transport), self._host)
+        auth = self._sniffer.authenticate(self.transport, self._tcp, self._host)
         if auth != NOBODY:
             self.transport.on_lost = self._sniffer.close_on_withdrawal(auth, self._below)
         self._own.set_auth(auth)

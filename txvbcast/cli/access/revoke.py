@@ -13,10 +13,11 @@ from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 from txvbcast.runtime.text import printable
+from txvbcast.security.credentials import is_authority, subject_of
 from txvbcast.security.files import read_certificates
 from txvbcast.security.identity import NodeIdentity, principal_of
 from txvbcast.security.signing_requests import key_id
-from txvbcast.wire.users import KEY_ID_PATTERN
+from txvbcast.wire.users import KEY_ID_PATTERN, NOTE_CHARS_MAX
 
 
 @click.command(short_help="Revoke a certificate's key for good.")
@@ -42,11 +43,13 @@ def revoke(session: CommandSession, target: str, note: str, timeout: float) -> N
 
 
 def _read(session: CommandSession, path: Path) -> tuple[str, str]:
-    """Return the key ID and the owner of a certificate, which must belong to the cluster."""
+    """Return the key ID and the owner of a certificate, which must not belong to another cluster or to a CA."""
     certificate = read_certificates(path)[0]
     try:
         owner = principal_of(certificate)
     except ValueError as error:
+        if not is_authority(certificate):  # a client of etcd.client_ca
+            return key_id(certificate.public_key()).hex(), subject_of(certificate)[:NOTE_CHARS_MAX]
         raise click.UsageError(f"{path}: {error}; to replace a CA, see vbcast cert rotate --help") from error
     cluster_id = session.nodes.get("/v1/status").field("cluster_id", str)
     if owner.cluster_id not in (cluster_id, cluster_id.rpartition("/")[0]):  # a restored cluster adds its generation

@@ -51,6 +51,7 @@ from txvbcast.wire.status import (
     AdapterStatus,
     CorruptionCheckStatus,
     DiskStatus,
+    EtcdPortStatus,
     HookStatus,
     KvStoreStatus,
     MemberStatus,
@@ -330,6 +331,29 @@ def _security(document: SecurityStatus | None) -> list[Finding]:
     if missing := document["missing_hosts"]:
         detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject this node"
         found.append(Finding(WARNING, "certificate", detail, renewal_advice(missing)))
+    return found + _etcd_port(document["etcd"])
+
+
+def _etcd_port(port: EtcdPortStatus | None) -> list[Finding]:
+    """Check whether the etcd port admits plaintext, and whether its own certificates are usable."""
+    if port is None:
+        return []
+    found = []
+    if port["admit_plaintext"]:
+        detail = "accepts plaintext: anyone who can connect may read and change all keys"
+        found.append(
+            Finding(WARNING, "etcd port", detail, "switch its clients to TLS, then remove etcd.admit_plaintext")
+        )
+    for key, valid_ms in (("etcd.cert", port["valid_ms"]), ("etcd.client_ca", port["client_ca_valid_ms"])):
+        if valid_ms is not None and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
+            detail = (
+                f"expires within {timedelta(milliseconds=valid_ms).days + 1} days" if valid_ms > 0 else "has expired"
+            )
+            advice = "renew it with its own CA's tools, and replace the file"
+            found.append(Finding(WARNING if valid_ms > 0 else PROBLEM, key, detail, advice))
+    if missing := port["missing_hosts"]:
+        detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject it"
+        found.append(Finding(WARNING, "etcd.cert", detail, "have it reissued, or set advertise.etcd"))
     return found
 
 

@@ -13,6 +13,7 @@ from txvbcast.cli.session import json_command
 from txvbcast.errors import ConfigError
 from txvbcast.node.processes.hooks import hook_problems
 from txvbcast.runtime.text import printable
+from txvbcast.security import etcd_credentials
 from txvbcast.security.expiry import client_hosts, host_warnings, now
 from txvbcast.service import Service
 from txvbcast.service.components import load_credentials
@@ -35,6 +36,7 @@ def check_config(file: Path, as_json: bool) -> None:
     warnings = hook_problems(config.hooks) + action_problems(config.actions)
     if (credentials := load_credentials(config)) is not None:
         warnings += [*credentials.warnings(now()), *host_warnings(credentials, client_hosts(config))]
+        warnings += etcd_credentials.warnings(config, etcd_credentials.load(config), now())
     if as_json:
         details = {"node_id": config.node_id, "cluster": config.cluster_name, "warnings": warnings}
         click.echo(json.dumps({"file": str(file), **details}))

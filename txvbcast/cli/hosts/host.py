@@ -208,7 +208,7 @@ class Host:
             reject_used_directory(config)
         except StoreError:
             raise ConfigError(f"{config.data_dir} holds the data of an earlier node; move it away") from None
-        for address in attrs.astuple(config.listen, recurse=False):
+        for address in config.listen.by_key().values():
             try:
                 family, _, _, _, where = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
                 socket.create_server(where, family=family).close()
