@@ -8,9 +8,11 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest
 
 from tests.adapters.recording_sink import adapter_context
-from tests.docs.pages import DOCS
+from tests.docs.pages import DOCS, code, rows
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN
+from txvbcast.config.units import parse_duration
+from txvbcast.core.estimator import FIXED_S
 
 
 class AdapterTests(unittest.TestCase):
@@ -24,13 +26,26 @@ class AdapterTests(unittest.TestCase):
         )
         self.assertEqual([name for name in BUILT_IN if f"]({name}.md)" not in first], [])
 
+    def test_default_estimates_match_the_estimator(self) -> None:
+        page = (DOCS / "adapters/estimates.md").read_text()
+        table = rows(page, "from the sixth absence on.")
+        documented = {kind: parse_duration(code(duration)[0]) for duration, kinds in table for kind in code(kinds)}
+        self.assertEqual(documented, dict(FIXED_S))
+
     @extended
     def test_option_tables_list_exactly_the_supported_options(self) -> None:
         for name in BUILT_IN:
             page = (DOCS / "adapters" / f"{name}.md").read_text()
             table = page.partition("| option | value | default | meaning |\n| --- | --- | --- | --- |\n")[2]
             documented = re.findall(r"^\| (\w+) \|", table.partition("\n\n")[0], re.MULTILINE)
+            if "[common options](README.md#management-apis)" in page:
+                documented += self.common_options()
             self.assertEqual(sorted(documented), sorted(self.options(name)), name)
+
+    def common_options(self) -> list[str]:
+        """Return the options that the index describes for all adapters of management APIs."""
+        item = (DOCS / "adapters/README.md").read_text().partition("\n- The options ")[2].partition("\n- ")[0]
+        return re.findall(r"`([a-z_]+)`", item)
 
     def options(self, name: str) -> list[str]:
         """Return an adapter's option names, parsed from its error for an unknown option."""

@@ -11,7 +11,6 @@ from tests.docs.pages import DOCS, rows
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.core import streams
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES
-from txvbcast.core.estimator import FIXED_S
 from txvbcast.core.follower import AHEAD_MAX
 from txvbcast.core.journal import RUNS_MAX
 
@@ -41,13 +40,7 @@ class ReplicationPageTests(unittest.SynchronousTestCase):
     """Tests for ``docs/design/replication.md``."""
 
     def setUp(self) -> None:
-        """Read the page, both as written and with its line breaks removed."""
         self.page = (DOCS / "design/replication.md").read_text()
-        self.unwrapped = " ".join(self.page.split())
-
-    def test_default_estimates_match_the_estimator(self) -> None:
-        """The page gives the default duration of every kind of VM change."""
-        self.assertIn(", ".join(f"{kind} {FIXED_S[kind]:g}" for kind in CHANGE_KINDS), self.unwrapped)
 
     def test_fixed_limits_match_the_core(self) -> None:
         """The documented limits equal the core's constants."""

@@ -45,8 +45,11 @@ def permissions_page() -> str:
         ("etcd API", "See [etcd compatibility](../development/etcd-compatibility.md).", etcd),
     ):
         lines += ["", f"## {heading}", "", *textwrap.wrap(about, 118), ""]
-        lines += ["| request | required permission |", "| --- | --- |"]
-        lines += [f"| `{request}` | {requirement.description} |" for request, requirement in found]
+        lines += ["| required permission | requests |", "| --- | --- |"]
+        requests: dict[str, list[str]] = {}
+        for request, requirement in found:
+            requests.setdefault(requirement.description, []).append(f"`{request}`")
+        lines += [f"| {description} | {', '.join(names)} |" for description, names in requests.items()]
     return "\n".join(lines) + "\n"
 
 

@@ -98,12 +98,12 @@ class PageTests(unittest.TestCase):
     def test_page_renders_each_kind_of_cell(self) -> None:
         text = page()
         for words in (
-            "| `change_began` | **→ leaving** `on_change` | ignored | ignored | **→ inactive** `on_change_while_away` ",
-            "| `voted` | `on_vote` | ignored | ignored | never (4) |",
+            "| `change_began` | **→ leaving** | ignored | ignored | **→ inactive** |",
+            "| `voted` | handled | ignored | ignored | never (4) |",
             "\n4. A finished flight is removed from",
             "\n    [*] --> returning\n",
             "\n    voting --> done : expired, fenced, _refused\n",
-            "| `_refused` | Withdraw the flight, because all of its transactions were rejected. |",
+            "| never (4) | Withdraw the flight, because all of its transactions were rejected. |",
         ):
             self.assertIn(words, text)
         self.assertNotIn("leaving --> leaving", text)

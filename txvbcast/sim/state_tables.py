@@ -48,7 +48,6 @@ class Cell:
     """One cell of a transition table: the effect of ``input`` in ``state``.
 
     :ivar to: the next state, or an empty string if the input is forbidden.
-    :ivar behaviour: the name of the function that is called, or an empty string.
     :ivar never: for a forbidden input, the position of the explanation in ``StateTable.never``, starting at 1.
         Otherwise 0.
     """
@@ -57,7 +56,6 @@ class Cell:
     input: str
     decision: Decision = attrs.field(order=False)
     to: str = ""
-    behaviour: str = ""
     never: int = 0
 
 
@@ -127,9 +125,8 @@ def _line(method: object) -> str:
 
 
 def _transition(state: str, name: str, to: str, outputs: Sequence[str]) -> Cell:
-    behaviour = ", ".join(output for output in outputs if output != _NO_BEHAVIOUR)
-    ignored = state == to and not behaviour
-    return Cell(state, name, Decision.IGNORED if ignored else Decision.HANDLED, to, behaviour)
+    ignored = state == to and all(output == _NO_BEHAVIOUR for output in outputs)
+    return Cell(state, name, Decision.IGNORED if ignored else Decision.HANDLED, to)
 
 
 # --- forbidden inputs --------------------------------------------------------------------
@@ -314,8 +311,8 @@ _HEAD = """\
 Five small state machines determine a node's behaviour. Each has a table below with a row for every input and a column
 for every state. A cell contains one of the following:
 
-- **→ state** `on_something`: the machine moves to that state and calls that function.
-- `on_something`: the machine calls that function and stays in its state.
+- **→ state**: the machine handles the input and moves to that state.
+- handled: the machine handles the input and stays in its state.
 - ignored: the input is expected in that state and deliberately has no effect.
 - never (n): the input cannot occur in that state, for reason n below the table. If it does occur, that is a bug and the
   node stops.
@@ -332,14 +329,15 @@ def page() -> str:
 
 def _section(table: StateTable) -> str:
     cells = {(cell.state, cell.input): cell for cell in table.cells}
-    meanings = _table(("input", "meaning"), ((f"`{name}`", text) for name, text in table.inputs.items()))
-    heads = ("input", *(f"`{state}`" for state in table.states))
-    rows = ((f"`{name}`", *(_text(cells[state, name]) for state in table.states)) for name in table.inputs)
+    heads = ("input", *(f"`{state}`" for state in table.states), "meaning")
+    rows = (
+        (f"`{name}`", *(_text(cells[state, name]) for state in table.states), meaning)
+        for name, meaning in table.inputs.items()
+    )
     reasons = (_wrapped(f"{number}. {never.why}", "   ") for number, never in enumerate(table.never, 1))
     parts = [
         f"## {table.title}",
         _wrapped(f"`{table.name}`. {table.introduction}"),
-        meanings,
         _table(heads, rows),
         "\n".join(reasons),
         _diagram(table),
@@ -358,8 +356,7 @@ def _text(cell: Cell) -> str:
         return f"never ({cell.never})"
     if cell.decision is Decision.IGNORED:
         return "ignored"
-    behaviour = f"`{cell.behaviour}`" if cell.behaviour else ""
-    return behaviour if cell.to == cell.state else f"**→ {cell.to}** {behaviour}".strip()
+    return "handled" if cell.to == cell.state else f"**→ {cell.to}**"
 
 
 def _table(heads: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
