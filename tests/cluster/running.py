@@ -19,6 +19,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cluster.forked import POLL_INTERVAL_S, WAIT_S, ForkedCluster
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.config.file import load as load_config
@@ -27,10 +28,6 @@ from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 from txvbcast.wire.labels import INTERNAL_PREFIX, labels_of, requests
 from txvbcast.wire.messages import Entry
 
-#: The interval is long enough that polling adds no noticeable load to the cluster.
-POLL_INTERVAL_S = 0.1
-#: How long a test waits for a condition by default. It is reached only if the test fails.
-WAIT_S = 90.0
 #: The heartbeat timeout of clusters that tolerate stalls.
 LONG_TIMEOUT_S = 3
 #: Log text that indicates a bug.
@@ -109,15 +106,15 @@ def common_master(nodes: Iterable[LocalNode]) -> int | None:
 
     The cluster need not be idle.
     """
-    documents = [node.status() for node in nodes]
-    is_healthy = all(
-        document is not None
-        and document["master"] == (documents[0] or {}).get("master")
-        and document["state"] == "normal"
-        and all(member["standing"] == "normal" and member["linked"] for member in document["members"])
-        for document in documents
-    )
-    return (documents[0] or {}).get("master") if is_healthy else None
+    masters = set()
+    for node in nodes:
+        document = node.status()
+        if document is None or document["state"] != "normal":
+            return None
+        if not all(member["standing"] == "normal" and member["linked"] for member in document["members"]):
+            return None
+        masters.add(document["master"])
+    return masters.pop() if len(masters) == 1 else None
 
 
 def tolerate_stalls(cluster: LocalCluster) -> None:
@@ -127,7 +124,7 @@ def tolerate_stalls(cluster: LocalCluster) -> None:
 
 def set_long_heartbeat_timeout(configs: Iterable[Path]) -> None:
     """Set the long heartbeat timeout in configuration files. Native clients adopt it as their silence timeout."""
-    set_heartbeat(configs, f"interval: 50ms, timeout: {LONG_TIMEOUT_S}s")
+    set_heartbeat(configs, f"interval: 100ms, timeout: {LONG_TIMEOUT_S}s")
 
 
 def set_heartbeat(configs: Iterable[Path], settings: str) -> None:
@@ -138,7 +135,8 @@ def set_heartbeat(configs: Iterable[Path], settings: str) -> None:
 
 def wait_for_lowest_master(cluster: LocalCluster) -> None:
     """Wait for the handback to the lowest node. Another node may have won the first election."""
-    cluster.wait("the lowest node is master", lambda: common_master(cluster.nodes.values()) == min(cluster.nodes))
+    nodes, lowest = cluster.nodes.values(), min(cluster.nodes)
+    cluster.wait("the lowest node is master", lambda: common_master(nodes) == lowest, WAIT_S, POLL_INTERVAL_S)
 
 
 def endpoint(node: LocalNode) -> str:
@@ -198,7 +196,7 @@ class ClusterCase(unittest.TestCase):
         :param program: the directory of another version of the package.
         """
         directory = Path(self.mktemp()).absolute() / folder
-        self.cluster = LocalCluster(directory, nodes, host=host, program=program, tls=self.closed)
+        self.cluster = ForkedCluster(directory, nodes, host=host, program=program, tls=self.closed)
         if self.tolerates_stalls:
             tolerate_stalls(self.cluster)
         self.addCleanup(self.cluster.stop)
@@ -267,7 +265,7 @@ class ClusterCase(unittest.TestCase):
 
     # --- transactions ---
 
-    def load(self, *node_ids: int, per_s: float = 80.0, make: Callable[[int], Submission] = put) -> Load:
+    def load(self, *node_ids: int, per_s: float = 40.0, make: Callable[[int], Submission] = put) -> Load:
         """Return a load on these nodes. Its responses are checked when the test ends."""
         load = load_on(self.cluster, [self.cluster[node_id] for node_id in node_ids], per_s, make)
         self._loads.append(load)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from tests.cluster.forked import ForkedNode
 from tests.cluster.load import UNREACHABLE, put
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
@@ -48,7 +49,7 @@ def clone_of(node: LocalNode, directory: Path, host: str) -> LocalNode:
     config.write_text(text)
     (directory / CERTS).symlink_to(node.config.with_name(CERTS))
     api = Api(f"https://{Address(host, listen.http.port)}")
-    return LocalNode(node.node_id, config, data_dir, directory / node.log.name, api)
+    return ForkedNode(node.node_id, config, data_dir, directory / node.log.name, api)
 
 
 class DisksCase(ClusterCase):

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import compileall
+import contextlib
 import io
 import json
 import re
 import shutil
 import subprocess
+import sys
+import tempfile
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -34,8 +38,28 @@ WITHOUT_CHAIN = "af7ca40"
 
 
 def unpack_earlier(directory: Path, commit: str = EARLIER, *more: str) -> None:
-    """Extract the modules of an earlier version, and ``more`` paths, from the Git history into ``directory``."""
-    command = ("git", "archive", "--format=zip", commit, "txvbcast", "twisted", *more)
+    """Put the compiled modules of an earlier version, and ``more`` paths, from the Git history into ``directory``."""
+    shutil.copytree(_compiled(commit), directory, dirs_exist_ok=True)
+    if more:
+        _extract(directory, commit, *more)
+
+
+def _compiled(commit: str) -> Path:
+    """Return a cached tree with the modules of ``commit``, which every node would otherwise compile at its start."""
+    tree = ROOT / "__pycache__" / f"{commit}.{sys.implementation.cache_tag}"
+    if not tree.exists():
+        tree.parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=tree.parent) as scratch:
+            new = Path(scratch, "tree")
+            _extract(new, commit, "txvbcast", "twisted")
+            compileall.compile_dir(new, quiet=1)
+            with contextlib.suppress(OSError):  # another process was faster
+                new.rename(tree)
+    return tree
+
+
+def _extract(directory: Path, commit: str, *paths: str) -> None:
+    command = ("git", "archive", "--format=zip", commit, *paths)
     packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if packed.returncode != 0 and not is_reference():
         raise unittest.SkipTest(f"commit {commit} is not available: {packed.stderr.decode().strip()}")

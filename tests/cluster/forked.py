@@ -1,0 +1,152 @@
+"""Nodes that a fork server starts, at a fraction of the CPU time of a new interpreter.
+
+They are real processes that run the same command as a :class:`LocalNode`. Under ``scripts/test --thorough``, every node
+gets a new interpreter.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from typing import Any, Final
+
+import attrs
+
+from tests import ROOT
+from tests.tiers import THOROUGH
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
+
+#: The interval is long enough that polling adds no noticeable load to the cluster.
+POLL_INTERVAL_S: Final = 0.1
+#: How long a test waits for a condition by default. It is reached only if the test fails.
+WAIT_S: Final = 90.0
+_EXIT_POLL_INTERVAL_S: Final = 0.02
+
+
+def _startup_variables() -> dict[str, str]:
+    """Return the environment variables that take effect only when an interpreter starts."""
+    return {name: value for name, value in os.environ.items() if name.startswith(("PYTHON", "LD_", "TZ"))}
+
+
+_SERVER_VARIABLES: Final = _startup_variables()
+
+
+class _Server:
+    """The connection to the fork server, which lives as long as this process."""
+
+    def __init__(self) -> None:
+        self._socket, theirs = socket.socketpair()
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "tests.cluster.fork_server", str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                cwd=ROOT,
+                pass_fds=[theirs.fileno()],
+            )
+        self._lines = self._socket.makefile()
+        self._lock = threading.Lock()
+        atexit.register(self._stop)
+
+    def ask(self, **request: object) -> Any:
+        with self._lock:
+            self._socket.sendall(f"{json.dumps(request)}\n".encode())
+            response = self._lines.readline()
+        if not response:
+            raise ChildProcessError(f"the fork server exited with status {self._process.wait()}")
+        return json.loads(response)
+
+    def _stop(self) -> None:
+        self._socket.shutdown(socket.SHUT_RDWR)
+        self._process.wait()
+        self._lines.close()
+        self._socket.close()
+
+
+_server = functools.cache(_Server)
+
+
+@attrs.define(eq=False)
+class ForkedProcess:
+    """A child of the fork server, with the methods of :class:`subprocess.Popen` that tests use."""
+
+    pid: int
+    returncode: int | None = None
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+
+    def poll(self) -> int | None:
+        with self._lock:
+            if self.returncode is None:
+                self.returncode = _server().ask(poll=self.pid)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        began_s = time.monotonic()
+        while (status := self.poll()) is None:
+            if timeout is not None and time.monotonic() - began_s > timeout:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+            time.sleep(_EXIT_POLL_INTERVAL_S)
+        return status
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+@attrs.define(eq=False)
+class ForkedNode(LocalNode):
+    """A node that is forked, unless it runs another version or needs an interpreter with other variables."""
+
+    def start(self) -> None:
+        if THOROUGH or self.program or self.detached or _startup_variables() != _SERVER_VARIABLES:
+            super().start()
+            return
+        self.log.touch()
+        pid = _server().ask(
+            arguments=["--log-format=text", "vbcast", "--config", str(self.config)],
+            log=str(self.log),
+            directory=os.getcwd(),
+            environment=dict(os.environ),
+            umask=_umask(),
+        )
+        self.process = ForkedProcess(pid)
+
+    def freeze(self) -> None:
+        if not isinstance(self.process, ForkedProcess):
+            super().freeze()
+            return
+        self.signal(signal.SIGSTOP)
+        if not _server().ask(is_stopped=self.process.pid):
+            raise ChildProcessError(f"node {self.node_id} exited unexpectedly; its log is {self.log}")
+
+
+class ForkedCluster(LocalCluster):
+    """A local cluster of :class:`ForkedNode`."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.nodes = {k: ForkedNode(**attrs.asdict(node, recurse=False)) for k, node in self.nodes.items()}
+
+    def wait_settled(self, timeout_s: float = WAIT_S) -> float:
+        what = "every node is normal and has applied the same entries"
+        return self.wait(what, self.settled, timeout_s, POLL_INTERVAL_S)
+
+
+def _umask() -> int:
+    umask = os.umask(0o022)
+    os.umask(umask)
+    return umask
