@@ -1,4 +1,4 @@
-"""Give tests the etcd and Kubernetes programs that ``scripts/get-tools`` downloads."""
+"""Give tests the programs that ``scripts/get-tools`` downloads."""
 
 from __future__ import annotations
 

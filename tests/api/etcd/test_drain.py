@@ -11,7 +11,8 @@ from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
 from tests.api.grpc.test_gateway import request
-from txvbcast.api.etcd.drain import fingerprint
+from txvbcast.api.etcd.drain import HOLD_S_MAX
+from txvbcast.api.etcd.fingerprints import fingerprint, loopback_scope
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -164,6 +165,99 @@ class ConnectionTests(SynchronousTestCase):
     def test_ipv4_client_has_the_same_fingerprint_on_an_ipv6_socket(self) -> None:
         self.side.connect("::ffff:192.0.2.9")
         self.assertEqual(fingerprint(self.side.transport), self.first)
+
+    def test_only_idle_http_1_connections_are_closed_on_request(self) -> None:
+        transports = [self.side.transport]
+        for path in ("/v3/kv/deleterange", "/v3/kv/put"):  # the first call stays in progress
+            self.side.connect()
+            self.side.feed(request(path, b"{}"))
+            transports.append(self.side.transport)
+        self.connections.close_idle_http_1()
+        self.assertEqual([each.disconnecting for each in transports], [False, False, True])
+
+    def test_only_loopback_clients_differ_between_machines(self) -> None:
+        for host, count in (("127.0.0.1", 2), ("::1", 2), ("::ffff:127.0.0.2", 2), ("192.0.2.9", 1)):
+            self.side.connect(host)
+            self.assertEqual(len({fingerprint(self.side.transport, scope) for scope in (b"a", b"b")}), count, host)
+
+    def test_cluster_on_loopback_addresses_is_one_machine(self) -> None:
+        self.assertEqual(loopback_scope(["127.0.0.1", "::1", "localhost"]), b"")
+        self.assertNotEqual(loopback_scope(["127.0.0.1", "node2.example"]), b"")
+
+
+class LibraryTests(SynchronousTestCase):
+    """A client with the same address on an absent node and on another member."""
+
+    GO, JAVA, RUST = "grpc-go/1.59.0", "grpc-java-netty/1.60.0", "tonic/0.13.1"
+    PYTHON, NODE = "grpc-python/1.86.1 grpc-c/50.0.0 (linux; chttp2)", "grpc-node-js/1.14.7"
+
+    def setUp(self) -> None:
+        self.absent, self.other = Side(), Side()
+
+    def connect(self, side: Side, user_agent: str | None = None, authority: str = "") -> MovingClient:
+        """Open a connection, and make one call if there is a user agent."""
+        side.connect()
+        client = MovingClient(side)
+        if user_agent is not None:
+            stream = client.h2.get_next_available_stream_id()
+            pseudo = [(":method", "POST"), (":scheme", "http"), (":path", PUT), (":authority", authority)]
+            client.h2.send_headers(stream, [*pseudo, ("content-type", "application/grpc"), ("user-agent", user_agent)])
+            client.send(stream, with_prefix(put().SerializeToString()))
+        return client
+
+    def drain(self) -> None:
+        self.absent.port.connections.drain(self.other.port.connections.clients().__contains__)
+
+    def is_drained(self, user_agent: str, other_authority: str | None) -> bool:
+        self.setUp()
+        client = self.connect(self.absent, user_agent, "one")
+        self.connect(self.other, other_authority and user_agent, other_authority or "")
+        self.drain()
+        client.pump()
+        return bool(client.goaways)
+
+    def reconnect(self) -> str:
+        """Return what has happened to a new connection by the time that the limit for holding it has passed."""
+        client = self.connect(self.absent)
+        self.absent.clock.advance(HOLD_S_MAX)
+        client.pump()
+        return "served" if client.has_settings else "closed" if self.absent.transport.disconnecting else "held"
+
+    def test_channel_that_spans_both_nodes_is_drained_and_held_off(self) -> None:
+        for user_agent in (self.GO, self.JAVA, self.PYTHON, self.NODE):
+            self.assertTrue(self.is_drained(user_agent, "one"), user_agent)
+            self.assertEqual(self.reconnect(), "held", user_agent)
+
+    def test_channel_per_endpoint_is_served(self) -> None:
+        for user_agent in (self.PYTHON, self.NODE, self.RUST):
+            self.assertFalse(self.is_drained(user_agent, "two"), user_agent)
+
+    def test_balancing_library_is_drained_whatever_its_authority(self) -> None:
+        for user_agent in (self.GO, self.JAVA):
+            self.assertTrue(self.is_drained(user_agent, "two"), user_agent)
+
+    def test_unused_connection_to_another_member_counts_for_libraries_that_may_balance(self) -> None:
+        drained = [self.is_drained(each, None) for each in (self.GO, self.PYTHON, self.NODE, self.RUST)]
+        self.assertEqual(drained, [True, True, False, False])
+
+    def test_first_connection_is_judged_by_the_calls_on_another_member(self) -> None:
+        for user_agent, outcome in ((self.GO, "held"), (self.NODE, "served"), (self.RUST, "served"), ("x", "closed")):
+            self.setUp()
+            self.connect(self.other, user_agent, "two")
+            self.drain()
+            self.assertEqual(self.reconnect(), outcome, user_agent)
+
+    def test_unknown_client_is_held_without_limit_if_all_clients_must_leave(self) -> None:
+        self.absent.port.connections.drain(lambda client: True)
+        self.assertEqual(self.reconnect(), "held")
+
+    def test_released_connection_outlives_the_limit(self) -> None:
+        self.connect(self.other)
+        self.drain()
+        self.connect(self.absent)
+        self.absent.port.connections.resume()
+        self.absent.clock.advance(HOLD_S_MAX)
+        self.assertFalse(self.absent.transport.disconnecting)
 
 
 class StreamTests(SynchronousTestCase):

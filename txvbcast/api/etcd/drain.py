@@ -3,70 +3,98 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from hashlib import sha256
-from typing import Any
+from typing import Any, Final
 
-from cryptography.hazmat.primitives.hashes import SHA256
-from twisted.internet.interfaces import ISSLTransport
-
+from txvbcast.api.etcd.fingerprints import Client, IsReported, fingerprint
+from txvbcast.api.grpc.gateway_http1 import JsonChannel
 from txvbcast.api.http2.connection import Http2Connection
+from txvbcast.api.http2.headers import RequestHeaders
 
-
-def fingerprint(transport: Any) -> int:
-    """Return a number that identifies a client by its IP address and its certificate, equally on every node."""
-    host = transport.getPeer().host.removeprefix("::ffff:")  # an IPv4 address on an IPv6 socket
-    certificate: Any = transport.getPeerCertificate() if ISSLTransport.providedBy(transport) else None
-    digest = b"" if certificate is None else certificate.to_cryptography().fingerprint(SHA256())
-    return int.from_bytes(sha256(host.encode() + digest).digest()[:8]) >> 1
+#: A held connection is closed after this time, if a call may be waiting for it.
+HOLD_S_MAX: Final = 1.0
+#: The number of drained clients that are remembered during an absence.
+DRAINED_MAX: Final = 65_536
 
 
 class Connections:
-    """The port's HTTP/2 connections. Implements :class:`txvbcast.node.absence.drain.DrainablePort`.
+    """The port's connections. Implements :class:`txvbcast.node.absence.drain.DrainablePort`.
 
     HTTP/1.1 connections are never drained or held off, because their clients use one endpoint at a time.
+
+    :param loopback_scope: see :func:`txvbcast.api.etcd.fingerprints.loopback_scope`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, loopback_scope: bytes = b"") -> None:
         self.on_closed: Callable[[], None] = lambda: None
-        self._fingerprints: dict[Http2Connection, int] = {}
-        self._must_leave: Callable[[int], bool] | None = None
+        self._loopback_scope = loopback_scope
+        self._clients: dict[Http2Connection, Client] = {}
+        self._unused: set[Http2Connection] = set()  # those without a request so far
+        self._drained: dict[int, Client] = {}  # by origin, to recognize a new connection before its first request
+        self._http_1: set[JsonChannel] = set()
+        self._is_reported: IsReported | None = None
 
     @property
     def is_leaving(self) -> bool:
         """Whether the node wants its clients to use other nodes."""
-        return self._must_leave is not None
+        return self._is_reported is not None
 
     @property
     def is_draining(self) -> bool:
         """Whether a client that was asked to leave is still connected."""
-        return any(connection.is_draining for connection in self._fingerprints)
+        return any(connection.is_draining for connection in self._clients)
 
-    def add(self, connection: Http2Connection, client: int) -> None:
+    def add(self, connection: Http2Connection | JsonChannel, transport: Any) -> None:
         """Register a connection that has not sent anything yet, and hold it off if its client has to stay away."""
-        self._fingerprints[connection] = client
-        if self._must_leave is not None and self._must_leave(client):
-            connection.hold()
+        if isinstance(connection, JsonChannel):
+            self._http_1.add(connection)
+            return
+        origin = fingerprint(transport, self._loopback_scope)
+        client = self._clients[connection] = self._drained.get(origin) or Client(origin)
+        self._unused.add(connection)
+        if self._is_reported is not None and client.can_move(self._is_reported):
+            connection.hold(None if client.can_wait(self._is_reported) else HOLD_S_MAX)
 
-    def remove(self, connection: Http2Connection) -> None:
+    def on_request(self, connection: Http2Connection, headers: RequestHeaders) -> None:
+        """Learn more about a client from the first request on its connection."""
+        if connection in self._unused:
+            self._unused.remove(connection)
+            user_agent = headers.fields.get("user-agent", "")
+            self._clients[connection] = self._clients[connection].identified(user_agent, headers.host)
+
+    def remove(self, connection: Http2Connection | JsonChannel) -> None:
         """Unregister a connection that has closed."""
-        del self._fingerprints[connection]
+        if isinstance(connection, JsonChannel):
+            self._http_1.remove(connection)
+            return
+        del self._clients[connection]
+        self._unused.discard(connection)
         self.on_closed()
 
     def clients(self) -> set[int]:
         """Return the fingerprints of the clients that are served or held off."""
-        return {client for connection, client in self._fingerprints.items() if not connection.is_draining}
+        served = (client for connection, client in self._clients.items() if not connection.is_draining)
+        return {each for client in served for each in client.fingerprints}
 
-    def drain(self, must_leave: Callable[[int], bool]) -> None:
-        """Drain and hold off the clients whose fingerprint satisfies ``must_leave``, and serve all others."""
-        self._must_leave = must_leave
-        for connection, client in tuple(self._fingerprints.items()):
-            if must_leave(client):
-                connection.drain()
-            else:
+    def drain(self, is_reported: IsReported) -> None:
+        """Drain and hold off the clients that can move to a member that has reported them, and serve all others."""
+        self._is_reported = is_reported
+        for connection, client in tuple(self._clients.items()):
+            if not client.can_move(is_reported):
                 connection.release()
+                continue
+            if connection not in self._unused and len(self._drained) < DRAINED_MAX:
+                self._drained[client.origin] = client
+            connection.drain()
+
+    def close_idle_http_1(self) -> None:
+        """Close the HTTP/1.1 connections that have no request in progress."""
+        for channel in tuple(self._http_1):
+            if not channel.requests and channel.websocket is None:
+                channel.close()
 
     def resume(self) -> None:
         """Serve all clients again."""
-        self._must_leave = None
-        for connection in tuple(self._fingerprints):
+        self._is_reported = None
+        self._drained.clear()
+        for connection in tuple(self._clients):
             connection.release()

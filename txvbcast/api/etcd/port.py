@@ -12,7 +12,7 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from txvbcast.api.etcd.admission import Admission
-from txvbcast.api.etcd.drain import Connections, fingerprint
+from txvbcast.api.etcd.drain import Connections
 from txvbcast.api.etcd.limits import Limits
 from txvbcast.api.grpc.callers import ByToken
 from txvbcast.api.grpc.calls import Method
@@ -25,7 +25,6 @@ from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S, Http2Connection, Http
 from txvbcast.api.http2.frames import PREFACE
 from txvbcast.api.http2.headers import RequestHeaders
 from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
-from txvbcast.api.listeners.http_channel import LimitedConnection
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare
@@ -73,7 +72,6 @@ class EtcdConnection(Protocol):
         """Notify the HTTP protocol and the port that the connection has closed."""
         if self._protocol is not None:
             self._protocol.connectionLost(reason)
-        if isinstance(self._protocol, Http2Connection):
             self._port.connections.remove(self._protocol)
         self._port.closed(self)
 
@@ -181,11 +179,9 @@ class EtcdPort(Factory):
     def build_http_protocol(self, connection: EtcdConnection, is_http_2: bool) -> Any:
         """Create the HTTP/1.1 or HTTP/2 protocol that takes over a connection."""
         self._limiter.gone(connection)
-        if not is_http_2:
-            site: Any = self._site
-            return site.buildProtocol(None)
-        protocol = Http2Connection(self._http2_context)
-        self.connections.add(protocol, fingerprint(connection.transport))
+        site: Any = self._site
+        protocol = Http2Connection(self._http2_context) if is_http_2 else site.buildProtocol(None)
+        self.connections.add(protocol, connection.transport)
         return protocol
 
     def closed(self, connection: EtcdConnection) -> None:
@@ -202,9 +198,10 @@ class EtcdPort(Factory):
         self._closed.callback(None)
 
     def _open_handler(
-        self, connection: LimitedConnection, headers: RequestHeaders, stream: Http2Stream
+        self, connection: Http2Connection, headers: RequestHeaders, stream: Http2Stream
     ) -> RequestHandler:
         """Choose the handler for an HTTP/2 request by its content type: gRPC or the JSON gateway."""
+        self.connections.on_request(connection, headers)
         admit = partial(self._admit, connection)
         if headers.verb == "POST" and headers.fields.get("content-type", "").startswith(_GRPC):
             return self._grpc.open(headers, stream, admit)

@@ -19,7 +19,7 @@ from txvbcast.api.http2.frames import ErrorCode, FrameReader, H2ConnectionError
 from txvbcast.api.http2.headers import HeaderDecoder, RequestHeaders
 from txvbcast.api.http2.streams import Http2Stream, RequestHandler
 from txvbcast.api.http2.writer import FrameWriter
-from txvbcast.api.listeners.http_channel import ConnectionLimiter, LimitedConnection
+from txvbcast.api.listeners.http_channel import ConnectionLimiter
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.access import OPEN, AuthContext
@@ -46,7 +46,7 @@ class Http2Context:
     limiter: ConnectionLimiter
     budget: ReceiveBudget
     streams_max: int
-    open: Callable[[LimitedConnection, RequestHeaders, Http2Stream], RequestHandler]
+    open: Callable[[Http2Connection, RequestHeaders, Http2Stream], RequestHandler]
 
 
 @implementer(IPushProducer)
@@ -60,6 +60,7 @@ class Http2Connection(Protocol):
         self._frames = FrameReader()
         self._is_closing = False  # further input is ignored
         self._is_held = False  # the server's preface is to be withheld
+        self._hold_limit: IDelayedCall | None = None
         self._pings = 0
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
@@ -124,13 +125,22 @@ class Http2Connection(Protocol):
         """Whether the client has been asked to leave."""
         return self._streams.is_draining
 
-    def hold(self) -> None:
+    def hold(self, limit_s: float | None = None) -> None:
         """Withhold the server's SETTINGS until :meth:`release`. Call this before the connection is made.
 
         A gRPC client waits for them, and uses its other endpoints meanwhile. A client that sends a request without
         waiting, such as a health check, releases the connection itself.
+
+        :param limit_s: the time after which the connection is aborted, unless it has been released.
         """
         self._is_held = True
+        if limit_s is not None:
+            self._hold_limit = self._context.reactor.callLater(limit_s, self._abort_if_held)
+
+    def _abort_if_held(self) -> None:
+        # A GOAWAY would have to follow SETTINGS, on which a client begins to send calls.
+        if self._writer.is_held:
+            self._tcp.abortConnection()
 
     def release(self) -> None:
         """Send the withheld frames, if there are any."""
@@ -179,8 +189,9 @@ class Http2Connection(Protocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Cancel all streams, and stop counting this connection towards the port's limit."""
         self._is_closing = True
-        if self._deadline is not None and self._deadline.active():
-            self._deadline.cancel()
+        for timer in (self._deadline, self._hold_limit):
+            if timer is not None and timer.active():
+                timer.cancel()
         self._streams.lose_all()
         self._context.limiter.gone(self)
 
