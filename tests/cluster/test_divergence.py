@@ -66,7 +66,7 @@ class RollbackTests(DivergenceCase):
         self.assert_stops_for_good(3, "have diverged")
         (reporter, *_) = (node_id for node_id in (1, 2) if self.events(node_id, "log_diverged"))
         self.assertIn("have diverged", self.vbcast(reporter, "status"))
-        self.assertIn("docs/design/divergence.md", self.vbcast(reporter, "doctor"))
+        self.assertIn("docs/operations/recovery.md", self.vbcast(reporter, "doctor"))
         self.rejoin_empty(3)
         self.wait_until("the report is gone", lambda: not cluster[reporter].status()["diverged"])
 

@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, Final
 
 import attrs
+from msgspec.structs import replace
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError
 from twisted.internet.testing import MemoryReactorClock, StringTransport
@@ -259,7 +260,8 @@ def config(node_id: int = OWN_ID) -> Config:
 
 def hello_of(node_id: int) -> Hello:
     """Return the Hello that the node ``node_id`` sends."""
-    return own_hello(config(node_id), _IDENTITY, configured(config(node_id)))
+    hello = own_hello(config(node_id), _IDENTITY, configured(config(node_id)))
+    return replace(hello, software="0.2.0")  # fixed, so that the corpus does not change with each release
 
 
 class _LinkHarness:

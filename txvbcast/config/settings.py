@@ -824,7 +824,7 @@ class Config:
         "cluster.generation",
         WHOLE,
         0,
-        "[Generation](../operations/backup-restore.md#generations) of a recovered cluster. `vbcast restore --host` and"
+        "[Generation](../operations/recovery.md#generations) of a recovered cluster. `vbcast restore --host` and"
         " `vbcast members force-quorum` set it.",
         minimum=0,
         maximum=GENERATION_MAX,

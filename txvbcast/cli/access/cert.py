@@ -104,7 +104,7 @@ def show(directory: Path, as_json: bool) -> None:
 @click.option(
     "--signer", metavar="HOST:PORT", help="The signer's HTTP address. Default: look for it among the members."
 )
-@click.option("--if-due", is_flag=True, help="Renew only when and as the node would by itself. For timers.")
+@click.option("--if-due", is_flag=True, help="Renew only if automatic renewal is due. For timers.")
 @click.option("--config", metavar="FILE", type=click.Path(path_type=Path), help="The node's file, instead of --home.")
 @home_option
 @json_command

@@ -135,7 +135,7 @@ def set_address(session: CommandSession, node_id: int, address: str) -> None:
     """Change a member's peer address (listen.peer) to HOST:PORT.
 
     A node that starts with a new address for itself in members is moved automatically. This command is for clusters
-    below feature level 10, and for addresses that changed before the cluster reached that level.
+    in which a member runs txvbcast 0.1, and for addresses that changed before the last one was upgraded.
 
     Established links stay up. Afterwards stop the node, change listen.peer and members in its configuration, and start
     it at the new address. If the host changes, also renew the node's certificate with vbcast cert renew.

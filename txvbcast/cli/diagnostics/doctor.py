@@ -202,7 +202,7 @@ def _cluster(status: NodeStatus) -> list[Finding]:
 
 def _refusal(node_id: object, reason: str, has_diverged: bool) -> Finding:
     advice = (
-        "keep both data directories, since acknowledged writes may be lost; see docs/design/divergence.md"
+        "keep both data directories, since acknowledged writes may be lost; see docs/operations/recovery.md"
         if has_diverged
         else _COMPARE
     )
@@ -412,7 +412,7 @@ def _corruption_check(check: CorruptionCheckStatus | None) -> list[Finding]:
     if check is None:
         return []
     if check["reason"]:
-        advice = "see docs/operations/repair.md; after the repair, run vbcast check-corruption"
+        advice = "see docs/operations/recovery.md; after the repair, run vbcast check-corruption"
         return [Finding(PROBLEM, "data", check["reason"], advice)]
     detail = f"the corruption check at seq {check['seq']} found no difference"
     if check["result"] == "ok":
