@@ -17,13 +17,14 @@ from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 from twisted.internet.utils import getProcessOutputAndValue
+from twisted.logger import capturedLogs
 from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests import ROOT
 from tests.api.native.test_protocol import Client
 from tests.cluster.running import set_long_heartbeat_timeout
-from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
+from txvbcast import Aborted, IObserver, IResourceManager, NoQuorum, Refused, Service, Tx, Unsafe
 from txvbcast.config import Config, HookConfig, SecurityConfig
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
@@ -382,7 +383,35 @@ class EmbeddingApiTests(EmbeddedCase):
         return next(member for member in document["members"] if member["node_id"] == node_id)
 
 
+class ReadBarrierTests(EmbeddedCase):
+    async def test_manager_is_current_after_a_restart_and_barrier_fails_without_a_quorum(self) -> None:
+        await self.start()
+        await self.services[2].stopService()
+        committed = await self.services[0].submit("register", b"missed", timeout=30)
+        service = self.services[2] = Service(self.configs[2], [register := Register()], on_halt=self.fail)
+        service.startService()
+
+        self.assertGreaterEqual(await service.read_barrier(30), committed.seq)
+        self.assertEqual(register.held, b"missed")
+
+        self.assertRaises(ValueError, service.read_barrier, 0)
+        for other in (self.services[1], service):
+            await other.stopService()
+        with self.assertRaises(NoQuorum):
+            await self.services[0].read_barrier(0.1)
+
+
 class InvalidServiceTests(EmbeddedCase):
+    async def test_only_the_manager_that_lacks_methods_gets_a_warning_at_the_start(self) -> None:
+        self.patch(self.registers[0], "restore", None)
+        self.patch(self.registers[0], "abort", None)
+        self.services.append(service := Service(self.configs[0], [self.registers[0]], on_halt=self.fail))
+        with capturedLogs() as events:
+            service.startService()
+        await service.listening
+        warnings = [(each["rm"], each["missing"], each["log_level"].name) for each in events if "missing" in each]
+        self.assertEqual(warnings, [("register", "abort(), restore()", "warn")])
+
     def test_duplicate_manager_name_raises_config_error(self) -> None:
         other = Register()
         other.name = "kv"

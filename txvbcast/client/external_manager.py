@@ -26,6 +26,8 @@ from txvbcast.wire.external_messages import (
 
 log = logging.getLogger(__name__)
 
+_METHODS: Final = ("abort", "commit", "prepare", "restore", "snapshot")
+
 #: The delay before retrying after a transient failure.
 RETRY_DELAY_S: Final = 0.5
 #: The timeout for submitting one snapshot chunk.
@@ -54,6 +56,8 @@ class ExternalManagerRunner:
         self._manager: Any = manager
         self._applied = arguments.count(f"applied_seq of {self.rm}", getattr(manager, "applied_seq", None))
         self._required_mode = arguments.required_mode(manager)
+        if missing := ", ".join(f"{name}()" for name in _METHODS if not callable(getattr(manager, name, None))):
+            log.warning("resource manager %s lacks %s; add what is missing before the node needs it", self.rm, missing)
         self._incarnation = ""
         self._newest_received = 0
         self._prepared: dict[_Key, Tx] = {}

@@ -239,6 +239,18 @@ class Service(service.Service):
         check_manager(rm)
         return self.driver.submit(rm, payload, arguments.mode(mode), timeout, request_id)
 
+    def read_barrier(self, timeout: float = 5.0) -> Deferred[int]:
+        """Wait until this node's resource managers have applied every transaction that was committed before the call.
+
+        Reading a manager of this node afterwards is linearizable.
+
+        :param timeout: the time in seconds after which the Deferred fires at the latest.
+        :return: a Deferred that fires with a seq that this node has applied, or fails with NoQuorum.
+        :raises ValueError: if the timeout is not positive.
+        """
+        check_thread(_THIS)
+        return self.driver.read_barrier(timeout)
+
     def begin_change(
         self,
         kind: str,

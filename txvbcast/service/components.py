@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final, cast
 
 import attrs
+from twisted.logger import Logger
 
 from txvbcast import errors
 from txvbcast.actions.manager import ActionsManager
@@ -20,6 +21,7 @@ from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.monotonic import RunningTimeReactor, with_monotonic_timers
 from txvbcast.node.event_log import EventLog
+from txvbcast.node.managers.manager_methods import missing_methods
 from txvbcast.node.managers.resource_managers import ResourceManagers
 from txvbcast.node.managers.witness import Witness
 from txvbcast.node.processes.hooks import Hooks
@@ -29,6 +31,8 @@ from txvbcast.security import credentials, etcd_credentials, identity
 from txvbcast.security.expiry import ExpiryMonitor, client_hosts, now
 from txvbcast.security.users import Users
 from txvbcast.wire import arguments
+
+log = Logger()
 
 #: Python imports a codec on its first use, which would make a running node wait for a disk.
 _CODECS: Final = ("ascii", "charmap", "idna", "latin-1", "punycode", "unicode_escape", "utf-8-sig")
@@ -109,12 +113,16 @@ class Components:
         return compared_settings(self.config, self._loaded_names)
 
     def make_resource_managers(self) -> ResourceManagers:
-        """Wrap the resource managers for the driver.
+        """Wrap the resource managers for the driver, and warn about those that lack a method.
 
         :raises TypeError: if a resource manager has no ``applied_seq``.
         """
         if self.config.protocol.witness:
             return Witness([self.accounts, self.actions])
+        for manager in self.managers:
+            if missing := missing_methods(manager):
+                text = "resource manager {rm} lacks {missing}; add what is missing before the node needs it"
+                log.warn(text, rm=manager.name, missing=missing)
         modes = {each.name: arguments.mode(each.required_mode) for each in self.config.resource_managers}
         return ResourceManagers(self.managers, modes)
 
