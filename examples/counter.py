@@ -65,9 +65,10 @@ def open_console(_: None) -> None:
     stdio.StandardIO(Console())  # type: ignore[no-untyped-call]
 
 
-use_monotonic_time(reactor)
-service = Service.from_config(sys.argv[1], managers=[CounterManager(int(sys.argv[2]))])
-service.startService()
-service.listening.addCallback(open_console)
-reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
-reactor.run()
+if __name__ == "__main__":
+    use_monotonic_time(reactor)
+    service = Service.from_config(sys.argv[1], managers=[CounterManager(int(sys.argv[2]))])
+    service.startService()
+    service.listening.addCallback(open_console)
+    reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+    reactor.run()

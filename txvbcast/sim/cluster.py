@@ -50,6 +50,8 @@ class Cluster:
     :ivar applied: the committed log. Each entry comes from the first node that applied it.
     """
 
+    node_class: type[SimNode] = SimNode
+
     def __init__(
         self,
         watchers: Callbacks,
@@ -100,7 +102,7 @@ class Cluster:
 
     def _create(self, node_id: int) -> SimNode:
         self.disks[node_id].record = self.applied
-        node = self.nodes[node_id] = SimNode(self, node_id, self.disks[node_id])
+        node = self.nodes[node_id] = self.node_class(self, node_id, self.disks[node_id])
         node.driver.events.subscribe(lambda event: self.events.append((self.clock.seconds(), node_id, event)))
         self.network.add(node)
         self.notify_watchers("on_life", node)

@@ -151,24 +151,27 @@ class SimNode:
             self.recorder.later = self._vote_later
         config = world.config_of(node_id)
         self.managers: Sequence[Any] = world.witness_managers() if config.witness else world.further_managers()
-        managers = [self.recorder, *self.managers]
-        resource_managers: ResourceManagers = WatchedResourceManagers(managers, self._watch_apply, self._watch_restore)
-        if config.witness:
-            resource_managers = WatchedWitness(self.managers, self._watch_apply, self._watch_restore)
+        resource_managers = self.make_resource_managers(config)
         self._step_hooks = world.watchers.of("on_step")
         self._apply_hooks = world.watchers.of("on_apply")
         on_step = self._watch_step if self._step_hooks else None
         self.driver = Driver(
-            config, stored, self.store, self, resource_managers, self.clock, world.clock.seconds, self._halted,
+            config, stored, self.store, self, resource_managers, self.clock, world.clock.seconds, self.on_halt,
             on_step=on_step, turn=turn,
         )  # fmt: skip
+
+    def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
+        """Wrap the resource managers for the driver."""
+        if config.witness:
+            return WatchedWitness(self.managers, self.watch_apply, self._watch_restore)
+        return WatchedResourceManagers([self.recorder, *self.managers], self.watch_apply, self._watch_restore)
 
     def start(self) -> None:
         """Load the snapshot, replay the log and start the driver."""
         try:
             loaded = self.driver.load(self.store.state())
         except StoreError as error:
-            self._halted(error)
+            self.on_halt(error)
             return
         self.driver.start(self.store.entries(RESTORE_BYTES, loaded))
 
@@ -181,7 +184,8 @@ class SimNode:
         for hook in self._step_hooks:
             hook(self, event, wanted)
 
-    def _watch_apply(self, entry: Entry, skipped: bool) -> None:
+    def watch_apply(self, entry: Entry, skipped: bool) -> None:
+        """Record an entry that is about to be applied. The simulated disks need this record for compaction."""
         if entry.seq == len(self.world.applied) + 1:
             self.world.applied.append(entry)
         for hook in self._apply_hooks:
@@ -191,7 +195,8 @@ class SimNode:
         for hook in self.world.watchers.of("on_restore"):
             hook(self, seq)
 
-    def _halted(self, error: BaseException) -> None:
+    def on_halt(self, error: BaseException) -> None:
+        """Handle an error that has stopped the node."""
         if isinstance(error, StateDiffers) and (self.world.lossy or self.world.given_up):
             self.world.quarantine(self.node_id, str(error))
             return

@@ -1,0 +1,116 @@
+"""Run the simulator's nodes with an application's resource manager in place of the simulator's own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from txvbcast.config import ProtocolConfig
+from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
+from txvbcast.runtime import steps
+from txvbcast.runtime.steps import Steps
+from txvbcast.sim.callbacks import Callbacks
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.network import Conditions
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.watch import Watcher
+from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
+
+#: The minimum and maximum duration of a disk write.
+_DISK_S = (0.0002, 0.002)
+
+
+class ObservedManager(ResourceManagers):
+    """One instance of the application's resource manager, with a record of what it has done.
+
+    :param watch: called before an entry is applied.
+    :param failed: called with an exception from applying an entry. The driver would log it, which fails a trial test
+        even if the test expects the exception.
+    :ivar started_at: the manager's initial ``applied_seq``.
+    :ivar results: the payload and the result of each applied transaction, by seq.
+    :ivar is_restored: whether the manager has been given a snapshot.
+    :ivar was_prepared: whether the manager was asked to vote on the latest entry.
+    """
+
+    def __init__(
+        self, manager: Any, watch: Callable[[Entry, bool], None], failed: Callable[[BaseException], None]
+    ) -> None:
+        super().__init__([manager])
+        self.manager = manager
+        self.started_at: int = manager.applied_seq
+        self.results: dict[int, Sequence[tuple[bytes, bytes]]] = {}
+        self.is_restored = False
+        self.was_prepared = False
+        self._prepared: set[FlightId] = set()
+        self._watch = watch
+        self._failed = failed
+
+    def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
+        self._prepared.add(flight.id)
+        super().prepare(flight, done)
+
+    def restore(self, loaded: Loaded) -> None:
+        self.is_restored = True
+        super().restore(loaded)
+
+    def apply(self, entry: Entry, skipped: bool) -> ApplyResult | Steps[ApplyResult]:
+        self._watch(entry, skipped)
+        if entry.flight is None or skipped:
+            return super().apply(entry, skipped)
+        return steps.begin(self._apply_flight(entry, entry.flight))
+
+    def _apply_flight(self, entry: Entry, flight: Flight) -> Steps[ApplyResult]:
+        self.was_prepared = flight.id in self._prepared
+        try:
+            begun = super().apply(entry, False)
+            result = begun if isinstance(begun, ApplyResult) else (yield from begun)
+        except Exception as error:  # noqa: BLE001 - it is raised from the virtual clock
+            self._failed(error)
+            return ApplyResult([b""] * len(flight.items))
+        self.results[entry.seq] = tuple(zip(flight.items, result.results, strict=True))
+        return result
+
+
+class ApplicationNode(SimNode):
+    """One incarnation of a node. An error that stops it is raised by the call that advances virtual time."""
+
+    world: Simulation
+    observed: ObservedManager
+
+    def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
+        self.observed = ObservedManager(self.world.make_manager(self.node_id), self.watch_apply, self.on_halt)
+        return self.observed
+
+    def on_halt(self, error: BaseException) -> None:
+        self.world.crash(self.node_id)
+        self.world.clock.post(0.0, self._raise, error)
+
+    def _raise(self, error: BaseException) -> None:
+        self.world.halted = self
+        raise error
+
+
+class Simulation(Cluster):
+    """A simulated cluster of :class:`ApplicationNode`.
+
+    :param make_manager: creates the resource manager of the node with the given ID.
+    :ivar halted: the latest node that an error has stopped, or None.
+    """
+
+    node_class = ApplicationNode
+
+    def __init__(self, make_manager: Callable[[int], object], seed: int, nodes: int, config: ProtocolConfig) -> None:
+        super().__init__(Callbacks(Watcher), seed, nodes, Conditions(), _DISK_S, config, None, False, frozenset())
+        self.make_manager = make_manager
+        self.halted: ApplicationNode | None = None
+
+    def node(self, node_id: int) -> ApplicationNode:
+        """Return the latest incarnation of a node.
+
+        :raises ValueError: if there is no such node.
+        """
+        node = self.nodes.get(node_id)
+        if not isinstance(node, ApplicationNode):
+            raise ValueError(f"there is no node {node_id!r}; the node IDs are 1 to {len(self.nodes)}")
+        return node
