@@ -37,7 +37,7 @@ class Prometheus:
 
     def __init__(self, folder: Path, tree: Mapping[str, Any]) -> None:
         config = folder / "prometheus.yml"
-        often = dict.fromkeys(("scrape_interval", "scrape_timeout", "evaluation_interval"), "250ms")
+        often = dict.fromkeys(("scrape_interval", "scrape_timeout", "evaluation_interval"), "1s")
         config.write_text(yaml.safe_dump({**tree, "global": often}))
         address = f"127.0.0.1:{free_port()}"
         self.url = f"http://{address}"
@@ -68,7 +68,7 @@ class Prometheus:
 
     def seen(self, query: str) -> list[dict[str, Any]]:
         """Return all series that a query has matched since the server started."""
-        found = self.ask("query_range", query=query, start=self.began_s, end=time.time(), step=0.25)
+        found = self.ask("query_range", query=query, start=self.began_s, end=time.time(), step=0.5)
         return [] if found is None else list(found["result"])
 
     def wait(self, what: str, condition: Callable[[], bool]) -> None:

@@ -30,6 +30,17 @@ RARE = {
     "txvbcast_action_dropped_runs",
 }
 
+#: The alerts about the machine itself, each with a query that finds the samples which make it true. A busy machine can
+#: be slow or short of space.
+OF_THE_MACHINE = {
+    "TxvbcastCommitsSlow": 'txvbcast_commit_seconds_count > ignoring (le) txvbcast_commit_seconds_bucket{le="1.0"}',
+    "TxvbcastDiskSlow": (
+        'txvbcast_disk_write_seconds_count > ignoring (le) txvbcast_disk_write_seconds_bucket{le="0.128"}'
+    ),
+    "TxvbcastDiskFull": "txvbcast_disk_full_in_seconds < 24 * 3600 or txvbcast_disk_free_bytes < 2^30",
+    "TxvbcastDiskStands": "txvbcast_disk_standing_seconds >= 1",
+}
+
 
 def queries() -> dict[str, str]:
     """Return the Grafana dashboard's queries, with their variables substituted."""
@@ -37,7 +48,7 @@ def queries() -> dict[str, str]:
     for panel in BOARD["panels"]:
         for target in panel["targets"]:
             query = target["expr"].replace("$job", "txvbcast").replace("$instance", ".*")
-            found[f"{panel['title']}, {target['refId']}"] = query.replace("$__rate_interval", "2s")
+            found[f"{panel['title']}, {target['refId']}"] = query.replace("$__rate_interval", "1m")
     return found
 
 
@@ -116,5 +127,26 @@ class PrometheusTests(ClusterCase):
         self.assert_all_committed(load)
         names = {f"{each.name}_bucket" if each.kind == "histogram" else each.name for each in METRICS}
         self.assertLessEqual({name for name in names if not prometheus.seen(name)}, RARE)
-        (group,) = prometheus.ask("rules")["groups"]
-        self.assertEqual({(rule["health"], rule["state"]) for rule in group["rules"]}, {("ok", "inactive")}, group)
+        self.assert_no_false_alert(prometheus)
+
+    def assert_no_false_alert(self, prometheus: Prometheus) -> None:
+        """Check that no alert has fired and that none stays pending, as one does after a scrape has timed out."""
+
+        def false_alerts(names: set[str]) -> set[str]:
+            return {name for name in names if name not in OF_THE_MACHINE or not prometheus.seen(OF_THE_MACHINE[name])}
+
+        active: set[str] = set()
+
+        def is_quiet() -> bool:
+            (group,) = prometheus.ask("rules")["groups"]
+            active.clear()
+            active.update(false_alerts({rule["name"] for rule in group["rules"] if rule["state"] != "inactive"}))
+            active.update(rule["name"] for rule in group["rules"] if rule["health"] != "ok")
+            return not active
+
+        try:
+            prometheus.wait("every rule is healthy and inactive", is_quiet)
+        except TimeoutError:
+            self.fail(f"these rules are unhealthy or active: {sorted(active)}")
+        fired = {series["metric"]["alertname"] for series in prometheus.seen('ALERTS{alertstate="firing"}')}
+        self.assertEqual(false_alerts(fired), set())
