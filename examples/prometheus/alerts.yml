@@ -32,6 +32,13 @@ groups:
           summary: "{{ $labels.job }}: the logs of two nodes have diverged, so acknowledged writes may be lost"
           action: "run vbcast events to identify the nodes; see docs/design/divergence.md"
 
+      - alert: TxvbcastStoreAlarm
+        expr: max by (job, rm, alarm) (txvbcast_kv_alarm) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: store {{ $labels.rm }} has the alarm {{ $labels.alarm }}"
+          action: "run vbcast doctor for the reason; NOSPACE means that writes are rejected"
+
       - alert: TxvbcastMemberFailed
         expr: max by (job, member, name) (txvbcast_member_standing{standing="failed"}) == 1
         for: 1m
@@ -102,6 +109,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the disk of {{ $labels.instance }} is stalled"
           action: "check the kernel log and the underlying storage"
+
+      - alert: TxvbcastDiskSlow
+        expr: histogram_quantile(0.99, rate(txvbcast_disk_write_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: p99 write latency of the disk of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          action: "check what else uses that disk, or move data_dir to a faster one"
+
+      - alert: TxvbcastQuotaNearlyFull
+        expr: max by (job, rm) (txvbcast_kv_size_bytes / txvbcast_kv_quota_bytes) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: store {{ $labels.rm }} uses {{ $value | humanizePercentage }} of its quota"
+          action: "delete keys, or raise kv.quota on every node and run vbcast reload"
 
       - alert: TxvbcastAdapterLost
         expr: txvbcast_adapter_connected == 0

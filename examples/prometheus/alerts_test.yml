@@ -52,6 +52,19 @@ tests:
               action: 'run vbcast events to identify the nodes; see docs/design/divergence.md'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_kv_alarm{job="txvbcast",instance="192.0.2.1:8412",rm="kv",alarm="NOSPACE"}', values: '0 1x10'}
+      - {series: 'txvbcast_kv_alarm{job="txvbcast",instance="192.0.2.1:8412",rm="kv",alarm="CORRUPT"}', values: '0x11'}
+    alert_rule_test:
+      - {alertname: TxvbcastStoreAlarm, eval_time: 0s}
+      - alertname: TxvbcastStoreAlarm
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: 'critical', job: 'txvbcast', rm: 'kv', alarm: 'NOSPACE'}
+            exp_annotations:
+              summary: 'txvbcast: store kv has the alarm NOSPACE'
+              action: 'run vbcast doctor for the reason; NOSPACE means that writes are rejected'
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.1:8412",member="3",name="<b>\"three\"</b>",standing="failed"}', values: '0 1x20'}
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.2:8422",member="3",name="<b>\"three\"</b>",standing="failed"}', values: '0x20'}
     alert_rule_test:
@@ -165,6 +178,36 @@ tests:
             exp_annotations:
               summary: 'txvbcast: the disk of 192.0.2.1:8412 is stalled'
               action: 'check the kernel log and the underlying storage'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_disk_write_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",le="0.256"}', values: '0x80'}
+      - {series: 'txvbcast_disk_write_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",le="0.512"}', values: '0+10x80'}
+      - {series: 'txvbcast_disk_write_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",le="+Inf"}', values: '0+10x80'}
+      - {series: 'txvbcast_disk_write_seconds_bucket{job="txvbcast",instance="192.0.2.2:8422",le="0.008"}', values: '0+10x80'}
+      - {series: 'txvbcast_disk_write_seconds_bucket{job="txvbcast",instance="192.0.2.2:8422",le="+Inf"}', values: '0+10x80'}
+    alert_rule_test:
+      - {alertname: TxvbcastDiskSlow, eval_time: 0s}
+      - alertname: TxvbcastDiskSlow
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: 'txvbcast: p99 write latency of the disk of 192.0.2.1:8412 is 509.4ms'
+              action: 'check what else uses that disk, or move data_dir to a faster one'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_kv_size_bytes{job="txvbcast",instance="192.0.2.1:8412",rm="kv"}', values: '700 850x40'}
+      - {series: 'txvbcast_kv_quota_bytes{job="txvbcast",instance="192.0.2.1:8412",rm="kv"}', values: '1000x41'}
+      - {series: 'txvbcast_kv_size_bytes{job="txvbcast",instance="192.0.2.1:8412",rm="unlimited"}', values: '5000x41'}
+    alert_rule_test:
+      - {alertname: TxvbcastQuotaNearlyFull, eval_time: 0s}
+      - alertname: TxvbcastQuotaNearlyFull
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', rm: 'kv'}
+            exp_annotations:
+              summary: 'txvbcast: store kv uses 85% of its quota'
+              action: 'delete keys, or raise kv.quota on every node and run vbcast reload'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_adapter_connected{job="txvbcast",instance="192.0.2.1:8412",adapter="libvirt"}', values: '0x60'}

@@ -21,10 +21,11 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.resolver import is_ipv6, is_literal, resolve
 from txvbcast.net.tls import Encryption
+from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.security.sealing import UnknownKey
 from txvbcast.wire.datagram import decode_datagram, encode_datagram
-from txvbcast.wire.messages import MemberLine, Message
+from txvbcast.wire.messages import HeartbeatReply, MemberLine, Message
 
 #: Host names are resolved again this often.
 RESOLVE_INTERVAL_S: Final = 30.0
@@ -89,6 +90,7 @@ class Datagrams:
     def __init__(self, config: Config, reactor: Any, encryption: Encryption | None = None) -> None:
         self.malformed = ErrorCounter("a datagram was dropped")
         self.unsent = ErrorCounter("a datagram could not be sent")
+        self.traffic = PeerTraffic(reactor.seconds)
         self._reactor = reactor
         self._encryption = encryption or Encryption(config.node_id)
         self._own_id = config.node_id
@@ -205,6 +207,8 @@ class Datagrams:
             bound.port.write(data, (target, self._peers[to].port))
         except (OSError, MessageLengthError) as error:
             self.unsent.note(f"to node {to} at {target}: {error}")
+        else:
+            self.traffic.peers[to].sent_bytes += len(data)
 
     def drop(self) -> None:
         """Discard the datagrams that are waiting in the sockets' receive buffers."""
@@ -227,6 +231,9 @@ class Datagrams:
             what = "this node itself" if sender == self._own_id else f"node {sender}, which is not a member"
             self.malformed.note(f"from {host}: the sender claims to be {what}")
             return
+        self.traffic.peers[sender].received_bytes += len(data)
+        if type(message) is HeartbeatReply:
+            self.traffic.on_reply(sender, message)
         if self._received is not None:
             self._received(sender, message)
 

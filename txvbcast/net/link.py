@@ -34,6 +34,7 @@ from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.address_book import usable
 from txvbcast.net.tls import Encryption, Securable
+from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.tls_errors import explain
@@ -138,6 +139,7 @@ class LinkOwner(Protocol):
     node_id: int
     encryption: Encryption
     receiver: Receiver
+    traffic: PeerTraffic
     hello_timeout_s: float
     link_bytes_max: int
 
@@ -324,6 +326,8 @@ class Link(Securable):
 
         An exception from the receiver propagates, so that Twisted logs it and closes the connection.
         """
+        if self._state is _State.UP:
+            self._owner.traffic.peers[self.peer].received_bytes += len(data)
         for message in self._messages(data):
             if isinstance(message, RemoteProtocolError):
                 self.refuse(HelloRefused(message.reply))
@@ -454,6 +458,7 @@ class Link(Securable):
         """Write the queued frames until the transport is full."""
         while self._frames and not self._full:
             batch = self._next_batch()
+            self._owner.traffic.peers[self.peer].sent_bytes += len(batch)
             send(self.transport, batch)
             self._in_transport_bytes = len(batch) if self._full else 0
 

@@ -30,6 +30,7 @@ from txvbcast.net.link import COPIED_FIELDS, HELLO_TIMEOUT_S, LINK_BYTES_MAX, Li
 from txvbcast.net.peer_settings import SettingsComparison
 from txvbcast.net.rejections import PeerRejections, heartbeat_ms
 from txvbcast.net.tls import Encryption, revoked_reason
+from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime import version
 from txvbcast.runtime.callbacks import call_all
 from txvbcast.runtime.clock import EndOfTurnQueue
@@ -157,6 +158,7 @@ class LinkManager:
         self.reactor = reactor
         self.timeouts = timeouts or reactor
         self.is_absent: Callable[[int], bool] = lambda node_id: False
+        self.traffic = PeerTraffic(reactor.seconds)
         self.node_id = config.node_id
         self.link_bytes_max = link_bytes_max
         self.hello_timeout_s = hello_timeout_s
@@ -230,6 +232,7 @@ class LinkManager:
             self._stopped.discard(peer)
             self._greeted.pop(peer, None)
             self._page_keys.pop(peer, None)
+            self.traffic.peers.pop(peer, None)
 
     def _close_removed(self, link: Link) -> None:
         """Close the link to a removed member, which has had time to learn of its removal from the master."""
@@ -366,6 +369,10 @@ class LinkManager:
         if not self._will_flush and self.is_running:
             self.turn.at_end_first(self._flush)
             self._will_flush = True
+
+    def is_linked(self, peer: int) -> bool:
+        """Return whether the link to ``peer`` is up."""
+        return peer in self._up
 
     def reset(self, reason: str) -> None:
         """Abort every link. The dialling sides then reconnect."""

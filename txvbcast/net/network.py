@@ -18,11 +18,12 @@ from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.net.resolver import is_ipv6
 from txvbcast.net.self_probe import SelfProbe
 from txvbcast.net.tls import Encryption
+from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.files import encode_certificates
 from txvbcast.wire.hello import difference
-from txvbcast.wire.messages import MemberLine, Message
+from txvbcast.wire.messages import Heartbeat, MemberLine, Message
 from txvbcast.wire.status import SettingsStatus
 
 #: The errors for an address or address family that this machine lacks. They are tolerated if another address of the
@@ -35,6 +36,7 @@ class Network:
 
     :ivar receiver: receives incoming messages and link events. It must be set before :meth:`start`.
     :ivar members: the current member list, including this node.
+    :ivar traffic: counts the traffic with each peer.
     :ivar on_members_changed: called when the member list is replaced or a link comes up.
     :param reactor: provides IReactorTCP, IReactorUDP, IReactorTime and IReactorPluggableNameResolver.
     :param link_bytes_max: the maximum number of bytes queued for one peer before its connection is aborted.
@@ -79,6 +81,7 @@ class Network:
         self._links.on_new_members = self.set_members
         self._links.on_peer_up = lambda: self.on_members_changed()
         self._links.is_absent = is_absent
+        self.traffic = self._links.traffic = self._datagrams.traffic = PeerTraffic(reactor.seconds, is_absent)
         self._links.page_key = page_key
         self.on_members_changed = on_members_changed
         self._configured = self.members = configured(config)
@@ -180,6 +183,8 @@ class Network:
 
         :raises LocalProtocolError: the message cannot be sent as a datagram.
         """
+        if type(message) is Heartbeat:
+            self.traffic.on_heartbeat(to, message, self._links.is_linked(to))
         self._datagrams.send(to, message)
 
     def use(self, credentials: Credentials) -> None:

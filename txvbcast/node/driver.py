@@ -39,6 +39,7 @@ from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.runtime.steps import Steps
 from txvbcast.runtime.work_meter import WorkMeter
 from txvbcast.wire.messages import (
+    Claim,
     Clients,
     Draining,
     DrainMessage,
@@ -421,8 +422,10 @@ class Driver:
         """Handle a message from a peer."""
         if isinstance(message, (Draining, Clients)):  # not part of the consensus protocol
             self.on_drain_message(peer, message)
-        else:
-            self._step(inputs.Received(peer, message))
+            return
+        if type(message) is Claim:
+            self.node_metrics.note_claim(message)
+        self._step(inputs.Received(peer, message))
 
     def identity(self) -> Identity:
         """Return the identity that this node presents on a new link."""

@@ -10,10 +10,15 @@ from typing import Final
 import attrs
 
 from txvbcast import errors
-from txvbcast.wire.messages import Mode
+from txvbcast.node.peer_traffic import PeerCounters
+from txvbcast.runtime.histogram import Histogram, doubling
+from txvbcast.wire.messages import Claim, ClaimWhy, Mode
 
 #: The upper bounds of the latency buckets in seconds. A final bucket counts everything above them.
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 2.0, 4.0, 8.0)
+
+#: The upper bounds of the buckets for the duration of disk writes, which are also etcd's.
+DISK_BOUNDS_S: Final = doubling(0.001, 14)
 
 #: The metric label for each kind of failed transaction. The labels match the HTTP API's problem names.
 FAILURES: Final[Mapping[type[errors.SubmissionError], str]] = {
@@ -56,6 +61,9 @@ class NodeMetrics:
         :data:`FAILURES`.
     :ivar events: the number of events, by kind.
     :ivar elections: the number of elections in which this node was a candidate.
+    :ivar failovers: the number of master changes that followed an election for lack of a master, not a handover.
+    :ivar disk_writes: the durations of the log store's writes, which the store records.
+    :ivar peers: the traffic with each peer by node ID, which the network counts.
     """
 
     performed: int = 0
@@ -63,12 +71,25 @@ class NodeMetrics:
     failed: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(FAILURES.values(), 0))
     events: Counter[str] = attrs.field(factory=Counter)
     elections: int = 0
+    failovers: int = 0
+    disk_writes: Histogram = attrs.field(factory=lambda: Histogram(DISK_BOUNDS_S))
+    peers: Mapping[int, PeerCounters] = attrs.field(factory=dict)
+    _is_failing_over: bool = attrs.field(default=False, init=False)
 
     def fail(self, error: errors.SubmissionError, transactions: int) -> None:
         """Count transactions that failed with ``error``."""
         self.failed[FAILURES[type(error)]] += transactions
 
     def note(self, kind: str, facts: Mapping[str, object]) -> None:
-        """Count an event. If it reports that this node became a candidate, also count an election."""
+        """Count an event, and the election or failover that it reports."""
         self.events[kind] += 1
-        self.elections += facts.get("role") == "claiming"
+        if facts.get("role") == "claiming":
+            self.elections += 1
+            self._is_failing_over |= facts.get("before") == "probing"  # a handover needs no pre-vote
+        elif kind == "master_changed":
+            self.failovers += self._is_failing_over
+            self._is_failing_over = False
+
+    def note_claim(self, claim: Claim) -> None:
+        """Note another node's vote request, which tells whether the next master change is a failover."""
+        self._is_failing_over |= claim.why is ClaimWhy.SILENCE

@@ -143,6 +143,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
         network, driver = make_driver(components, store, stored, resource_managers, callbacks, page_key)
+        driver.node_metrics.disk_writes = store.write_durations
         _connect_users(components.users, network, driver)
         leases = None
         if components.kv_managers:
@@ -229,6 +230,7 @@ def make_driver(
         timeouts=components.timeouts,
     )
     network.receiver = driver
+    driver.node_metrics.peers = network.traffic.peers
     return network, driver
 
 

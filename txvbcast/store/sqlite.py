@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -20,8 +21,10 @@ import msgspec
 from twisted.logger import Logger
 
 from txvbcast.core.inputs import PastAbsence, StoredState
+from txvbcast.node.metrics import DISK_BOUNDS_S
 from txvbcast.runtime import machine_id
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue
+from txvbcast.runtime.histogram import Histogram
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import absence_history, database, database_open, disk_identity, quarantine
 from txvbcast.store.base import BaseStore, Completion, Operation, QueuedRead, QueuedWrite
@@ -81,6 +84,7 @@ class SqliteStore(BaseStore):
     """The store of a real node. Create it with :meth:`open`.
 
     :ivar snapshots: reads and writes the snapshot files.
+    :ivar write_durations: the time that each transaction took to become durable.
     """
 
     @classmethod
@@ -156,6 +160,7 @@ class SqliteStore(BaseStore):
             stopped=partial(self._callbacks.put, self._join),
         )
         self.snapshots = self._writer.snapshots
+        self.write_durations = self._writer.write_durations
         self._snapshot_names = state.state.split()
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
         start_thread(self._thread)
@@ -268,6 +273,7 @@ class _Writer:
     ) -> None:
         self.batches: PipeQueue[list[Operation] | None] = PipeQueue()
         self.transactions = 0
+        self.write_durations = Histogram(DISK_BOUNDS_S)
         self.work = 0
         self._path = path
         self._connections = connections
@@ -334,7 +340,9 @@ class _Writer:
 
     def _commit(self, write_batch: WriteBatch, callbacks: list[Completion]) -> None:
         self.work = self.transactions + 1
+        began_s = time.monotonic()
         pages = self.mutator.commit(write_batch)
+        self.write_durations.observe(time.monotonic() - began_s)
         self.transactions += 1
         self._deliver(callbacks)
         if pages:

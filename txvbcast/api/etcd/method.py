@@ -9,7 +9,7 @@ import attrs
 from google.protobuf.message import Message
 
 from txvbcast.api.etcd.backend import Backend
-from txvbcast.api.grpc.calls import CallStream, ChunkedResponse, Method, StreamReceiver
+from txvbcast.api.grpc.calls import CallStats, CallStream, ChunkedResponse, Method, StreamReceiver
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.access import AuthContext
 from txvbcast.security.requirements import Requirement
@@ -42,7 +42,7 @@ class UnaryMethod(Method, Generic[Request, Response]):
 
     def bind(self, call: Callable[[Request, CallInfo], Response | Awaitable[Response | ChunkedResponse]]) -> Self:
         """Return this method with ``call`` as its handler."""
-        return attrs.evolve(self, call=call)
+        return attrs.evolve(self, call=call, stats=CallStats())
 
 
 @attrs.frozen
@@ -57,7 +57,7 @@ class StreamingMethod(Method, Generic[Request]):
 
     def bind(self, open: Callable[[CallStream], Receiver[Request]]) -> Self:
         """Return this method with ``open`` as its handler."""
-        return attrs.evolve(self, open=open)
+        return attrs.evolve(self, open=open, stats=CallStats())
 
 
 EtcdMethod = UnaryMethod[Any, Any] | StreamingMethod[Any]

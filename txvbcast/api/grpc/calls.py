@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
+from time import monotonic
 from typing import Any, Final, Protocol
 
 import attrs
 
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import ResponseBudget
+from txvbcast.runtime.histogram import Histogram
 from txvbcast.security.requirements import Requirement
 
 
@@ -138,6 +140,35 @@ class StreamReceiver(Protocol):
 StreamHandler = Callable[[CallStream], StreamReceiver]
 
 
+_DURATION_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+
+
+@attrs.define
+class CallStats:
+    """The counters of one method's calls.
+
+    :ivar handled: the number of finished calls, by status.
+    :ivar received_bytes: the total size of the request messages, over gRPC only.
+    :ivar sent_bytes: the total size of the response messages, over gRPC only.
+    """
+
+    started: int = 0
+    handled: dict[Code, int] = attrs.field(factory=lambda: {Code.OK: 0})
+    durations: Histogram = attrs.field(factory=lambda: Histogram(_DURATION_BOUNDS_S))
+    received_bytes: int = 0
+    sent_bytes: int = 0
+
+    def start(self) -> float:
+        """Count a new call, and return the time to pass to :meth:`finish`."""
+        self.started += 1
+        return monotonic()
+
+    def finish(self, code: Code, started_s: float) -> None:
+        """Count a finished call."""
+        self.handled[code] = self.handled.get(code, 0) + 1
+        self.durations.observe(monotonic() - started_s)
+
+
 @attrs.frozen
 class Method:
     """A gRPC method and its handler: ``call`` if it is unary, or ``open`` if it is streaming.
@@ -156,6 +187,7 @@ class Method:
     requirement: Requirement
     call: UnaryHandler | None = None
     open: StreamHandler | None = None
+    stats: CallStats = attrs.field(factory=CallStats, eq=False, repr=False, kw_only=True)
 
 
 #: Admits a call to a method on one connection, or raises :class:`CallError` because the port is at its limit.

@@ -188,13 +188,18 @@ def invoke(method: Method, request: Any, caller: CallInfo, to: Responder) -> Def
 class ServedStream:
     """A streaming call that connects a service to ``sink``. Implements :class:`txvbcast.api.grpc.calls.CallStream`."""
 
-    __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_unread", "_was_full", "caller", "on_drain")
+    __slots__ = (
+        "_code", "_is_over", "_method", "_receiver", "_sink", "_started_s", "_unread", "_was_full", "caller",
+        "on_drain",
+    )  # fmt: skip
 
     def __init__(self, method: Method, caller: CallInfo, sink: StreamSink) -> None:
         self.caller = caller
         self.on_drain: Callable[[], None] | None = None
         self._method = method
         self._sink = sink
+        self._started_s = method.stats.start()
+        self._code = Code.CANCELLED  # the status under which the stream is counted
         self._unread: UnreadMessages | None = None
         self._receiver: Any = None  # a StreamReceiver, once the service has opened the stream
         self._is_over = False
@@ -231,10 +236,13 @@ class ServedStream:
         if self._unread is not None and self._unread.is_charged and error and error.code is not Code.UNAVAILABLE:
             self._abort()  # otherwise a client could make streams fail to keep messages that nothing accounts for
         elif not self._is_over:
+            if error is not STOPPED:  # a drained stream has not failed: its client resumes it on another node
+                self._code = Code.OK if error is None else error.code
             self._sink.end(error)
             self.lost()
 
     def _abort(self) -> None:
+        self._code = Code.INTERNAL
         self._sink.abort()
         self.lost()
 
@@ -279,6 +287,7 @@ class ServedStream:
         if self._is_over:
             return
         self._is_over = True
+        self._method.stats.finish(self._code, self._started_s)
         if self._unread is not None:
             self._unread.release()
         if self._receiver is not None:

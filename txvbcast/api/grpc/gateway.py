@@ -197,7 +197,7 @@ class Gateway:
             _check_origin(request)
             caller = self._authenticate(method, request)
         except CallError as error:
-            to.respond(*_failure(error))
+            _reject(method, error, to)
             return None
         if method.call is None:
             return partial(StreamResponse, method, caller, self._deadlines)
@@ -215,7 +215,7 @@ class Gateway:
             self._check_size(messages)
             caller = self._authenticate(method, request)
         except CallError as error:
-            to.respond(*_failure(error))
+            _reject(method, error, to)
             return None
         response: StreamResponse | UnaryResponse
         if method.call is None:
@@ -231,6 +231,11 @@ class Gateway:
         for message in messages:
             if message.ByteSize() > self._message_bytes_max:
                 raise too_large(message.ByteSize(), self._message_bytes_max)
+
+
+def _reject(method: Method, error: CallError, to: WebResponse) -> None:
+    method.stats.finish(error.code, method.stats.start())
+    to.respond(*_failure(error))
 
 
 def _canonical(path: str) -> str:
@@ -341,6 +346,8 @@ class UnaryResponse:
         self.is_over = False
         self._to = to
         self._deadlines = deadlines
+        self._stats = method.stats
+        self._started_s = method.stats.start()
         self.on_ready: Callable[[], None] | None = None
         self._pending: Deferred[Any] | None = None
         self._pending = invoke(method, message, caller, self)
@@ -355,12 +362,13 @@ class UnaryResponse:
 
     def respond(self, chunks: Sequence[bytes]) -> None:
         """Merge the encoded chunks, and send them with status 200."""
-        self._end(200, JSON, json_codec.merged(chunks))
+        body = json_codec.merged(chunks)
+        if self._end(Code.OK):
+            self._to.respond(200, JSON, body)
 
     def begin(self, chunks: Sequence[bytes]) -> bytes:
         """Start a streamed response with status 200, and return the merged chunks."""
-        self._deadlines.remove(self)
-        self.is_over = True
+        self._end(Code.OK)
         self._to.begin(200, JSON)
         return json_codec.merged(chunks)
 
@@ -371,13 +379,18 @@ class UnaryResponse:
 
     def fail(self, error: CallError) -> None:
         """Send a JSON error response."""
-        self._end(*_failure(error))
+        page = _failure(error)
+        if self._end(error.code):
+            self._to.respond(*page)
 
-    def _end(self, status: int, content_type: str, body: bytes) -> None:
-        if not self.is_over:
-            self._deadlines.remove(self)
-            self.is_over = True
-            self._to.respond(status, content_type, body)
+    def _end(self, code: Code) -> bool:
+        """Mark the call as finished. Return False if it had already finished."""
+        if self.is_over:
+            return False
+        self._deadlines.remove(self)
+        self.is_over = True
+        self._stats.finish(code, self._started_s)
+        return True
 
     def ready(self) -> None:
         """Continue a large response, because the send buffer has drained."""
@@ -386,8 +399,7 @@ class UnaryResponse:
 
     def lost(self) -> None:
         """Cancel the call, because the client has disconnected."""
-        self._deadlines.remove(self)
-        self.is_over = True
+        self._end(Code.CANCELLED)
         if self._pending is not None:
             self._pending.cancel()
 

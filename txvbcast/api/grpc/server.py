@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from twisted.internet.defer import Deferred
 
 from txvbcast.api.grpc.callers import ByToken, authenticate
-from txvbcast.api.grpc.calls import Admit, CallError, Code, Method
+from txvbcast.api.grpc.calls import Admit, CallError, CallStats, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
 from txvbcast.api.grpc.framing import MessageReader, prefix, with_prefix
@@ -51,14 +51,14 @@ class GrpcServer:
             timeout_s = seconds_of(headers.timeout)
         except ValueError:
             method, timeout_s = (
-                _rejecting(CallError(Code.INTERNAL, f"malformed grpc-timeout: {headers.timeout!r}")),
+                _rejecting(CallError(Code.INTERNAL, f"malformed grpc-timeout: {headers.timeout!r}"), method.stats),
                 None,
             )
         try:
             admit(method)
             caller = authenticate(method, caller, self._by_token)
         except CallError as error:
-            method = _rejecting(error)
+            method = _rejecting(error, method.stats)
         reader = MessageReader(self._message_bytes_max, headers.fields.get("grpc-encoding", ""))
         kind = StreamCall if method.call is None else UnaryCall
         return kind(method, caller, stream, reader, self._deadlines, timeout_s)
@@ -72,16 +72,16 @@ class GrpcServer:
             message = f"unknown method {name} for service {service[1:]}"
         else:
             message = f"unknown service {service[1:]}"
-        return _rejecting(CallError(Code.UNIMPLEMENTED, message))
+        return _rejecting(CallError(Code.UNIMPLEMENTED, message), CallStats())
 
 
-def _rejecting(error: CallError) -> Method:
-    """Return a method that fails with ``error`` before reading any message."""
+def _rejecting(error: CallError, stats: CallStats) -> Method:
+    """Return a method that fails with ``error`` before reading any message, and counts its calls in ``stats``."""
 
     def reject(stream: object) -> NoReturn:
         raise error
 
-    return Method("", None, None, "", NOTHING, open=reject)
+    return Method("", None, None, "", NOTHING, open=reject, stats=stats)
 
 
 def _trailers(stream: Http2Stream, block: bytes) -> bytes:
@@ -99,10 +99,18 @@ def _parsed(method: Method, message: bytes) -> Any:
 
     :raises CallError: if the message is malformed.
     """
+    method.stats.received_bytes += len(message)
     try:
         return method.request.FromString(message)
     except DecodeError as error:
         raise CallError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+
+
+def _framed(method: Method, chunks: Sequence[bytes]) -> bytes:
+    """Return the length-prefixed response message that consists of ``chunks``."""
+    size_bytes = sum(map(len, chunks))
+    method.stats.sent_bytes += size_bytes
+    return b"".join([prefix(size_bytes), *chunks])
 
 
 class _MessageWriter:
@@ -129,8 +137,8 @@ class UnaryCall:
     """A unary gRPC call. Implements :class:`RequestHandler` and :class:`~.dispatch.Responder`."""
 
     __slots__ = (
-        "_caller", "_deadlines", "_is_over", "_message", "_method", "_pending", "_reader", "_stream", "_timeout_s",
-        "on_ready",
+        "_caller", "_deadlines", "_is_over", "_message", "_method", "_pending", "_reader", "_started_s", "_stream",
+        "_timeout_s", "on_ready",
     )  # fmt: skip
 
     def __init__(
@@ -148,6 +156,7 @@ class UnaryCall:
         self._reader = reader
         self._deadlines = deadlines
         self._timeout_s = timeout_s
+        self._started_s = method.stats.start()
         self._message: bytes | None = None  # the request
         self._pending: Deferred[Any] | None = None  # the response
         self._is_over = False
@@ -200,14 +209,16 @@ class UnaryCall:
 
     def respond(self, chunks: Sequence[bytes]) -> None:
         """Send the response message, followed by trailers with status OK."""
-        if self._end():
-            self._stream.respond(_RESPONSE_HEADERS, with_prefix(b"".join(chunks)), _trailers(self._stream, _OK))
+        if self._end(Code.OK):
+            message = b"".join(chunks)
+            self._method.stats.sent_bytes += len(message)
+            self._stream.respond(_RESPONSE_HEADERS, with_prefix(message), _trailers(self._stream, _OK))
 
     def begin(self, chunks: Sequence[bytes]) -> bytes:
         """Send the response headers, and return the length-prefixed message."""
-        self._end()
+        self._end(Code.OK)
         self._stream.begin(_RESPONSE_HEADERS)
-        return b"".join([prefix(sum(map(len, chunks))), *chunks])
+        return _framed(self._method, chunks)
 
     @property
     def body(self) -> _MessageWriter:
@@ -216,12 +227,14 @@ class UnaryCall:
 
     def fail(self, error: CallError) -> None:
         """Send a trailers-only response with the error's status."""
-        if self._end():
+        if self._end(error.code):
             self._stream.send(b"", _trailers(self._stream, block_of(_RESPONSE_FIELDS + _status(error))))
 
-    def _end(self) -> bool:
+    def _end(self, code: Code) -> bool:
         """Mark the call as finished. Return False if it had already finished."""
         was_over, self._is_over = self._is_over, True
+        if not was_over:
+            self._method.stats.finish(code, self._started_s)
         if self._timeout_s is not None:
             self._deadlines.remove(self)
         return not was_over
@@ -235,7 +248,7 @@ class UnaryCall:
 
     def lost(self) -> None:
         """Cancel the call, because the client has reset the stream or disconnected."""
-        self._end()
+        self._end(Code.CANCELLED)
         self._cancel()
 
     def stop(self) -> None:
@@ -328,7 +341,7 @@ class StreamCall:
     def send(self, chunks: Sequence[bytes]) -> None:
         """Send a response message, preceded by the response headers if it is the first."""
         self._begin()
-        self._stream.send(b"".join([prefix(sum(map(len, chunks))), *chunks]))
+        self._stream.send(_framed(self._method, chunks))
 
     def abort(self) -> None:
         """Reset the stream, with an error code after which etcd's client resumes its watches."""

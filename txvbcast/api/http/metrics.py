@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import accumulate, chain
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import accumulate
 from typing import Any, Final
 
 import attrs
-from prometheus_client import CollectorRegistry, GCCollector, Metric, ProcessCollector
+from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.registry import Collector
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 
+from txvbcast.api.exposition import Exporter, MetricsSource
 from txvbcast.config import EVENT_KINDS
 from txvbcast.core import epochs
 from txvbcast.node.interfaces import AdminNode
@@ -30,11 +28,6 @@ from txvbcast.wire.status import (
     NodeStatus,
     SecurityStatus,
 )
-
-#: Number of samples to encode per reactor turn, which takes less than half a millisecond.
-SAMPLES: Final = 100
-#: The last line of an OpenMetrics response.
-_END: Final = b"# EOF\n"
 
 #: A node's own states; see ``docs/design/state-machines.md``.
 _STATES: Final = ("normal", "leaving", "inactive", "returning", "catching_up")
@@ -100,6 +93,21 @@ class LatencyMetric:
             buckets = list(zip(_BOUNDS, accumulate(latencies.flights), strict=True))
             family.add_metric([mode.value], buckets, latencies.sum_s)
         return family
+
+
+@attrs.frozen
+class DiskWriteMetric:
+    """The histogram of the duration of writes to the log."""
+
+    name: str
+    help: str
+    labels: tuple[str, ...] = ()
+    kind: str = "histogram"
+
+    def family(self, sample: MetricsSample) -> Metric:
+        """Build the histogram family with its current samples."""
+        writes = sample.node_metrics.disk_writes
+        return HistogramMetricFamily(self.name, self.help, writes.buckets(), writes.sum_s)
 
 
 # --- metric definitions ---
@@ -190,7 +198,7 @@ def _held_leases(leases: LeasesStatus | None) -> int:
 
 _INFO: Final = ("cluster", "cluster_id", "node_id", "name")
 
-METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
+METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     # the node
     MetricSpec(
         "txvbcast_node_info",
@@ -335,6 +343,7 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
              lambda disk: disk["full_in_ms"], per=1000),
     _of_disk("txvbcast_disk_standing_seconds", "How long the data directory's disk has been stalled",
              lambda disk: disk["standing_ms"], per=1000),
+    DiskWriteMetric("txvbcast_disk_write_seconds", "Duration of a durable write to the log"),
     MetricSpec(
         "txvbcast_adapter_connected",
         "1 if the adapter is connected to its platform, otherwise 0",
@@ -356,49 +365,15 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
 )  # fmt: skip
 
 
-# --- encoding ---
-
-
-@attrs.frozen
-class _Chunk(Collector):
-    """A group of metric families that is encoded in one reactor turn."""
-
-    families: Sequence[Metric]
-
-    def collect(self) -> Sequence[Metric]:
-        return self.families
-
-
-class Metrics:
+class Metrics(Exporter):
     """The Prometheus exporter of one node.
 
-    :param clock: used to yield to the reactor between chunks of a response.
+    :param more: the sources of other metrics to append.
     """
 
-    def __init__(self, node: AdminNode, clock: IReactorTime) -> None:
-        self._node = node
-        self._clock = clock
-        self._process = CollectorRegistry()
-        ProcessCollector(registry=self._process)
-        GCCollector(registry=self._process)
+    def __init__(self, node: AdminNode, clock: IReactorTime, *more: MetricsSource) -> None:
+        def families() -> Iterator[Metric]:
+            sample = MetricsSample(node.status(), node.node_metrics)
+            return (metric.family(sample) for metric in METRICS)
 
-    async def render(self, accepted: str) -> tuple[bytes, str]:
-        """Return the encoded metrics and their content type, given the request's ``Accept`` header."""
-        encode, kind = choose_encoder(accepted)
-        sample = MetricsSample(self._node.status(), self._node.node_metrics)
-        text = bytearray()
-        for chunk in _chunks(chain((metric.family(sample) for metric in METRICS), self._process.collect())):
-            await deferLater(self._clock, 0.0)
-            text = text.removesuffix(_END) + encode(chunk)
-        return bytes(text), kind
-
-
-def _chunks(families: Iterable[Metric]) -> Iterator[_Chunk]:
-    """Group metric families into chunks of at least :data:`SAMPLES` samples.  The last chunk may be smaller."""
-    waiting: list[Metric] = []
-    for family in families:
-        waiting.append(family)
-        if sum(len(each.samples) for each in waiting) >= SAMPLES:
-            yield _Chunk(waiting)
-            waiting = []
-    yield _Chunk(waiting)
+        super().__init__(clock, families, *more)
