@@ -127,7 +127,7 @@ def _walk(
     if isinstance(command, click.Group):
         for inner in command.list_commands(context):
             found = command.get_command(context, inner)
-            if found is not None:
+            if found is not None and not found.hidden:
                 yield from _walk(f"{name} {inner}", found, click.Context(found, parent=context, info_name=inner))
 
 
