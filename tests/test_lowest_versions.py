@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.api.etcd.rpcs import UNARY
 from txvbcast.deploy.local_cluster import claim_base_port
 
@@ -50,7 +50,7 @@ def lowest_versions() -> list[str]:
     return pins
 
 
-@extended
+@thorough
 class LowestVersionsTests(unittest.TestCase):
     """Installs the project into a new virtual environment, which needs a package index."""
 

@@ -16,6 +16,7 @@ from twisted.internet.utils import getProcessOutput
 from tests import ROOT
 from tests.store.test_corrupt_files import contents
 from tests.test_service import EmbeddedCase, RecordingObserver, Register, reactor
+from tests.tiers import extended
 from txvbcast import Service
 from txvbcast.config import Config
 from txvbcast.core.election import ALONE_S
@@ -81,6 +82,7 @@ class RepairCase(EmbeddedCase):
         self.assertFalse(self.halted.called)
 
 
+@extended
 class RepairedTests(RepairCase):
     async def test_node_rejoins_and_reports_its_files_until_they_are_removed(self) -> None:
         await self.start_with_data()
@@ -137,6 +139,7 @@ class RepairedTests(RepairCase):
         self.assertEqual(self.set_aside(2)[0]["reason"], "found at run time")
 
 
+@extended
 class WithoutOnHaltTests(RepairCase):
     """An application without ``on_halt`` can learn of corruption only from ``startService``."""
 
@@ -185,6 +188,7 @@ else:
         self.assertIn("check or replace the disk", error.__notes__[0])
 
 
+@extended
 class NotRepairedTests(RepairCase):
     async def assert_halts(self, node_id: int, why: str) -> None:
         """Start a corrupt node, which must halt without serving and leave its files in place."""

@@ -20,6 +20,7 @@ from twisted.python import usage
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.tiers import extended
 from txvbcast import monotonic
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
@@ -29,6 +30,7 @@ from txvbcast.tap import Options
 TWISTD = "from twisted.scripts.twistd import run; run()"
 
 
+@extended
 class TwistdTests(unittest.TestCase):
     """Real twistd processes, each of which exits by itself."""
 

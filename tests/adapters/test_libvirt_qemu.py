@@ -34,7 +34,7 @@ from tests.adapters.libvirt_daemons import (
 )
 from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
@@ -109,6 +109,7 @@ class MigrationTests(DaemonCase):
         self.assertEqual(self.of_guest(source), [("begin", "migrate_out"), ("end", "migrate_out", "done")])
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "done")])
 
+    @thorough
     async def test_slow_migration_reports_decreasing_remaining_bytes(self) -> None:
         source = await self.listen(self.source)
         await self.create(self.source, memory_mib=1500)
@@ -136,6 +137,7 @@ class MigrationTests(DaemonCase):
         self.assertEqual(self.of_guest(source), [("begin", "migrate_out"), ("end", "migrate_out", "cancelled")])
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "failed")])
 
+    @thorough
     async def test_destination_crash_ends_migration_on_both_sides(self) -> None:
         """Polls are frequent, so that one usually sees the failed job before libvirt discards it."""
         source = await self.listen(self.source, interval="50ms")
@@ -152,6 +154,7 @@ class MigrationTests(DaemonCase):
         await destination.until_called("end")
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "failed")])
 
+    @thorough
     async def test_node_in_guest_ends_migration_before_host_does(self) -> None:
         """The node receives its guest's suspend event when it resumes at the destination."""
         sink = await self.listen(self.source, members=[f"{GUEST}=node1"])
@@ -165,6 +168,7 @@ class MigrationTests(DaemonCase):
         await host.until_called("end")
         self.assertEqual(len(self.of_guest(sink)), 2)
 
+    @thorough
     async def test_libvirt_sends_events_in_expected_order(self) -> None:
         """The change tracker relies on this order."""
         order: list[tuple[str, str, tuple[Any, ...]]] = []
@@ -256,6 +260,7 @@ class GuestTests(DaemonCase):
         await sink.until_called("end")
         self.assertEqual(self.of_guest(sink), [("begin", "suspend"), ("end", "suspend", "done")])
 
+    @thorough
     async def test_completed_dump_still_being_written_does_not_begin_again(self) -> None:
         sink = await self.listen(self.source)
         await self.create(self.source)
@@ -273,6 +278,7 @@ class GuestTests(DaemonCase):
         os.close(reading)
         await self.assertFailure(dumping, libvirt.libvirtError)
 
+    @thorough
     async def test_suspend_from_before_start_is_reported(self) -> None:
         await self.create(self.source)
         await self.do(self.source, lambda guest: guest.suspend())
@@ -300,6 +306,7 @@ class GuestTests(DaemonCase):
 
         return unblock
 
+    @thorough
     async def test_busy_guest_does_not_block_polls_of_others(self) -> None:
         connection = await deferToThread(libvirt.open, self.source.uri)
         self.addCleanup(connection.close)
@@ -311,6 +318,7 @@ class GuestTests(DaemonCase):
         self.assertEqual(sink.of("lost"), [])
         await unblock()
 
+    @thorough
     async def test_too_many_busy_guests_are_reported_until_they_recover(self) -> None:
         connection = await deferToThread(libvirt.open, self.source.uri)
         self.addCleanup(connection.close)
@@ -324,6 +332,7 @@ class GuestTests(DaemonCase):
         await unblock()
         await sink.until_called("connected", 2)
 
+    @thorough
     async def test_events_rejected_by_older_daemon_are_listed_and_others_work(self) -> None:
         socket = str(self.source.directory / "older")
         port = reactor.listenUNIX(socket, OlderDaemon(str(self.source.socket)))
@@ -410,6 +419,7 @@ class HookTests(DaemonCase, ClusterCase):
         ClusterCase.setUp(self)
         return DaemonCase.setUp(self)
 
+    @thorough
     async def test_hook_announces_incoming_migration(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("5s", cluster[2].api.url)
@@ -424,6 +434,7 @@ class HookTests(DaemonCase, ClusterCase):
         await self.do(self.destination, lambda guest: guest.destroy())
         await deferToThread(self.wait_until, "the change is over", lambda: self.outcomes() == ["failed"])
 
+    @thorough
     async def test_adapter_takes_over_change_from_hook(self) -> None:
         cluster = self.make()
         text = f"adapters:\n  - plugin: libvirt\n    options: {{uri: '{self.destination.uri}', interval: 100ms}}\n"
@@ -472,6 +483,7 @@ class HookTests(DaemonCase, ClusterCase):
         self.assertEqual(self.outcomes(), ["cancelled"])
         cluster[3].api.send("DELETE", f"/v1/inactive/{away.field('change_id', int)}")
 
+    @thorough
     async def test_offline_migration_leaves_no_change_in_progress(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("5s", cluster[2].api.url)
@@ -486,6 +498,7 @@ class HookTests(DaemonCase, ClusterCase):
         await self.do(self.destination, lambda guest: guest.create())
         self.assertNotIn(None, self.outcomes())
 
+    @thorough
     async def test_hung_node_delays_migration_only_up_to_bound(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("500ms", cluster[2].api.url)

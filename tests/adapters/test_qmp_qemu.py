@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 
 from tests.adapters.qemu import Machine, QemuCase, reactor
 from tests.adapters.recording_sink import RecordingSink, adapter_context
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.adapters.qmp import adapter as qmp
 
 #: The event names to compare, each with the data field that distinguishes its events.
@@ -105,6 +105,7 @@ class MigrationTests(WatchedQemuCase):
         await out.until_called("end")
         self.assertEqual(out.of("end"), [("migrate_out", "done")])
 
+    @thorough
     async def test_facts_are_updated_and_include_dirty_rate_from_second_pass(self) -> None:
         source, destination, out, _ = await self.pair(guest=self.guest(), fill_mib=16)
         # The migration never converges, because the guest dirties more than can be sent in a millisecond.
@@ -161,6 +162,7 @@ class MigrationTests(WatchedQemuCase):
         await source.until_event("MIGRATION", status="pre-switchover")
         return source, destination, out, into
 
+    @thorough
     async def test_migration_held_before_switchover_completes(self) -> None:
         source, destination, out, into = await self.held_before_switchover()
         await source.execute("migrate-continue", {"state": "pre-switchover"})
@@ -171,6 +173,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: done"])
         self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
+    @thorough
     async def test_migration_cancelled_before_switchover_is_cancelled(self) -> None:
         source, _, out, _ = await self.held_before_switchover()
         await source.execute("migrate_cancel")
@@ -180,6 +183,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(qemu_events(source, _MIGRATION)[-3:], after)
         self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
 
+    @thorough
     async def test_failure_after_switchover_reports_no_separate_freeze(self) -> None:
         """The guest stays paused slightly longer than the migration lasts."""
         source, destination, out, _ = await self.held_before_switchover()
@@ -191,6 +195,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(qemu_events(source, _MIGRATION)[-3:], ["MIGRATION device", "MIGRATION failed", "RESUME"])
         self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
 
+    @thorough
     async def test_paused_guest_is_frozen_on_both_sides_of_migration(self) -> None:
         source, destination, out, into = await self.pair()
         await source.execute("stop")
@@ -218,6 +223,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: done"])
         self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
+    @thorough
     async def test_interrupted_post_copy_begins_again_at_destination_and_fails_at_source(self) -> None:
         source, destination, out, into = await self.pair(guest=self.guest(), fill_mib=16)
         await self.begin_post_copy(source, destination)
@@ -239,6 +245,7 @@ class MigrationTests(WatchedQemuCase):
         await source.until_event("MIGRATION", status="active")
         await source.execute("migrate-start-postcopy")
 
+    @thorough
     async def test_waiting_destination_reports_nothing_until_source_connects(self) -> None:
         source = await self.machine("source")
         destination = await self.machine("destination", "-incoming", "defer")
@@ -252,6 +259,7 @@ class MigrationTests(WatchedQemuCase):
         self.assertEqual(qemu_events(destination, _MIGRATION)[:2], ["MIGRATION setup", "MIGRATION active"])
         self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
+    @thorough
     async def test_resumed_source_can_migrate_again(self) -> None:
         source, first, out, _ = await self.pair()
         second = await self.machine("second", incoming=True)
@@ -265,6 +273,7 @@ class MigrationTests(WatchedQemuCase):
         expected_reports = ["begin migrate_out", "end migrate_out: done"]
         self.assertEqual(reports(out), ["connected", *expected_reports, *expected_reports])
 
+    @thorough
     async def test_migration_from_before_start_is_tracked_by_polls(self) -> None:
         """QEMU does not allow migration events to be enabled during a migration."""
         source, destination = await self.machine("source"), await self.machine("destination", incoming=True)
@@ -296,6 +305,7 @@ class PauseTests(WatchedQemuCase):
         self.assertEqual(reports(sink), ["connected", "begin freeze", "end freeze: done"])
         self.assertEqual(sink.of("begin"), [("freeze", {"memory_bytes": 256 * _MIB}, "freeze", False, {"member": 3})])
 
+    @thorough
     async def test_stop_from_before_start_is_reported(self) -> None:
         machine = await self.machine("machine")
         await machine.execute("stop")
@@ -348,6 +358,7 @@ class PauseTests(WatchedQemuCase):
         expected_reports = ["begin snapshot job:job0", "end job:job0: done"]
         self.assertEqual(reports(sink), ["connected", *expected_reports, *expected_reports])
 
+    @thorough
     async def test_savevm_is_reported_as_freeze_and_migration(self) -> None:
         """QEMU implements it without a job, as a migration of a stopped guest."""
         machine = await self.machine("machine", guest=self.guest())
@@ -366,6 +377,7 @@ class PauseTests(WatchedQemuCase):
         begun = ["connected", "begin freeze", "begin migrate_out"]
         self.assertEqual(reports(sink), [*begun, "end migrate_out: done", "end freeze: done"])
 
+    @thorough
     async def test_failed_snapshot_load_is_followed_by_freeze(self) -> None:
         """QEMU leaves the guest stopped."""
         machine = await self.machine("machine")
@@ -378,6 +390,7 @@ class PauseTests(WatchedQemuCase):
         begun = ["connected", "begin snapshot job:job0", "begin freeze"]
         self.assertEqual(reports(sink), [*begun, "end job:job0: failed", "end freeze: done"])
 
+    @thorough
     async def test_stop_during_unrelated_job_is_a_freeze(self) -> None:
         machine = await self.machine("machine")
         disk = await self.disk(machine)
@@ -423,6 +436,7 @@ class HotplugTests(WatchedQemuCase):
         self.assertEqual(reports(sink), ["connected", *expected_reports, *expected_reports])
         self.assertEqual([facts for _, facts, *_ in sink.of("begin")], [{"vcpu_delta": 1}, {"vcpu_delta": -1}])
 
+    @thorough
     async def test_memory_plug_and_unplug_are_reported(self) -> None:
         """Whether the unplug succeeds depends on what the guest has stored in that memory."""
         machine, sink = await self.plugged()
@@ -442,6 +456,7 @@ class HotplugTests(WatchedQemuCase):
             reports(sink), ["connected", begun, "end slot:DIMM:0: done", begun, f"end slot:DIMM:0: {outcome}"]
         )
 
+    @thorough
     async def test_network_card_removal_is_reported(self) -> None:
         machine, sink = await self.plugged(settle="100ms")
         await machine.execute("device_del", {"id": "net0"})
@@ -449,6 +464,7 @@ class HotplugTests(WatchedQemuCase):
         self.assertEqual(reports(sink), ["connected", "begin device device:net0", "end device:net0: done"])
         self.assertEqual([event.data.get("device") for event in machine.events], [None, "net0"])
 
+    @thorough
     async def test_hotplug_is_ignored_unless_enabled(self) -> None:
         machine, sink = await self.plugged(hotplug=False)
         await machine.execute("device_add", _A_CPU)
@@ -462,6 +478,7 @@ class HotplugTests(WatchedQemuCase):
 class ReconnectTests(WatchedQemuCase):
     """QEMU processes that are replaced or hang."""
 
+    @thorough
     async def test_adapter_follows_guest_across_migrations(self) -> None:
         wanderer = await self.wanderer()
         sink = await self.watch(wanderer.address)
@@ -472,6 +489,7 @@ class ReconnectTests(WatchedQemuCase):
         once = ["begin migrate_out", "end migrate_out: done", "lost", "connected"]
         self.assertEqual(reports(sink), ["connected", *once, *once])
 
+    @thorough
     async def test_reconnect_ends_old_qemus_change_and_begins_new_ones(self) -> None:
         first = await self.machine("first")
         sink = await self.watch(first.address)
@@ -504,6 +522,7 @@ class ReconnectTests(WatchedQemuCase):
         self.assertIn("no response to query-", problems[0])
         self.assertIn("no greeting within 2s", problems[1])
 
+    @thorough
     async def test_occupied_socket_is_reported_until_free(self) -> None:
         """QEMU serves only one client at a time on a socket."""
         machine = await self.machine("machine")

@@ -966,6 +966,7 @@ class OurNodesTests(unittest.TestCase):
         await deferToThread(cluster.start)
         return LocalNodes(cluster)
 
+    @thorough
     @exclusive
     async def test_absence_fails_no_transaction_and_unannounced_one_causes_a_gap(self) -> None:
         for module, name, value in (

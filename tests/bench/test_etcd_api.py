@@ -112,8 +112,8 @@ def measured(system: str, call: str, rate: float) -> Measurement:
     return Measurement(**{**blank, "point": Point(system, ETCD, 3, "all", call, 128, 64), "committed_per_s": rate})
 
 
+@thorough
 @sensitive
-@extended
 class NodesTests(unittest.TestCase):
     """Measurements of real txvbcast node processes."""
 

@@ -150,8 +150,8 @@ class WholeProductTests(SessionCase):
                 self.assertGreater(report["work"][workload.__name__][work], 0, f"{workload.__name__}: {work}")
 
 
+@thorough
 @sensitive
-@extended
 class ScenarioTests(SessionCase):
     def need(self, *capabilities: str) -> None:
         """Skip the test if this machine lacks any of these capabilities."""

@@ -20,6 +20,7 @@ from twisted.trial.unittest import SkipTest
 from tests.cli.test_commands import CliCase, until
 from tests.node.test_backup_format import packed, pieces, run, title
 from tests.store.samples import entries
+from tests.tiers import extended
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.errors import StoreError
@@ -90,6 +91,7 @@ class BackupTests(BackupCase):
                 self.assertEqual([each.name for each in self.folder.iterdir()], ["backup"])
         self.assertEqual(Path(before).read_bytes(), b"before")
 
+    @extended
     async def test_ctrl_c_leaves_no_file_and_full_disk_is_reported(self) -> None:
         answer = chunked(self.data[:9000], end=b"")
         child = self.start("backup", str(self.folder / "new"), VBCAST_NODE=self.canned(answer, closes=False))
@@ -99,6 +101,7 @@ class BackupTests(BackupCase):
         self.assertEqual(list(self.folder.iterdir()), [])
         await self.fails(74, "backup", "/dev/full", node=self.canned(chunked(self.data)), says="No space left")
 
+    @extended
     async def test_sigterm_ends_the_process_and_leaves_no_file(self) -> None:
         node = self.canned(chunked(self.data[:9000], end=b""), closes=False)
         words = ("-m", "txvbcast.cli.main", "--node", node, "backup", str(self.folder / "new"))

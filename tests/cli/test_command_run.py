@@ -15,6 +15,7 @@ import time
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 
 from tests import ROOT
+from tests.tiers import extended
 
 #: Runs a shell script. The arguments are the time until SIGKILL, whether to end leftovers, and the script.
 RUNNER = """
@@ -33,6 +34,7 @@ def runner(script: str, grace_s: float = 60.0, ends_leftovers: bool = False) -> 
     return [sys.executable, "-c", RUNNER, str(grace_s), str(ends_leftovers), script]
 
 
+@extended
 class SignalTests(SynchronousTestCase):
     """Every process of the command inherits the output pipe, so its end of file shows that all have ended."""
 
@@ -81,6 +83,7 @@ class SignalTests(SynchronousTestCase):
         self.assertEqual(process.communicate(b"alive", TIMEOUT_S)[0], b"alive")
 
 
+@extended
 class TerminalTests(SynchronousTestCase):
     """The command is typed into an interactive shell."""
 

@@ -638,6 +638,7 @@ class InactiveTests(CliCase):
         self.assertEqual(self.node.absences.records, [])
 
 
+@extended
 class InactiveRunTests(CliCase):
     """Tests of ``inactive run``, mostly as a process."""
 
@@ -740,6 +741,7 @@ class InactiveRunTests(CliCase):
         self.assertEqual(self.node.absences.records[0]["outcome"], "done")
 
 
+@extended
 class ProcessTests(CliCase):
     """Tests that need a real process: signals, closed pipes and a minimal environment."""
 

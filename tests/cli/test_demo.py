@@ -142,6 +142,7 @@ class RunTests(unittest.TestCase):
             self.assertFalse(serves(copy))
 
 
+@extended
 class InProcessTests(unittest.TestCase):
     """Tests that run the demo in this process, with real nodes but fewer or shorter steps."""
 

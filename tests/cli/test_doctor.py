@@ -14,6 +14,7 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.store.samples import absence
 from tests.tiers import extended
@@ -21,7 +22,6 @@ from txvbcast.adapters.pause import Clocks
 from txvbcast.cli.diagnostics import doctor
 from txvbcast.cli.diagnostics.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
 from txvbcast.core.estimator import PAST_MIN
-from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.kv.manager import KeyValueManager
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.
@@ -515,6 +515,7 @@ class HistoryTests(CliCase):
             await self.fails(3, "inactive", "history", says="unexpected response from", node=self.answering(document))
 
 
+@extended
 class RealNodeTests(unittest.SynchronousTestCase):
     """Tests against real node processes."""
 
@@ -526,7 +527,7 @@ class RealNodeTests(unittest.SynchronousTestCase):
 
     def start(self, nodes: int) -> None:
         """Start a cluster, and wait until the lowest id is master."""
-        self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes)
+        self.cluster = ForkedCluster(Path(self.mktemp()).absolute(), nodes)
         self.addCleanup(self.cluster.stop)
         tolerate_stalls(self.cluster)
         self.cluster.start()
@@ -538,7 +539,6 @@ class RealNodeTests(unittest.SynchronousTestCase):
         assert status is not None
         return str(status["quorum"]["hindrance"])
 
-    @extended
     def test_two_node_cluster_waits_for_a_lost_disk_until_it_is_replaced(self) -> None:
         self.start(2)
         self.cluster[2].kill()

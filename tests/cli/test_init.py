@@ -101,6 +101,7 @@ class WriteTests(unittest.TestCase):
     def test_name_with_yaml_syntax_is_quoted(self) -> None:
         self.assertEqual(self.write(1, name='a: "b" # é {x}')[0].cluster_name, 'a: "b" # é {x}')
 
+    @extended
     def test_maximum_number_of_nodes_is_accepted(self) -> None:
         self.assertEqual(len(write_cluster(self.directory, NODES_MAX, ["127.0.0.1"], 1, "rack", True)), NODES_MAX)
 

@@ -136,6 +136,7 @@ class JoinCase(unittest.TestCase):
         )
 
 
+@extended
 class JoinTests(JoinCase):
     async def test_host_gets_its_own_key_a_certificate_and_the_settings_of_the_cluster(self) -> None:
         with capturedLogs() as events:
@@ -320,6 +321,7 @@ class SignerTests(JoinCase):
         )
 
 
+@extended
 class RestrictionTests(JoinCase):
     async def test_signer_certifies_only_allowed_hosts_and_no_revoked_key(self) -> None:
         file = self.host("h1").config().file

@@ -8,6 +8,7 @@ import attrs
 
 from tests.cli.test_join import JoinCase
 from tests.cluster.embedded import until
+from tests.tiers import extended
 from txvbcast.api.http import enrolment
 from txvbcast.api.http.enrolment import EnrolmentRequests
 from txvbcast.api.http.problems import Problem
@@ -29,6 +30,7 @@ resource_managers: [{name: config, plugin: kv, required_mode: 2pc}]
 """
 
 
+@extended
 class JoinSettingsTests(JoinCase):
     async def create(self, name: str) -> None:
         await self.on(name, "create", "--host", "127.0.0.1", "--port", self.port)

@@ -14,6 +14,7 @@ from tests import ROOT
 from tests.api.fake_node import Revisions
 from tests.cli.test_commands import Child, CliCase, until
 from tests.kv.contents import lease_times
+from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.kv import watch
 from txvbcast.errors import OutcomeUnknown
@@ -220,6 +221,7 @@ class LeaseTests(KeyCase):
         await self.fails(2, "kv", "lease", "show", "abc", says="expected the id of a lease, a number that vbcast kv")
 
 
+@extended
 class LockTests(KeyCase):
     """Tests of ``vbcast kv lock``, as a process."""
 

@@ -17,6 +17,7 @@ from twisted.internet.task import deferLater
 
 from tests.cli.test_commands import CliCase, until
 from tests.test_service import EmbeddedCase
+from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.listeners.http_channel import ApiChannel
 from txvbcast.cli.kv import bulk_writer
@@ -289,6 +290,7 @@ class ImportTests(CliCase):
         self.assertIn("interrupted; 1 of 100 keys are set", err)
 
 
+@extended
 class ClusterTests(EmbeddedCase):
     """Tests against a real embedded cluster."""
 

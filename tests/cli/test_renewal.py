@@ -80,6 +80,7 @@ class RenewalCase(JoinCase):
         return json.loads(result.stdout)["files"]
 
 
+@extended
 class SignerTests(RenewalCase):
     async def test_replaced_pair_is_used_only_once_it_is_complete(self) -> None:
         before, key = in_use(self.signer), new_key()

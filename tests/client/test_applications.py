@@ -19,6 +19,7 @@ from tests import ROOT
 from tests.client.forking_program import KEYS
 from tests.client.test_client import ClientCase, FakeNodeCase
 from tests.client.test_session import SessionCase
+from tests.tiers import extended
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
 from txvbcast.client.effects import DeliverFailed
 from txvbcast.client.session import Session
@@ -144,6 +145,7 @@ class ArgumentTests(ClientCase):
             self.assertIn("'order-4711' was used for another transaction", caught.exception.reason)
 
 
+@extended
 class WrongPortTests(ClientCase):
     async def test_http_port_is_named_in_the_error(self) -> None:
         """An HTTP server responds only after it has read a whole line."""
@@ -156,6 +158,7 @@ class WrongPortTests(ClientCase):
             self.assertIn(f"use {self.configs[0].listen.client}", str(caught.exception))
 
 
+@extended
 class ForkTests(ClientCase):
     """A forked child gets its own session, and the parent's connections keep working."""
 
@@ -246,6 +249,7 @@ class ThreadTests(FakeNodeCase):
         await deferToThread((await connecting).close)
 
 
+@extended
 class SignalTests(ClientCase):
     async def test_signal_handler_can_use_and_close_the_client_during_a_wait(self) -> None:
         await self.start()

@@ -196,6 +196,7 @@ class MethodTests(ClientCase):
         self.assertEqual((await second).committed, 1)
 
 
+@extended
 class EventTests(ClientCase):
     async def test_twisted_subscription_delivers_new_or_all_events_until_closed(self) -> None:
         await self.start()
@@ -266,6 +267,7 @@ class EventTests(ClientCase):
         raise TimeoutError(f"no event reported that node {master} is master")
 
 
+@extended
 class FailoverTests(ClientCase):
     async def test_no_transaction_fails_when_the_node_stops_cleanly(self) -> None:
         await self.start()
@@ -308,6 +310,7 @@ class FailoverTests(ClientCase):
             await asking
 
 
+@extended
 class ConnectFailureTests(ClientCase):
     async def unreachable(self, *endpoints: str, **options: Any) -> set[str]:
         """Return the Unreachable messages of the Twisted and the blocking client."""
@@ -318,7 +321,6 @@ class ConnectFailureTests(ClientCase):
             messages.add(str(caught.exception))
         return messages
 
-    @extended
     async def test_peer_port_is_named_in_the_error(self) -> None:
         await self.start()
         address = self.configs[0].listen.peer
@@ -330,7 +332,6 @@ class ConnectFailureTests(ClientCase):
         for text in await self.unreachable(self.endpoint(1), self.endpoint(2), cluster_id="other", timeout=60.0):
             self.assertEqual(text.count("refused: this node belongs to cluster"), 2)
 
-    @extended
     async def test_error_gives_the_reason_for_each_address(self) -> None:
         for text in await self.unreachable(self.endpoint(1), "tcp:no.such.host.invalid:1", timeout=2.0):
             self.assertRegex(text, "[Cc]onnection refused|Connection was refused")

@@ -14,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
 from tests.kv.contents import lease_times
+from tests.tiers import extended
 from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, blocking_kv, recipes, steps
 from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, WatchCursor
@@ -125,6 +126,7 @@ class MethodTests(ClientCase):
             await call(client.lease, 5, rm="register")
 
 
+@extended
 class LeaseAndLockTests(ClientCase):
     def outlived(self, lease: int) -> bool:
         """Return whether a three-second lease was renewed after its first TTL would have expired."""

@@ -12,7 +12,7 @@ import attrs
 import msgspec
 from twisted.trial import unittest
 
-from tests.tiers import THOROUGH, cpu_bound
+from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.client import effects
 from txvbcast.client.effects import Close, DeliverCommitted, DeliverFailed, Dial, Effect, Event, Send, SetTimer, Using
 from txvbcast.client.failures import CallFailure
@@ -1117,6 +1117,7 @@ class Part:
     number: int
 
 
+@extended
 @cpu_bound
 class RandomScheduleTests(SessionCase):
     """Simulated nodes that share a log, and that respond, drop links and leave at random.

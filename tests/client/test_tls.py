@@ -13,6 +13,7 @@ from twisted.internet.threads import deferToThread
 from tests.client.asyncio_loop import LoopThread
 from tests.client.test_client import ClientCase
 from tests.security.certified import NOW, TOKEN, Users, certified, directory, program
+from tests.tiers import extended
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.client import Credentials, Unreachable, aio, blocking, connect
 from txvbcast.errors import ConfigError
@@ -79,6 +80,7 @@ class TlsCase(ClientCase):
             self.assertTrue(message.isprintable(), name)
 
 
+@extended
 class TlsOnlyTests(TlsCase):
     async def test_all_clients_work_with_a_certificate_or_a_token(self) -> None:
         """The value is large enough to span many TLS records."""
@@ -116,6 +118,7 @@ class TlsOnlyTests(TlsCase):
         await self.refused(f"the other end is node 1 of cluster {self.configs[0].cluster_id}", tls=program(other))
 
 
+@extended
 class ExpiredCertificateTests(TlsCase):
     async def test_node_with_an_expired_certificate_is_rejected(self) -> None:
         then = NOW - datetime.timedelta(days=3000)
@@ -135,6 +138,7 @@ class ExpiredCertificateTests(TlsCase):
         await self.refused("the other end's certificate has expired", tls=Credentials(there.ca))
 
 
+@extended
 class InsecureWithTlsTests(TlsCase):
     insecure = True
 
@@ -147,6 +151,7 @@ class InsecureWithTlsTests(TlsCase):
                 self.assertEqual((await get("k")).value, b"v")
 
 
+@extended
 class NoTlsTests(ClientCase):
     refused = TlsCase.refused
     connections = TlsCase.connections

@@ -161,8 +161,8 @@ class CrashTests(UnannouncedCase):
         self.assertGreater(cluster[1].api.get("/v1/status").field("applied", int), missed)
 
 
+@thorough
 @exclusive
-@extended
 class UnannouncedGapTests(UnannouncedCase):
     tolerates_stalls = False
 
@@ -174,7 +174,6 @@ class UnannouncedGapTests(UnannouncedCase):
         log.info(message)
         self.assertLessEqual(gap_s, GAP_OF_UNANNOUNCED_S, message)
 
-    @thorough
     def test_commits_resume_in_time_after_the_master_is_killed(self) -> None:
         cluster = self.start()
         with self.load(2, 3, per_s=200) as load:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 from tests.actions.real_nodes import BLOCK, RealActionCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 
 
 def applied(*names: str) -> list[str]:
@@ -62,6 +62,7 @@ class ActionTests(RealActionCase):
             journal = [line for line in self.journal(node_id) if line not in ("check vetoed", "abort vetoed")]
             self.assertEqual(journal, applied("paused", "unannounced", "orphan"))
 
+    @thorough
     def test_commands_delay_neither_writes_nor_an_announcement_nor_repeat_after_a_restart(self) -> None:
         self.run_cluster()
         self.behave("apply", 1, "yes | head -c 100000000")
@@ -95,6 +96,7 @@ class SnapshotTests(RealActionCase):
         """Check only for logged errors, because the logs are compacted."""
         self._check_for_defects()
 
+    @thorough
     def test_wiped_host_applies_the_missed_runs_from_a_snapshot_and_a_witness_runs_no_command(self) -> None:
         self.configure(4, "snapshot_every: 1KiB\nqueue: {max_bytes: 1KiB}\n")
         witness = self.cluster[4].config

@@ -41,6 +41,7 @@ class AdaptersCase(ClusterCase):
         return str(status["members"][of - 1]["standing"])
 
 
+@extended
 class CommandAdapterTests(AdaptersCase):
     def begin(self) -> None:
         """Start a cluster in which the command adapter of node 3 follows a file."""
@@ -74,7 +75,6 @@ class CommandAdapterTests(AdaptersCase):
         (past,) = self.cluster[3].api.get("/v1/inactive/history").field("absences", list)
         self.assertEqual((past["source"], past["outcome"], past["basis"]), ("command", "done", "platform"))
 
-    @extended
     def test_exited_command_is_reported_and_the_node_stays_normal(self) -> None:
         self.make()
         self.configure(self.cluster[3], plugin="command", options={"argv": ["false"]})
@@ -126,6 +126,7 @@ class QueuedAbsenceTests(AdaptersCase):
         self.assertEqual(self.events(1, "node_failed"), [])
 
 
+@extended
 class GenerationTests(AdaptersCase):
     def test_all_nodes_continue_after_a_generation_change(self) -> None:
         """When a whole host is resumed from a saved image, each node checks its state with the others."""

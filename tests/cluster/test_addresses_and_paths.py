@@ -8,7 +8,7 @@ import attrs
 
 from tests.cluster.running import ClusterCase
 from tests.net.samples import no_ipv6
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import LocalCluster
 
 
@@ -39,7 +39,7 @@ class AddressTests(ClusterCase):
         self.check_rejoin("localhost")
 
 
-@extended
+@thorough
 class PathTests(ClusterCase):
     def test_cluster_runs_and_restarts_with_spaces_in_its_paths(self) -> None:
         cluster = self.make(folder="a cluster")
@@ -57,7 +57,7 @@ class PathTests(ClusterCase):
         self.run_cluster()
 
 
-@extended
+@thorough
 class PortAllocationTests(ClusterCase):
     def test_two_clusters_get_different_ports_and_ignore_foreign_nodes(self) -> None:
         cluster = self.make(nodes=1)

@@ -56,6 +56,7 @@ class ReleasedCommandTests(RoundTripCase):
             self.assertEqual((self.data_of(restored), self.history_of(restored)), (self.data, self.history))
             await stop([restored])
 
+    @thorough
     async def test_backup_without_a_snapshot(self) -> None:
         await self.check(with_snapshot=False)
 
@@ -84,6 +85,7 @@ class EarlierVersionTests(BackupsCase):
         cluster.start()
         cluster.wait("the feature level has risen", lambda: (cluster[1].status() or {}).get("level") == LEVEL)
 
+    @thorough
     def test_quorum_is_checked_for_level_7_nodes(self) -> None:
         unpack_earlier(self.code, LEVEL_7)
         cut_off, healthy = self.earlier_cluster(2), self.earlier_cluster(1)

@@ -15,9 +15,10 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import ProgramNode, load_on, tolerate_stalls
 from tests.node.test_backup_format import pieces, title
-from tests.tiers import extended, sensitive
+from tests.tiers import extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
@@ -43,7 +44,7 @@ class BackupsCase(unittest.TestCase):
 
     def cluster(self, nodes: int, state_bytes: int = STATE_BYTES) -> LocalCluster:
         """Configure a cluster without starting it. The cluster is stopped when the test ends."""
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         for k, node in cluster.nodes.items():
@@ -68,6 +69,7 @@ class BackupsCase(unittest.TestCase):
 @sensitive
 @extended
 class RestoreTests(BackupsCase):
+    @thorough
     def test_backup_under_load_restores_exactly_one_seq_to_clusters_of_other_sizes(self) -> None:
         old = self.cluster(3)
         old.start()
@@ -108,7 +110,7 @@ class RestoreTests(BackupsCase):
             self.assertEqual((answer["seq"], answer["index"]), positions[name])
 
 
-@extended
+@thorough
 class SlowBackupTests(BackupsCase):
     def test_files_stay_pinned_until_a_slow_backup_finishes(self) -> None:
         """The node takes new snapshots and compacts its log while the backup is being read."""
@@ -242,6 +244,7 @@ class SeparateRestoreTests(BackupsCase):
     def test_nodes_restored_from_the_same_backup_form_a_cluster(self) -> None:
         self.restored(300, 300).wait_settled()
 
+    @thorough
     def test_nodes_restored_from_different_backups_wait_until_one_is_wiped(self) -> None:
         for seqs in ((300, 200), (200, 300)):
             cluster = self.restored(*seqs)
@@ -255,6 +258,7 @@ class SeparateRestoreTests(BackupsCase):
             self.assertGreater((cluster[2].status() or {})["applied"], seqs[0])
             cluster.stop_nodes()
 
+    @thorough
     def test_node_restored_into_an_existing_cluster_is_quarantined_until_wiped(self) -> None:
         cluster = self.cluster(3)
         cluster.start()

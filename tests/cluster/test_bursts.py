@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.cluster.burst import burst
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended, sensitive
+from tests.tiers import sensitive, thorough
 from txvbcast.api.fd_limits import allow_open_files
 from txvbcast.api.http2.frames import PREFACE, SETTINGS, frame
 from txvbcast.config.file import load
@@ -25,8 +25,8 @@ REQUESTS = {
 COLLECTIONS = 2
 
 
+@thorough
 @sensitive
-@extended
 class BurstTests(ClusterCase):
     """The turns are measured in CPU time and relative to the whole burst, so the machine's speed does not decide."""
 

@@ -203,12 +203,14 @@ class UnannouncedFailureTests(ClientsCase):
     def test_clients_fail_over_when_the_coordinator_is_killed(self) -> None:
         self.check_killed(2, "broadcast")
 
+    @thorough
     def test_clients_fail_over_when_the_2pc_coordinator_is_killed(self) -> None:
         self.check_killed(2, "2pc")
 
     def test_clients_fail_over_when_the_master_is_killed(self) -> None:
         self.check_killed(1, "broadcast")
 
+    @thorough
     def test_clients_fail_over_when_the_master_is_frozen(self) -> None:
         """The thawed node finds a new epoch, and many requests that no client is waiting for."""
         cluster = self.start()
@@ -225,6 +227,7 @@ class UnannouncedFailureTests(ClientsCase):
         self.assertGreater(inspect(cluster[2].data_dir)["log_epoch"], epoch)
 
 
+@extended
 class PlannedChangeTests(ClientsCase):
     def check_absent(self, node_id: int) -> None:
         """Check that the clients leave a node that announces an absence and is then frozen."""
@@ -253,7 +256,6 @@ class PlannedChangeTests(ClientsCase):
     def test_clients_leave_a_follower_that_announces_an_absence(self) -> None:
         self.check_absent(2)
 
-    @extended
     def test_clients_leave_a_master_that_announces_an_absence(self) -> None:
         self.check_absent(1)
 
@@ -269,7 +271,7 @@ class PlannedChangeTests(ClientsCase):
         self.assert_none_failed()
         self.assertEqual(self.nodes_used(), [{1}, {1}])
 
-    @extended
+    @thorough
     def test_no_transaction_fails_when_the_clients_node_shuts_down(self) -> None:
         cluster = self.start()
         with self.clients(1):

@@ -7,8 +7,10 @@ import sys
 import time
 
 from tests.cluster.test_adapters import AdaptersCase
+from tests.tiers import extended
 
 
+@extended
 class GceTests(AdaptersCase):
     def begin(self) -> None:
         """Start the fake metadata service and the cluster."""

@@ -8,13 +8,14 @@ from click.testing import CliRunner, Result
 
 from tests.cluster.running import load_on
 from tests.cluster.test_backups import BackupsCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config import STATE_BYTES
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 
+@extended
 class CorruptionCheckTests(BackupsCase):
     def started(self, nodes: int, defective: int, interval: str = "off") -> LocalCluster:
         """Start a cluster in which one node stores a wrong value for the key ``bad``."""
@@ -35,7 +36,7 @@ class CorruptionCheckTests(BackupsCase):
         self.assertEqual(node.process.wait(60), 1)
         self.assertIn("is quarantined", node.log.read_text())
 
-    @extended
+    @thorough
     def test_outvoted_master_answers_the_command_and_stops(self) -> None:
         cluster = self.started(3, defective=1)
         with load_on(cluster, cluster.nodes.values()) as load:
@@ -50,7 +51,6 @@ class CorruptionCheckTests(BackupsCase):
         cluster.wait("another node is master", lambda: cluster[2].status()["master"] in (2, 3))
         self.assertEqual(self.command(cluster[2], "check-corruption").return_value, ExitCode.UNKNOWN)
 
-    @extended
     def test_periodic_check_stops_an_outvoted_follower(self) -> None:
         cluster = self.started(3, defective=3, interval="500ms")
         cluster[1].api.send("PUT", "/v1/kv/bad", body=b"right")

@@ -12,7 +12,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.cluster.closed_loop import ClosedLoopCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, extended, thorough
 from txvbcast.deploy.local_cluster import LocalNode
 
 PROFILED = Path(__file__).parent / "profiled_node.py"
@@ -60,5 +60,6 @@ class CallsTests(ClosedLoopCase):
     def test_calls_per_broadcast_transaction_are_within_the_limit(self) -> None:
         self.measure("broadcast")
 
+    @thorough
     def test_calls_per_2pc_transaction_are_within_the_limit(self) -> None:
         self.measure("2pc")

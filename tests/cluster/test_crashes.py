@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase, Place, live_transactions, set_heartbeat
 from tests.cluster.stalled_disk import stalled_disk
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.config import HEARTBEAT_PRESETS
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import dump, inspect
@@ -23,7 +23,7 @@ def last_seq(node: LocalNode) -> int:
     return int(inspect(node.data_dir)["last_seq"])
 
 
-@extended
+@thorough
 class UncommittedEntryTests(ClusterCase):
     """The master dies after ORDER and before COMMITTED."""
 

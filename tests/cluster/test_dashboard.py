@@ -89,6 +89,7 @@ class InsecureClusterTests(DashboardCase):
         self.assertEqual(self.console_errors(), [])
         self.assertNotIn("harm", self.browser.title)
 
+    @thorough
     def test_dashboard_fails_over_when_its_node_pauses_and_returns_on_request(self) -> None:
         node = self.cluster[1]
         change = node.api.send("POST", "/v1/inactive", body={"kind": "migrate_out", "expected_ms": 60_000}).to_json()
@@ -105,6 +106,7 @@ class InsecureClusterTests(DashboardCase):
         self.wait_for("absences", "node1", "migration", "60 s")
         self.assertEqual(self.console_errors(), [])
 
+    @thorough
     def test_dashboard_warns_of_stale_data_until_a_node_responds_again(self) -> None:
         for node in self.cluster.nodes.values():
             node.freeze()

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.cluster.forked import ForkedNode
 from tests.cluster.load import UNREACHABLE, put
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.config import Address
@@ -95,6 +95,7 @@ class DisksCase(ClusterCase):
 
 @extended
 class WipedDiskTests(DisksCase):
+    @thorough
     def test_wiped_and_stale_nodes_wait_for_the_up_to_date_node(self) -> None:
         cluster = self.start()
         cluster[3].kill()
@@ -127,6 +128,7 @@ class WipedDiskTests(DisksCase):
             self.assertEqual(failed_since, {UNREACHABLE}, "only connection failures are expected")
             self.check_readmitted(node_id, NEW)
 
+    @thorough
     def test_two_node_cluster_waits_until_the_lost_disk_is_back(self) -> None:
         """The promises on the lost disk are unknown, so a new disk cannot replace it automatically."""
         cluster = self.start(2)
@@ -171,6 +173,7 @@ class CopiedDiskTests(DisksCase):
             node.stop()
         self.restart(3)
 
+    @thorough
     def test_clone_of_a_running_node_exits_without_disturbing_the_cluster(self) -> None:
         cluster = self.start()
         with self.load(1, 2, 3) as load:
@@ -187,6 +190,7 @@ class CopiedDiskTests(DisksCase):
         for node_id in cluster.nodes:
             self.assertEqual(self.events(node_id, "node_failed", "node_catching_up", "node_disk", "master_changed"), [])
 
+    @thorough
     def test_clone_and_original_are_each_readmitted_while_the_other_is_off(self) -> None:
         cluster = self.start()
         original = cluster[3]
@@ -214,6 +218,7 @@ class AllDisksTests(DisksCase):
         cluster[3].start()
         self.wait_all_voters()
 
+    @thorough
     def test_cluster_moved_to_new_disks_resumes_once_all_members_are_up(self) -> None:
         cluster = self.start()
         with self.load(1, 2, 3) as load:

@@ -8,7 +8,7 @@ import sys
 
 from tests.cluster.load import put
 from tests.cluster.test_disks import DisksCase, overwrite
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
 
@@ -47,7 +47,7 @@ class DivergenceCase(DisksCase):
         self.wait_all_voters()
 
 
-@extended
+@thorough
 class RollbackTests(DivergenceCase):
     def test_node_with_the_lost_history_stops_and_the_others_report_it(self):
         cluster = self.start()
@@ -71,6 +71,7 @@ class RollbackTests(DivergenceCase):
         self.wait_until("the report is gone", lambda: not cluster[reporter].status()["diverged"])
 
 
+@extended
 class GivenUpDiskTests(DivergenceCase):
     def test_returning_disk_stops_and_the_revision_has_jumped(self):
         cluster = self.start(2)

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_upgrade import UpgradeCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.cli.access.cert import cert
 from txvbcast.deploy.local_cluster import LocalNode
@@ -100,6 +100,7 @@ class EnableTlsTests(SecurityModeCase):
         self.assert_all_committed(load)
 
 
+@thorough
 class StoppedMemberTests(SecurityModeCase):
     """A stopped member without a certificate could not rejoin a TLS-only cluster."""
 
@@ -122,7 +123,7 @@ class StoppedMemberTests(SecurityModeCase):
         self.restart(3)
 
 
-@extended
+@thorough
 class EarlierVersionTests(UpgradeCase, SecurityModeCase):
     """The other nodes run a version without TLS support."""
 

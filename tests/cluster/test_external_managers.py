@@ -14,7 +14,7 @@ import attrs
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients, live_transactions
-from tests.tiers import extended, sensitive
+from tests.tiers import extended, sensitive, thorough
 
 CHILD = Path(__file__).parent / "external_manager_child.py"
 MANAGERS = """
@@ -135,6 +135,7 @@ class ApplyTests(ServingCase):
         self.assertTrue(load.committed())
         self.wait_for_all(*managers)
 
+    @thorough
     def test_new_or_lagging_manager_receives_a_snapshot_from_another_one(self) -> None:
         self.has_other_clients = True  # the manager that provides the snapshot
         self.start_serving()
@@ -158,6 +159,7 @@ class ApplyTests(ServingCase):
             self.assertEqual(self.submit(entry(1, size=size)).kind, COMMITTED)
 
 
+@extended
 class VotingTests(ServingCase):
     def vote(self, payload: str, mode: str) -> tuple[str, str]:
         """Submit a transaction, and return the kind and the detail of its outcome."""
@@ -182,7 +184,6 @@ class VotingTests(ServingCase):
         self.wait_for_all(*managers)
 
     @sensitive
-    @extended
     def test_vote_waits_for_a_manager_that_connects_in_time(self) -> None:
         self.start_serving("wait")
         others = [self.manager("blocking", 1), self.manager("twisted", 3)]

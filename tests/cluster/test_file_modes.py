@@ -7,10 +7,12 @@ import stat
 from pathlib import Path
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop, until
+from tests.tiers import extended
 from txvbcast.config.file import load
 from txvbcast.wire.kv import put_payload
 
 
+@extended
 class FileModeTests(EmbeddedClusterCase):
     def setUp(self) -> None:
         super().setUp()

@@ -18,7 +18,7 @@ import msgspec
 from tests.cluster.running import ROOT, ClusterCase
 from tests.cluster.test_disks import clone_of
 from tests.net.samples import free_port, identity
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.config import Address, Config
 from txvbcast.config.file import load
 from txvbcast.core import epochs
@@ -130,6 +130,7 @@ class UndisturbedCase(ClusterCase):
             self.assertEqual(self.events(node.node_id, *kinds), [])
 
 
+@extended
 class NonMemberTests(UndisturbedCase):
     """Non-members connect to the peer ports of an insecure cluster."""
 
@@ -167,7 +168,7 @@ class NonMemberTests(UndisturbedCase):
         self.assert_all_committed(clients)
         self.check_undisturbed()
 
-    @extended
+    @thorough
     def test_garbage_and_stalled_connections_are_logged_and_do_no_harm(self) -> None:
         self.start_watched()
         rng = random.Random(1)
@@ -231,6 +232,7 @@ class DuplicateProcessTests(UndisturbedCase):
         self.assert_all_committed(clients)
         self.check_undisturbed()
 
+    @thorough
     def test_second_process_exits_if_any_port_is_in_use(self) -> None:
         self.start_watched()
         node = self.cluster[2]

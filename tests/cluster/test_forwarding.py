@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.wire.messages import Mode
 
 #: Longer than this test may take.
 EXPECTED_MS = 600_000
 
 
+@extended
 class ForwardingTests(ClusterCase):
     def announce(self, node_id: int) -> int:
         """Announce a long absence of a node, and return the change ID."""
@@ -39,7 +40,7 @@ class ForwardingTests(ClusterCase):
             load.wait_committed(100)
         self.assert_all_committed(load)
 
-    @extended
+    @thorough
     def test_inactive_follower_keeps_serving_its_clients(self) -> None:
         self.start()
         self.check_forwarding(3)
@@ -49,6 +50,7 @@ class ForwardingTests(ClusterCase):
         self.check_forwarding(1)
 
 
+@extended
 class StandInTests(ClusterCase):
     has_other_clients = True  # leases
 

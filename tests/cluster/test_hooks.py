@@ -7,9 +7,11 @@ from pathlib import Path
 
 from tests.cluster.running import ClusterCase
 from tests.docs.pages import DOCS, blocks
+from tests.tiers import extended
 from txvbcast.deploy.local_cluster import LocalNode
 
 
+@extended
 class HookExampleTests(ClusterCase):
     """The example of ``docs/operations/hooks.md``, on node 1."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.cluster.running import ClusterCase, common_master
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 
 TTL_MS = 250_000
 #: How much of the TTL is used up before a handover. It exceeds the second that a handover may add.
@@ -32,6 +32,7 @@ class HandoverTests(ClusterCase):
         self.cluster[1].api.send("POST", "/v1/master", body={"to": 2}, wait_s=30)
         self.assert_deadline_was_carried_over()
 
+    @thorough
     def test_clean_shutdown_of_the_master_carries_the_deadline_over(self) -> None:
         self.cluster[1].stop()
         self.wait_until("another node is master", lambda: self.cluster[2].status()["master"] in (2, 3))

@@ -7,8 +7,10 @@ import signal
 from typing import Any
 
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 
 
+@extended
 class LogsTests(ClusterCase):
     def lines(self) -> list[dict[str, Any]]:
         """Return the log records of all nodes, each with its node ID in the field ``of``."""

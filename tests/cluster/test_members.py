@@ -16,9 +16,10 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node
+from tests.cluster.forked import ForkedCluster, ForkedNode
 from tests.cluster.running import WAIT_S, ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
 from tests.test_tap import TWISTD
-from tests.tiers import extended, sensitive
+from tests.tiers import extended, sensitive, thorough
 from txvbcast import __version__
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
@@ -39,7 +40,7 @@ class MembersCase(unittest.TestCase):
 
     def start(self, nodes: int = 3) -> LocalCluster:
         """Start a cluster, and wait until its lowest node is master. The cluster is stopped when the test ends."""
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster.start()
@@ -71,7 +72,7 @@ class MembersCase(unittest.TestCase):
         (path,) = map(Path, self.vbcast("init", folder, "--join", address, "--base-port", base)["files"])
         node_id = int(path.stem.removeprefix("node"))
         api = cluster.api(Address("127.0.0.1", base + PORTS_PER_NODE * node_id + 2))
-        node = LocalNode(node_id, path, path.with_suffix(""), path.with_suffix(".log"), api)
+        node = ForkedNode(node_id, path, path.with_suffix(""), path.with_suffix(".log"), api)
         cluster.nodes[node_id] = node
         return node
 
@@ -96,8 +97,8 @@ class MembersCase(unittest.TestCase):
         return {item["key"]: item["value"] for item in node.api.get("/v1/kv").to_json()["items"]}
 
 
+@extended
 class ReplacementTests(MembersCase):
-    @extended
     def test_replacing_every_node_under_load_fails_no_transaction(self) -> None:
         cluster = self.start()
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
@@ -126,7 +127,7 @@ class ReplacementTests(MembersCase):
         self.assert_exits(cluster, removed)
         cluster.wait_settled()
 
-    @extended
+    @thorough
     def test_twistd_reports_that_a_removed_node_was_started_again(self) -> None:
         cluster = self.start()
         removed = self.remove(cluster, 2, 1)
@@ -182,6 +183,7 @@ class ShortMemberListTests(MembersCase):
         self.assertEqual(self.listed(cluster[1], "http"), [f"127.0.0.2:{port + 2}" for port in ports])
         self.assertEqual(self.listed(cluster[1], "etcd")[1:], [f"127.0.0.2:{ports[1] + 3}", "nat.example:2379"])
 
+    @thorough
     def test_first_node_rejoins_after_losing_its_disk_although_it_lists_only_itself(self) -> None:
         cluster = self.grow()
         cluster[1].kill()
@@ -191,6 +193,7 @@ class ShortMemberListTests(MembersCase):
         self.assertEqual(self.keys(cluster[1])["first"], "1")
 
 
+@extended
 class TlsOnlyJoinTests(MembersCase):
     def test_joining_node_gets_a_certificate_next_to_the_ca_or_is_given_one_later(self) -> None:
         cluster = self.start(1)
@@ -212,9 +215,9 @@ class TlsOnlyJoinTests(MembersCase):
         cluster.wait_settled()
         self.assertEqual({each["security"]["mode"] for each in map(self.status, cluster.nodes.values())}, {"tls"})
 
-    @extended
+    @thorough
     def test_join_waits_for_the_first_master(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 2, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), 2, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster[1].start()
@@ -229,6 +232,7 @@ class TlsOnlyJoinTests(MembersCase):
         return node.api.get("/v1/status").to_json()
 
 
+@extended
 class WitnessTests(MembersCase):
     def snapshot_frequently(self, cluster: LocalCluster) -> None:
         """Make the nodes take frequent snapshots."""
@@ -238,7 +242,7 @@ class WitnessTests(MembersCase):
             cluster.nodes[k] = ProgramNode(**facts, words=words)
 
     def test_master_and_witness_commit_when_the_other_member_is_dead(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(cluster.stop)
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
@@ -250,10 +254,10 @@ class WitnessTests(MembersCase):
         self.assertEqual(cluster[1].api.get("/v1/kv/key").content, b"value")
         self.assertEqual([cluster[k].status()["witness"] for k in (1, 3)], [False, True])
 
+    @thorough
     @sensitive
-    @extended
     def test_witness_compacts_its_log_and_restores_all_data_as_the_only_survivor(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(cluster.stop)
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
@@ -322,6 +326,7 @@ class ForceQuorumTests(MembersCase):
         self.assertIn("with node 2 alone", status["records"][0])
 
 
+@extended
 class WitnessConfigurationTests(unittest.TestCase):
     def test_only_the_last_node_of_a_new_cluster_is_a_witness(self) -> None:
         paths = write_cluster(Path(self.mktemp()), 3, ["127.0.0.1"], 8400, "test", insecure=True, witness=True)

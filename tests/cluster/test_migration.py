@@ -15,6 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.etcd.dbfile.samples import restored
 from tests.api.etcd.dbfile.servers import LEASES, PASSWORD, TIMEOUT_S, Server, etcd, run
 from tests.api.etcd.servers import etcd_address
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls
 from tests.tiers import extended
 from txvbcast.deploy.local_cluster import LocalCluster
@@ -54,7 +55,7 @@ class MigrationCase(SynchronousTestCase):
     @contextlib.contextmanager
     def txvbcast_from(self, snapshot: Path, nodes: int = 1, tls: bool = False) -> Iterator[LocalCluster]:
         """Run a new cluster that is restored from ``snapshot``."""
-        cluster = LocalCluster(snapshot.with_suffix(".txvbcast"), nodes, tls=tls)
+        cluster = ForkedCluster(snapshot.with_suffix(".txvbcast"), nodes, tls=tls)
         try:
             vbcast("restore", snapshot, cluster.directory)
             tolerate_stalls(cluster)

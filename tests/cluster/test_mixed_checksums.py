@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from tests.cluster import frequent_snapshots_node, site_table_node
 from tests.cluster.running import ROOT, ProgramNode, tolerate_stalls, wait_for_lowest_master
 from tests.cluster.test_upgrade import unpack_earlier
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.config import STATE_BYTES
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
 
@@ -42,12 +42,14 @@ class MixedChecksumTests(unittest.TestCase):
             self.cluster[asked].api.send("POST", "/v1/tx", body={"rm": "notes", "payload": payload})
             self.assertEqual(self.check(asked), ["ok", "ok", third], payload)
 
+    @thorough
     def test_older_node_with_a_different_table_is_reported_and_keeps_running(self) -> None:
         self.check_site_table(older=(3,), asked=1)
 
     def test_newer_node_with_a_different_table_is_reported_and_keeps_running(self) -> None:
         self.check_site_table(older=(1, 2), asked=3)
 
+    @thorough
     def test_both_versions_outvote_a_corrupt_node_if_all_tables_are_built_in(self) -> None:
         self.start((1,), frequent_snapshots_node.__file__, (str(STATE_BYTES),), (str(STATE_BYTES), "bad"))
         self.assertEqual(self.check(1), ["ok"] * 3)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowest_master
 from tests.tiers import extended
 from txvbcast.api.listeners.tls_sniffer import HANDSHAKE_S
@@ -46,7 +47,7 @@ class PauseCase(unittest.TestCase):
         self.directory.mkdir()
 
     def start(self, nodes: int, prepare: Callable[[LocalCluster], None] = tolerate_stalls) -> LocalCluster:
-        self.cluster = cluster = LocalCluster(self.directory / "cluster", nodes, tls=True)
+        self.cluster = cluster = ForkedCluster(self.directory / "cluster", nodes, tls=True)
         self.addCleanup(cluster.stop)
         prepare(cluster)
         cluster.start()

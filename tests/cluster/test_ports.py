@@ -11,7 +11,7 @@ from unittest import SkipTest, mock
 
 from tests.blackbox import machine
 from tests.cluster.running import ClusterCase, endpoint
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.api.fd_limits import allow_open_files
 from txvbcast.client import blocking
@@ -76,6 +76,7 @@ class PortsTests(ClusterCase):
         """Connect a client that tries these nodes first."""
         return blocking.connect(*map(endpoint, seeds), tls=self.cluster.credentials)
 
+    @thorough
     def test_all_clients_fail_over_if_the_remaining_nodes_have_just_enough_slots(self) -> None:
         """Standby links must give up their slots."""
         cluster = self.make()

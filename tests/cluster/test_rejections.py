@@ -163,6 +163,7 @@ class DatagramTests(RejectionCase):
         return why in self.lines(3)
 
 
+@extended
 class ClientTests(RejectionCase):
     def refusal(self, call: Callable[..., object], *args: Any, **more: Any) -> tuple[str, str]:
         """Return the kind and the message of the error that a call must raise."""
@@ -195,7 +196,6 @@ class ClientTests(RejectionCase):
             self.assertEqual((kind, what in why, "'vbcast user grant" in why), ("forbidden", True, True), why)
             self.wait_logged(1, f"permission denied: {why}")
 
-    @extended
     def test_plaintext_clients_are_told_to_use_tls_and_reported_once_per_port(self) -> None:
         cluster = self.start()
         listen = load(cluster[1].config).listen

@@ -16,10 +16,11 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.test_repair import flip_payload, lose_database
 from tests.test_tap import TWISTD
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.cli.main import root
 from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.corrupt_files import list_set_aside
@@ -53,7 +54,7 @@ class RepairCase(unittest.TestCase):
     timeout = 240
 
     def start(self, nodes: int = 3, settings: str = "") -> LocalCluster:
-        cluster = self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
+        cluster = self.cluster = ForkedCluster(Path(self.mktemp()).absolute(), nodes, tls=True)
         self.addCleanup(cluster.stop)
         for node in cluster.nodes.values():
             node.config.write_text(f"{node.config.read_text()}\n{settings}\n")
@@ -76,6 +77,7 @@ class RepairCase(unittest.TestCase):
         return " ".join(CliRunner().invoke(root, ["--node", node.api.url, *words]).output.split())
 
 
+@extended
 class DaemonTests(RepairCase):
     def daemon(self, node: LocalNode, **environment: str) -> subprocess.CompletedProcess[str]:
         """Start a node as a daemon, and wait until twistd returns."""
@@ -109,7 +111,7 @@ class DaemonTests(RepairCase):
             self.assertIn("of corrupt files aside", self.vbcast(node, command))
         self.assertIn(folder.path.name, self.vbcast(node, "--json", "doctor"))
 
-    @extended
+    @thorough
     def test_daemon_without_a_master_exits_with_status_1(self) -> None:
         node = self.start(1)[1]
         node.kill()
@@ -181,6 +183,7 @@ class SnapshotTests(RepairCase):
 
         self.cluster.wait("every node has compacted its log", are_done)
 
+    @thorough
     def test_wiped_node_catches_up_although_the_masters_snapshot_is_corrupt(self) -> None:
         cluster = self.start(3, "snapshot_every: 64KiB")
         self.fill(30)
@@ -193,6 +196,7 @@ class SnapshotTests(RepairCase):
         cluster.wait("the snapshot is replaced", lambda: corrupt not in str(inspect(cluster[1].data_dir)["state"]))
         self.assert_recovered_in_place(cluster[1])
 
+    @thorough
     def test_backup_succeeds_after_one_has_found_the_snapshot_corrupt(self) -> None:
         node = self.start(1, "snapshot_every: 64KiB")[1]
         self.fill(30)
@@ -203,6 +207,7 @@ class SnapshotTests(RepairCase):
         self.cluster.wait("a backup succeeds", lambda: CliRunner().invoke(root, backup).exit_code == 0)
         self.assert_recovered_in_place(node)
 
+    @thorough
     def test_lagging_node_gets_the_snapshot_in_place_of_corrupt_entries(self) -> None:
         cluster = self.start(3, "snapshot_every: 64KiB")
         cluster[3].kill()

@@ -6,10 +6,12 @@ import contextlib
 from typing import Any
 
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.core.restarts import BEGUN
 from txvbcast.store import absence_history, database_open
 
 
+@extended
 class RebootTests(ClusterCase):
     def past(self) -> list[dict[str, Any]]:
         """Return the absence history of node 3."""

@@ -8,11 +8,13 @@ import msgspec
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop
 from tests.node.test_backup_format import title
+from tests.tiers import extended
 from txvbcast.node.formats.backup_format import pack
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, MembersEntry
 
 
+@extended
 class RuleTests(EmbeddedClusterCase):
     async def restore(self, level: int, *options: str) -> Path:
         """Restore a backup of the given feature level, and return the configuration of the only node."""

@@ -14,7 +14,7 @@ from twisted.internet.utils import getProcessValue
 
 from tests.cluster.embedded import EmbeddedClusterCase, EmbeddedNode, settle, stop, until
 from tests.kv.contents import lease_times
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.errors import SubmissionError
 from txvbcast.wire import kv, users
 from txvbcast.wire import kv_operations as ops
@@ -203,6 +203,7 @@ def jump_clock() -> int:
     return time.time_ns() // 10_000 - 1_767_225_600 * 100_000
 
 
+@extended
 class RestoreTests(RoundTripCase):
     async def back_up(self, nodes: list[EmbeddedNode], name: str = "backup") -> Path:
         path = self.folder / name
@@ -232,14 +233,13 @@ class RestoreTests(RoundTripCase):
         await stop(new)
         await self.restore(backup, "newest")
 
-    @extended
+    @thorough
     async def test_state_is_equal_after_restore_without_a_snapshot(self) -> None:
         await self.check_round_trip(1, with_snapshot=False)
 
     async def test_state_is_equal_after_restore_with_a_snapshot(self) -> None:
         await self.check_round_trip(2, with_snapshot=True)
 
-    @extended
     async def test_fencing_tokens_rise_with_each_restore_of_the_same_backup(self) -> None:
         nodes = await self.run_workload(3, with_snapshot=False)
         backup = await self.back_up(nodes)
@@ -251,6 +251,7 @@ class RestoreTests(RoundTripCase):
         self.assertGreater(await self.fencing_token(nodes[0]), token)
 
 
+@extended
 class ForceQuorumTests(RoundTripCase):
     async def check_round_trip(self, seed: int, with_snapshot: bool) -> None:
         old = await self.run_workload(seed, with_snapshot)
@@ -261,7 +262,7 @@ class ForceQuorumTests(RoundTripCase):
         revision = await self.check_recovered([self.paths[1]], survivor, forced)
         self.assertGreater(await self.fencing_token(survivor[0]), revision)
 
-    @extended
+    @thorough
     async def test_state_is_equal_after_force_quorum_without_a_snapshot(self) -> None:
         await self.check_round_trip(4, with_snapshot=False)
 

@@ -7,7 +7,7 @@ import time
 from selectors import EVENT_READ, DefaultSelector
 
 from tests.cluster.closed_loop import BusyClient, ClosedLoopCase
-from tests.tiers import exclusive, extended
+from tests.tiers import exclusive, thorough
 
 OUTSTANDING = 64
 #: The length of each window, with the slow member and without.
@@ -21,8 +21,8 @@ RUNNING_S = 0.01
 RATIO_MIN = 0.5
 
 
+@thorough
 @exclusive
-@extended
 class SlowMemberTests(ClosedLoopCase):
     """Three nodes; one follower is stopped again and again."""
 

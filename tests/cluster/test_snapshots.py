@@ -9,7 +9,7 @@ from random import Random
 from tests.cluster.load import Load
 from tests.cluster.running import ProgramNode, load_on
 from tests.cluster.test_backups import BackupsCase
-from tests.tiers import extended, sensitive
+from tests.tiers import extended, sensitive, thorough
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import inspect
 
@@ -54,6 +54,7 @@ class SnapshotCase(BackupsCase):
 @sensitive
 @extended
 class CrashTests(SnapshotCase):
+    @thorough
     def test_no_commit_is_lost_when_nodes_are_killed_at_random_times(self) -> None:
         """A kill can interrupt taking, sending or receiving a snapshot, or compacting the log."""
         rng = Random(SEED)
@@ -70,9 +71,10 @@ class CrashTests(SnapshotCase):
         self.assertGreater(min(map(self.log_begin, cluster.nodes.values())), 10)
 
 
+@extended
 class TransferTests(SnapshotCase):
+    @thorough
     @sensitive
-    @extended
     def test_node_killed_while_receiving_a_snapshot_still_catches_up(self) -> None:
         rng = Random(SEED)
         cluster = self.started()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from tests.cluster.embedded import EmbeddedClusterCase, settle, until
+from tests.tiers import extended
 from txvbcast.wire.status import NodeStatus
 
 FAILING_HOOK = "hooks: [{event: master_changed, command: [sh, -c, 'echo unspeakable; exit 3']}]\n"
 
 
+@extended
 class StatusTypeTests(EmbeddedClusterCase):
     async def test_status_has_exactly_the_declared_fields_and_can_omit_hook_output(self) -> None:
         (path,) = self.configure("typed", 1)

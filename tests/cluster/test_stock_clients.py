@@ -24,7 +24,7 @@ from typing import Any
 from tests import ROOT
 from tests.api.etcd.servers import etcd_address
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from tests.tools import path_with, tool
 from txvbcast.api.etcd.proto.messages import WatchRequest, WatchResponse
 from txvbcast.bench.apiserver import NAMESPACE, ApiServer
@@ -160,7 +160,7 @@ class GrpcTests(StockClientCase):
         self.restart(1)
 
 
-@extended
+@thorough
 class KeepAliveTests(StockClientCase):
     #: etcdctl renews a lease of 5 s every 2 s, so this many further renewals take at least 10 s.
     RENEWALS = 6

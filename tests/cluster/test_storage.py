@@ -9,7 +9,7 @@ import shutil
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.cluster.stalled_disk import stalled_disk
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
 
 
@@ -50,6 +50,7 @@ class StorageTests(ClusterCase):
     def test_master_of_three_hands_over_when_its_disk_stalls(self) -> None:
         self.check_master_stall(3)
 
+    @thorough
     def test_master_of_two_hands_over_when_its_disk_stalls(self) -> None:
         """Until the master is inactive, no entry can be committed without its disk."""
         self.check_master_stall(2)
@@ -82,6 +83,7 @@ class StorageTests(ClusterCase):
         self.restart(3)
         self.wait_home()
 
+    @thorough
     def test_node_exits_when_its_data_directory_is_replaced_and_resumes_with_the_original(self) -> None:
         cluster = self.start()
         right, data_dir = cluster[3].data_dir.with_name("right"), cluster[3].data_dir

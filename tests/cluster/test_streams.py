@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from tests.cluster.test_snapshots import SnapshotCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.core.streams import IN_FLIGHT_BYTES_MAX
 from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.node.snapshots.snapshot_transfer import SYNC_BYTES
@@ -35,6 +35,7 @@ class StreamTests(SnapshotCase):
         self.assertEqual("receiving a snapshot" in log, by_snapshot)
         self.assertNotIn("rejected snapshot", log)
 
+    @thorough
     def test_missed_entries_are_streamed(self) -> None:
         cluster = self.cluster(3)
         self.miss_values(cluster)

@@ -14,10 +14,11 @@ from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import code, rows
+from tests.tiers import extended
 from txvbcast.cli.main import root
-from txvbcast.deploy.local_cluster import LocalCluster
 from txvbcast.security.cert_dir import CertDirectory
 
 #: Part of every value that must not appear in the bundle.
@@ -35,6 +36,7 @@ adapters:
 """
 
 
+@extended
 class SupportTests(unittest.TestCase):
     """The command is given one node's address, and can reach two of the three nodes."""
 
@@ -42,7 +44,7 @@ class SupportTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.enterContext(mock.patch.dict(os.environ))  # vbcast stores --cert in the environment
-        self.cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
+        self.cluster = ForkedCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(self.cluster.stop)
         for node in self.cluster.nodes.values():
             with node.config.open("a") as file:

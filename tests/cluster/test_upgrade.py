@@ -212,6 +212,7 @@ class UpgradeFromLevel10Tests(UpgradeFromLevel7Tests):
 class OldDataDirectoryTests(UpgradeCase):
     """A data directory that the earlier version wrote reappears in an upgraded cluster."""
 
+    @thorough
     def test_no_write_is_lost_if_a_copy_from_before_the_upgrade_is_restored(self) -> None:
         self.upgrade()
         self.lose_disk()

@@ -23,6 +23,7 @@ from txvbcast.deploy.init_files import CERTS
 PASSWORD = "correct horse"
 
 
+@extended
 class UsersTests(ClusterCase):
     has_other_clients = True
 
@@ -91,7 +92,6 @@ class UsersTests(ClusterCase):
         self.vbcast(3, "user", "remove", "eve")
         self.vbcast(1, "user", "remove", "admin", code=ExitCode.REFUSED)
 
-    @extended
     def test_user_can_change_own_password_but_nothing_else(self) -> None:
         cluster = self.start(1)
         ca = str(cluster.directory / CERTS / "ca.pem")

@@ -14,13 +14,14 @@ from tests import ROOT
 from tests.cluster import notes_node
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.wire.messages import Entry
 
 #: The example counter's limit on each node.
 LIMITS = {1: 100, 2: 100, 3: 10}
 
 
+@extended
 class CounterExampleTests(ClusterCase):
     """The example program, as a user would run it."""
 
@@ -60,6 +61,7 @@ class CounterExampleTests(ClusterCase):
     def test_2pc_transaction_refused_by_one_node_has_no_effect(self) -> None:
         self.check_refusal("2pc")
 
+    @thorough
     def test_3pc_transaction_refused_by_one_node_has_no_effect(self) -> None:
         self.check_refusal("3pc")
 
@@ -108,6 +110,7 @@ def _is_balanced(calls: list[str], cut_short: bool) -> bool:
     return calls in whole or (cut_short and any(calls == each[: len(calls)] for each in whole))
 
 
+@extended
 class VotingTests(ClusterCase):
     """Resource managers that vote no, or vote late."""
 
@@ -137,7 +140,6 @@ class VotingTests(ClusterCase):
         submission.rm, submission.payload, submission.mode = "notes", json.dumps(lists).encode(), mode
         return submission
 
-    @extended
     def test_transactions_in_one_flight_are_accepted_or_refused_individually(self) -> None:
         for mode in ("2pc", "3pc"):
 
@@ -206,6 +208,6 @@ class VotingTests(ClusterCase):
     def test_transaction_aborts_when_its_coordinator_is_killed(self) -> None:
         self.check_coordinator_killed(2)
 
-    @extended
+    @thorough
     def test_transaction_aborts_when_the_coordinating_master_is_killed(self) -> None:
         self.check_coordinator_killed(1)

@@ -16,6 +16,7 @@ from xml.etree import ElementTree
 from twisted.trial import unittest
 
 from tests.conformance.wrong import wrong_nodes
+from tests.tiers import extended, thorough
 from txvbcast.conformance.catalog import all_cases, select
 from txvbcast.conformance.requirements import load_requirements
 from txvbcast.conformance.target import DEFAULT_COMMAND, Target
@@ -77,6 +78,7 @@ class UsageTests(unittest.SynchronousTestCase):
         self.assertEqual(subprocess.run([sys.executable, "-c", code], timeout=TIMEOUT_S).returncode, 0)
 
 
+@extended
 class StartupTests(unittest.SynchronousTestCase):
     def test_program_that_never_listens_gives_one_failure(self) -> None:
         done = vbcast("--command", shell("exec sleep 60"), "--start-timeout", "0.3")
@@ -108,6 +110,7 @@ class StartupTests(unittest.SynchronousTestCase):
         self.assertIn(f"FAILED (skips={len(all_cases()) - 1}, failures=1)", done.stdout)
 
 
+@extended
 class ReportTests(unittest.SynchronousTestCase):
     def test_failure_shows_the_requirement_and_the_exchange(self) -> None:
         junit = self.mktemp()
@@ -133,6 +136,7 @@ class ReportTests(unittest.SynchronousTestCase):
         self.assertIn("applies only to the full profile", skipped["evidence"]["reason"])
 
 
+@thorough
 class InterruptionTests(unittest.SynchronousTestCase):
     skip = None if Path("/proc/self/stat").exists() else "needs /proc"
 

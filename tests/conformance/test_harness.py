@@ -6,6 +6,7 @@ from unittest import SkipTest
 
 import attrs
 
+from tests.tiers import extended
 from txvbcast.conformance.case import ConformanceCase
 from txvbcast.conformance.inbox import AtLeast
 from txvbcast.conformance.loop import Violation
@@ -15,6 +16,7 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 
 
+@extended
 class HarnessTests(ConformanceCase):
     def test_simulated_master_at_level_2_keeps_the_node_through_a_restart_and_a_change_of_master(self) -> None:
         cluster = self.start_follower(level=2)

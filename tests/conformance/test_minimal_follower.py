@@ -18,9 +18,10 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import POLL_INTERVAL_S, ProgramNode, tolerate_stalls
-from tests.tiers import extended
-from txvbcast.deploy.local_cluster import TIMEOUT_S, LocalCluster
+from tests.tiers import extended, thorough
+from txvbcast.deploy.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
 from txvbcast.wire.messages import Entry
 
@@ -84,7 +85,7 @@ class ProgramTests(unittest.SynchronousTestCase):
 class ProfileTests(unittest.SynchronousTestCase):
     """The conformance suite, with the example as the program under test."""
 
-    @extended
+    @thorough
     def test_example_passes_the_whole_follower_profile(self) -> None:
         program = shlex.join([sys.executable, str(EXAMPLE), "--config", "{config}"])
         vbcast = [sys.executable, "-c", "from txvbcast.cli.main import main; main()"]
@@ -98,7 +99,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
     """Nodes 1 and 2 are real nodes, and node 3 is the example. Each test starts with a bootstrap."""
 
     def setUp(self) -> None:
-        self.cluster = LocalCluster(Path(self.mktemp()).absolute())
+        self.cluster = ForkedCluster(Path(self.mktemp()).absolute())
         self.addCleanup(self.cluster.stop)
         tolerate_stalls(self.cluster)
         node = self.cluster[3]
@@ -148,6 +149,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         for text in ("Traceback", "differs", "lacks"):
             self.assertNotIn(text, self.follower.log.read_text())
 
+    @extended
     def test_follower_stores_transactions_of_every_mode_and_coordinator(self) -> None:
         self.wait_for(2, master=1, standings={2: "normal"})
         for mode in MODES:
@@ -164,7 +166,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         self.assertEqual(self.keys(1), {"key1", "key2", "key3"})
         self.assert_follower_has_log_of(1)
 
-    @extended
+    @thorough
     def test_follower_elects_a_new_master_and_follows_the_handback(self) -> None:
         self.put(1, "3pc")
         self.cluster[1].kill()
@@ -174,7 +176,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         self.wait_for(1, master=1, standings={1: "normal", 2: "normal", 3: "normal"})
         self.assert_follower_has_log_of(1)
 
-    @extended
+    @thorough
     def test_candidate_fetches_the_entries_that_only_the_restarted_follower_has(self) -> None:
         self.put(1, "3pc")
         self.cluster[2].kill()
@@ -206,7 +208,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         absence = [each.standing.value for each in standings if (each.node_id, each.change_id) == (3, 1)]
         self.assertEqual(absence, ["inactive", "catching_up", "normal"])
 
-    @extended
+    @thorough
     def test_killed_follower_returns_with_the_entries_that_it_missed(self) -> None:
         self.put(1, "3pc")
         self.follower.kill()
@@ -217,7 +219,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         self.wait_for(1, master=1, standings={3: "normal"})
         self.assert_follower_has_log_of(1)
 
-    @extended
+    @thorough
     def test_follower_with_an_empty_data_directory_is_admitted_again(self) -> None:
         self.put(1, "3pc")
         self.follower.kill()

@@ -64,6 +64,7 @@ def strict_command(tracebacks: Path) -> tuple[str, ...]:
     return (sys.executable, "-P", str(_STRICT_NODE), str(tracebacks), *twistd)
 
 
+@extended
 class SampleTests(NodeCase):
     def test_first_case_of_each_section_passes(self) -> None:
         first = {case.section: case for case in reversed(all_cases())}
@@ -90,7 +91,7 @@ class StrictNodeTests(unittest.SynchronousTestCase):
             self.assertIn("ZeroDivisionError", path.read_text())
 
 
-@extended
+@thorough
 class WholeSuiteTests(NodeCase):
     def test_this_version_passes_every_case_and_skips_none(self) -> None:
         self.assert_all_pass(all_cases(), jobs=2)

@@ -58,6 +58,7 @@ def wait(what: str, condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
+@extended
 class ProcessTests(unittest.TestCase):
     """One node, run by twistd."""
 
@@ -120,7 +121,6 @@ class ProcessTests(unittest.TestCase):
             self.assertIn("#info] SIGTERM", output)
             self.assertEqual(bool(routine.search(output)), level == "debug", output)
 
-    @extended
     def test_hooks_run_for_every_event_and_are_killed_at_shutdown(self) -> None:
         reported, endless = self.directory / "told", self.directory / "endless"
         self.configure(
@@ -332,7 +332,6 @@ class ProcessTests(unittest.TestCase):
         self.addCleanup(subprocess.run, ["umount", "-l", str(directory)], check=True)
         (directory / "bootstrap-permit").touch()  # the mount hides the one that was there
 
-    @extended
     def test_node_restarts_with_its_data_once_a_full_disk_has_free_space(self) -> None:
         self.small_disk()
         with self.running() as process:
@@ -349,7 +348,6 @@ class ProcessTests(unittest.TestCase):
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
 
-    @extended
     def test_sigterm_while_the_disk_is_full_exits_with_status_zero(self) -> None:
         self.small_disk()
         with self.running() as process:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, EXAMPLES, blocks, rows
@@ -46,12 +47,13 @@ class KeyValueTests(unittest.SynchronousTestCase):
         self.assertIn(f"`kv.history_bytes` (default {defaults.history_bytes >> 20} MiB)", text)
 
 
+@extended
 class OpeningExampleTests(unittest.TestCase):
     """The first examples of ``python-client.md`` and ``etcd-compatibility.md``."""
 
     def start(self) -> LocalCluster:
         """Start a three-node TLS cluster like the README's."""
-        cluster = LocalCluster(Path(self.mktemp()).absolute() / "cluster", 3, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute() / "cluster", 3, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster.start()
@@ -72,7 +74,6 @@ class OpeningExampleTests(unittest.TestCase):
             program = program.replace(f":{port}", f":{load(cluster[node_id].config).listen.client.port}")
         self.assertEqual(self.run_command(cluster, sys.executable, "-c", program), "b'hello'\n")
 
-    @extended
     def test_etcdctl_example_succeeds_and_members_have_https_urls(self) -> None:
         path = path_with("etcdctl")
         lines, *others = blocks((DOCS / "development/etcd-compatibility.md").read_text())
@@ -114,6 +115,7 @@ class WebNodeTests(ClusterCase):
                 self.assertEqual(connection.getresponse().read(), expected)
 
 
+@extended
 class EmbeddingTests(ClusterCase):
     """The examples in ``docs/development/embedding.md``."""
 
@@ -131,7 +133,6 @@ class EmbeddingTests(ClusterCase):
         self.run_cluster()
         self.assert_seats_are_replicated()
 
-    @extended
     def test_tac_file_commits_in_every_mode(self) -> None:
         directory = self.write_examples()
         twistd = (

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.docs.pages import DOCS, blocks
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import LocalNode
 
@@ -90,7 +90,7 @@ class AccountsTests(ManagerCase):
         self.wait_until("all nodes have the balances", lambda: self.accounts() == [{"ann": 14, "nobody": 0}] * 3)
 
 
-@extended
+@thorough
 class FailingCommitTests(ManagerCase):
     """An accounts manager whose ``commit`` raises."""
 

@@ -13,11 +13,12 @@ from urllib.parse import urlsplit
 import attrs
 from twisted.trial import unittest
 
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, blocks, rows
+from tests.tiers import extended
 from txvbcast.api.http.problems import KINDS
 from txvbcast.config import EVENT_KINDS
-from txvbcast.deploy.local_cluster import LocalCluster
 
 
 @attrs.frozen
@@ -76,8 +77,9 @@ class HttpTests(unittest.SynchronousTestCase):
         kinds = [row[0].split(", ") for row in rows((DOCS / "reference/http-api.md").read_text(), "## Events")]
         self.assertEqual(sorted(kind for row in kinds for kind in row), sorted(EVENT_KINDS))
 
+    @extended
     def test_real_cluster_returns_the_documented_responses(self) -> None:
-        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, tls=True)
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), 3, tls=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
         cluster.start()

@@ -103,6 +103,7 @@ class CorpusTests(unittest.TestCase):
         self.assertLess(size_bytes, CORPUS_BYTES_MAX)
 
 
+@extended
 class MutationTests(unittest.TestCase):
     """The targets' structure-aware mutators."""
 
@@ -207,6 +208,7 @@ class CommandTests(FuzzCase):
         ran = child_timeouts.run(command, 300, cwd=runner.ROOT, text=True)
         return ran.returncode, ran.stdout + ran.stderr
 
+    @thorough
     def test_progress_shows_executions_rate_and_coverage(self) -> None:
         status, output = self.run_command("--target", "datagrams", "--seconds", "1", "--seed", "1")
         self.assertEqual(status, 0, output)

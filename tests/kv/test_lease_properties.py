@@ -9,7 +9,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.kv.lease_cluster import STEP_S, LeaseCluster
-from tests.tiers import extended
+from tests.tiers import THOROUGH, extended
 from txvbcast.errors import NoQuorum, OutcomeUnknown
 from txvbcast.kv import lease_term
 from txvbcast.kv.lease_term import LeaseTerm
@@ -175,7 +175,7 @@ class LeasePropertyTests(unittest.TestCase):
 
     @extended
     def test_many_seeds(self) -> None:
-        self.run_seeds(range(12, 300))
+        self.run_seeds(range(12, 300 if THOROUGH else 60))
 
     @extended
     def test_renewal_that_does_not_wait_for_the_log_is_detected(self) -> None:

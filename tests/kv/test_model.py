@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.model.reference import Mismatch
 from tests.kv.model.run import SMALL_LIMITS, Run
-from tests.tiers import cpu_bound, extended, thorough
+from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.api.etcd.watch import EtcdWatch
 from txvbcast.api.grpc.dispatch import ServedStream
 from txvbcast.kv.manager import KeyValueManager
@@ -58,7 +58,7 @@ class ModelTests(ModelCase):
     @extended
     @cpu_bound
     def test_many_seeds_match_the_model(self) -> None:
-        first, _, last = os.environ.get("TXVBCAST_MODEL_SEEDS", "2-19").partition("-")
+        first, _, last = os.environ.get("TXVBCAST_MODEL_SEEDS", "2-19" if THOROUGH else "2-6").partition("-")
         self.play(range(int(first), int(last or first) + 1))
 
     @extended

@@ -12,7 +12,7 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.kv.contents import evaluated
-from tests.tiers import cpu_bound, extended, thorough
+from tests.tiers import cpu_bound, thorough
 from txvbcast.interfaces import Run
 from txvbcast.kv import executor, history, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
@@ -210,8 +210,8 @@ class SliceTests(unittest.SynchronousTestCase):
         self.assertEqual(commit(INTERNAL_PREFIX + "kv", limits), [APPLIED])
 
 
+@thorough
 @cpu_bound
-@extended
 class MillionKeyTests(unittest.SynchronousTestCase):
     """Compare the CPU time of the longest step with that of a put on the same machine."""
 
@@ -254,7 +254,6 @@ class MillionKeyTests(unittest.SynchronousTestCase):
         self.check("trim", self.puts())
         self.assertGreater(node.kv.store.history.begin, position + 10**6 - 1)
 
-    @thorough
     def test_revoke(self) -> None:
         self.check("revoke", self.node.apply([encode_command(RevokeLease(1))]))
         self.assertEqual(len(self.node.kv.store.values), 0)

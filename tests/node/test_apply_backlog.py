@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import attrs
 from twisted.trial import unittest
 
-from tests.tiers import cpu_bound, extended
+from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.config.settings import QueueConfig
 from txvbcast.errors import Committed, OutcomeUnknown, Overloaded
 from txvbcast.node import driver
@@ -175,4 +175,4 @@ class RandomRunTests(unittest.SynchronousTestCase):
     @extended
     @cpu_bound
     def test_invariants_hold_in_many_runs(self) -> None:
-        self.run_seeds(range(60), rate_max=100)
+        self.run_seeds(range(60 if THOROUGH else 8), rate_max=100)

@@ -10,6 +10,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.node.test_row_checksums import Managers, random_transaction
+from tests.tiers import THOROUGH, extended
 from txvbcast.core import checksums
 from txvbcast.core.checksums import GROUPS_MAX
 from txvbcast.core.heartbeats import LAGS_MAX
@@ -40,7 +41,7 @@ from txvbcast.wire.messages import (
 )
 
 #: Random runs of the simulator. Together they have restarts, snapshot transfers, upgrades, witnesses and new members.
-SEEDS = range(12)
+SEEDS = range(12 if THOROUGH else 6)
 
 
 class Workload(Watcher):
@@ -294,6 +295,7 @@ class PeriodicTests(CheckCase):
         self.assertEqual(self.status(2)["result"], "ok")
 
 
+@extended
 class FalsePositiveTests(unittest.TestCase):
     """A node's checksum matches the others', however it obtained its data."""
 

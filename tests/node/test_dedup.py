@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.properties import given, settings
+from tests.tiers import THOROUGH
 from txvbcast.errors import Committed
 from txvbcast.node.managers import dedup
 from txvbcast.node.managers.dedup import DedupTable
@@ -105,7 +106,7 @@ class DedupTableTests(unittest.SynchronousTestCase):
         self.patch(dedup, "RESULTS_MAX", RESULTS_MAX)
         self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
 
-    @settings(max_examples=500)
+    @settings(max_examples=500 if THOROUGH else 100)
     @given(entries=st.lists(st.lists(MESSAGES, min_size=1, max_size=4), max_size=12))
     def test_duplicates_and_results_match_the_model_after_every_entry(
         self, entries: list[list[ClientMessage | None]]

@@ -19,6 +19,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.config import Config, HookConfig
 from txvbcast.config.file import parse
 from txvbcast.node.event_log import EventLog
@@ -112,6 +113,7 @@ class HooksCase(unittest.TestCase):
         return first()
 
 
+@extended
 class ReloadTests(HooksCase):
     async def test_kept_hook_keeps_its_counters_and_removed_hook_finishes_its_events(self) -> None:
         stays = self.sh("echo stays >>out")
@@ -252,6 +254,7 @@ class OrderTests(HooksCase):
         self.assertIn("hooks[0] (sh) skipped 3 events", messages[1])
 
 
+@extended
 class TerminationTests(HooksCase):
     """Every command terminates, together with all processes that it started."""
 

@@ -16,6 +16,7 @@ from zope.interface import implementer
 
 from tests.core.samples import E1_1, E2_2, examples, flight
 from tests.properties import given
+from tests.tiers import extended
 from txvbcast.core.compacted_prefix import CompactedPrefix, OriginFlights
 from txvbcast.core.effects import Persist, ReadSnapshot
 from txvbcast.core.inputs import Input, SnapshotChunkStored, SnapshotImpossible, SnapshotRead, SnapshotRetained
@@ -123,6 +124,7 @@ class SnapshotCase(unittest.SynchronousTestCase):
 
 
 class TakingTests(SnapshotCase):
+    @extended
     @examples(60)
     @given(st.randoms(use_true_random=False), st.integers(1, 12))
     def test_restart_restores_data_and_results_after_any_writes_and_merges(
@@ -156,6 +158,7 @@ class TakingTests(SnapshotCase):
         )
         self.assertIsInstance(restarted.resource_managers.outcome(f"s#{kept[0]}"), Committed)
 
+    @extended
     @examples(60)
     @given(st.randoms(use_true_random=False), st.integers(0, 6))
     def test_key_history_survives_merges_restarts_and_the_switch_to_the_brief_format(
@@ -437,6 +440,7 @@ class TransferTests(SnapshotCase):
             before, other = other, other.restarted()
             self.assertEqual(tuple(other.kv.items()), tuple(before.kv.items()))
 
+    @extended
     @examples(150)
     @given(st.randoms(use_true_random=False))
     def test_restart_works_at_every_stage_of_merging_a_received_file(self, rng: random.Random) -> None:

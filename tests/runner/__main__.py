@@ -21,8 +21,8 @@ from tests.runner.plan import Tier, all_modules, plan
 from tests.runner.scheduler import Scheduler
 from tests.runner.tasks import Check, Result, Task, Trial
 
-#: The default number of jobs of normal priority that run at once. Most of them wait for nodes half of the time.
-SLOTS: Final = 4
+#: The default number of jobs of normal priority that run at once. On two cores, more would starve their nodes.
+SLOTS: Final = 3
 
 CHECKS: Final = (
     Check("types", ("mypy", "--strict", "txvbcast")),

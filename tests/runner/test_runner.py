@@ -15,6 +15,7 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.tiers import extended, thorough
 
 HEADER = """\
 import os, signal, time
@@ -78,6 +79,7 @@ class RunnerTests(unittest.TestCase):
         self.assertEqual((output.splitlines()[-1], runner.returncode), (last_line, status), output)
         return output
 
+    @extended
     def test_options_select_the_tier(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.expect("1 passed, 0 failed", 0)
@@ -87,6 +89,7 @@ class RunnerTests(unittest.TestCase):
         self.expect("4 passed, 0 failed", 0, "--thorough")
         self.assertEqual(list(self.root.glob("_trial_temp*")), [])
 
+    @thorough
     def test_named_tests_run_whatever_their_tier(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.expect("2 passed, 0 failed", 0, "tests.test_tiers.Default", "tests.test_tiers.Default.test_slow")
@@ -124,6 +127,7 @@ class RunnerTests(unittest.TestCase):
         for command in ("ruff check .", "ruff format --check .", "mypy --strict txvbcast", "lint-imports --no-logo"):
             self.assertIn(f"\n  .venv/bin/{command}\n", output)
 
+    @extended
     def test_crashed_worker_is_a_failure_of_the_running_test(self) -> None:
         self.add_module(
             "test_crash",
@@ -138,15 +142,18 @@ class RunnerTests(unittest.TestCase):
         self.assertIn("2 tests did not finish", output)
         self.assertIn("\n  scripts/test tests.test_crash.T.test_b\n", output)
 
+    @extended
     def test_module_that_cannot_be_imported_fails_in_both_tiers(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.add_module("test_broken", "import no_such_module")
         self.assertIn("No module named 'no_such_module'", self.expect("1 passed, 1 failed", 1))
         self.expect("2 passed, 1 failed", 1, "--extended")
 
+    @extended
     def test_empty_selection_fails(self) -> None:
         self.expect("0 passed, 1 failed", 1)
 
+    @thorough
     def test_exclusive_tests_run_first_and_sensitive_tests_before_normal_ones(self) -> None:
         self.add_module(
             "one/test_priorities",
@@ -165,6 +172,7 @@ class RunnerTests(unittest.TestCase):
         )
         self.expect("4 passed, 0 failed", 0)
 
+    @thorough
     def test_jobs_start_in_the_order_of_their_recorded_durations_and_report_their_times(self) -> None:
         source = """
             class T(unittest.TestCase):
@@ -183,6 +191,7 @@ class RunnerTests(unittest.TestCase):
         self.assertGreaterEqual(cpu_s["tests.a.test_job.T.test_computes"], 0.2)
         self.assertNotIn("tests.deleted", recorded.read_text())
 
+    @thorough
     def test_interruption_kills_a_worker_that_ignores_it(self) -> None:
         self.add_module(
             "test_stubborn",

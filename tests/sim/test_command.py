@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.sim import __main__ as command
 from txvbcast.sim import campaign
 from txvbcast.sim.checks import Violation
@@ -82,10 +82,11 @@ class CommandCase(unittest.SynchronousTestCase):
         return result
 
 
+@extended
 class OneRunTests(CommandCase):
     """``--seed``."""
 
-    @extended
+    @thorough
     def test_seed_gives_same_run_under_any_hash_seed(self) -> None:
         for seed in SEEDS:
             hashes = {campaign.run_seed(seed).trace_hash}
@@ -180,6 +181,7 @@ class OneRunTests(CommandCase):
         self.assertEqual(command.DiagramWindow(5.0, None).of(bad), (5.0, 20.0))
 
 
+@extended
 class UsageTests(CommandCase):
     def test_every_option_has_help(self) -> None:
         output = self.call("--help").output
@@ -251,7 +253,7 @@ def violate(seed: int, soak: bool) -> campaign.Result:
     return campaign.Result(seed, soak, "wrong", "hash")
 
 
-@extended
+@thorough
 class CampaignTests(CommandCase):
     """Many seeds in several processes."""
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.tiers import cpu_bound, extended
+from tests.tiers import cpu_bound, thorough
 from txvbcast.sim import __main__ as command
 from txvbcast.sim.cost import MASTER, OTHER, SIZES, QuietCluster, beat_messages, flight_messages, table
 from txvbcast.wire.messages import Mode
@@ -64,8 +64,8 @@ class FormulaTests(unittest.SynchronousTestCase):
         self.assertLessEqual(traffic.sent.total(), single.sent)
 
 
+@thorough
 @cpu_bound
-@extended
 class PageTests(unittest.SynchronousTestCase):
     def test_documented_table_matches_cost_output_and_formula(self) -> None:
         found = TABLE.search(PAGE.read_text())

@@ -11,6 +11,7 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.tiers import extended
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import RUNS_MAX
@@ -102,6 +103,7 @@ class CoverageReportTests(unittest.TestCase):
         )
 
 
+@extended
 class RunTests(unittest.SynchronousTestCase):
     def test_probes_of_crashed_incarnations_are_kept(self) -> None:
         watcher = CoverageWatcher()

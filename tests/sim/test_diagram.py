@@ -13,7 +13,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from tests.properties import given
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from tests.wire.samples import EPOCH, TYPICAL
 from txvbcast.sim import campaign, diagram
 from txvbcast.sim import trace as trace_module
@@ -74,7 +74,7 @@ def content(element: ET.Element) -> str:
 
 
 class TraceTests(unittest.SynchronousTestCase):
-    @extended
+    @thorough
     def test_tracing_does_not_change_the_run(self) -> None:
         trace = Trace()
         self.assertEqual(campaign.run_seed(4, watchers=(trace,)).trace_hash, campaign.run_seed(4).trace_hash)
@@ -210,6 +210,7 @@ class FormattingTests(unittest.SynchronousTestCase):
         self.assertEqual(message_text(m.Propose(flight)), "Propose flight 1.1.1 2pc [k0, k1, k2, k3, 2 more]")
 
 
+@extended
 class DiagramTests(unittest.SynchronousTestCase):
     def draw(self, trace: Trace, violation: str = "") -> ET.Element:
         """Draw a trace and return the parsed SVG."""

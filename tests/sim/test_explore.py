@@ -18,7 +18,7 @@ from twisted.trial.unittest import TestCase
 
 from tests.core.samples import config, stored
 from tests.sim.mutants import MUTANTS, Mutant, candidate_keeps_own_log
-from tests.tiers import cpu_bound, extended, thorough
+from tests.tiers import THOROUGH, cpu_bound, extended, thorough
 from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay
@@ -41,7 +41,7 @@ FAR = {
     "stand-in": 100_000, "evacuation": 100_000,
 }  # fmt: skip
 #: Number of states that the extended tier searches in each scope that it does not exhaust.
-NEAR = 8_000
+NEAR = 1_000
 #: Number of scopes to search in parallel, each in its own process.
 PROCESSES = 2
 
@@ -94,7 +94,7 @@ class FidelityTests(TestCase):
 
     def test_random_walks_give_drivers_the_same_state_and_messages(self) -> None:
         for name in (name for name, scope in SCOPES.items() if not scope.has_snapshots):
-            for seed in range(3):
+            for seed in range(3 if THOROUGH else 1):
                 self._walk(name, Random(f"{name} {seed}"))
 
     def _walk(self, name: str, random: Random) -> None:
@@ -127,7 +127,7 @@ class FidelityTests(TestCase):
 
     @inlineCallbacks
     def _compare_seeds(self) -> Generator[Deferred[Any], Any, None]:
-        runs = yield gatherResults([explored("two", 20_000, seed) for seed in ("1", "2")])
+        runs = yield gatherResults([explored("two", 20_000 if THOROUGH else 3_000, seed) for seed in ("1", "2")])
         one, two = (re.sub(r"[\d,]+ states per second, [\d.]+ s", "", text) for text in runs)
         self.assertEqual(one, two)
 
@@ -205,6 +205,7 @@ class StateCodecTests(TestCase):
         self.assertEqual(restorable.read(), before)
 
 
+@extended
 class CommandTests(TestCase):
     """``python -m txvbcast.sim.explore``."""
 

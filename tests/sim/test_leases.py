@@ -6,6 +6,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.lease_holders import HOLD_MAX_S, TTL_S, Holders
+from tests.tiers import extended
 from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.absence.deferrable_changes import Notice
@@ -30,6 +31,7 @@ def run(seed: int) -> int:
     return holders.ended
 
 
+@extended
 class LeaseTests(unittest.TestCase):
     def test_leases_expire_under_faults_but_never_early(self) -> None:
         self.assertGreater(sum(map(run, SEEDS)), 0)

@@ -7,7 +7,7 @@ from random import Random
 from click.testing import CliRunner
 from twisted.trial import unittest
 
-from tests.tiers import cpu_bound, extended
+from tests.tiers import cpu_bound, extended, thorough
 from txvbcast.config import HeartbeatConfig
 from txvbcast.sim import __main__ as command
 from txvbcast.sim.noise import ALARMS, Noise, NoiseResult, NoisyCluster
@@ -22,16 +22,17 @@ def noisy(seconds: float = NOISE_S, timeout_s: float = 0.8, seed: int = 1, nodes
     return NoisyCluster(seed, nodes, HeartbeatConfig(timeout_s=timeout_s)).run(seconds)
 
 
+@extended
 @cpu_bound
 class NoiseTests(unittest.SynchronousTestCase):
-    @extended
+    @thorough
     def test_default_noise_raises_no_alarm_and_all_transactions_commit(self) -> None:
         result = noisy()
         self.assertEqual(result.alarms, ())
         self.assertEqual(set(result.outcomes), {"committed"})
         self.assertGreater(result.outcomes["committed"], NOISE_S)
 
-    @extended
+    @thorough
     def test_default_noise_comes_close_to_the_timeout(self) -> None:
         noise, result = Noise(), noisy()
         self.assertGreaterEqual(result.stalls[round(noise.stall_worst_s * 1000)], 10)
@@ -62,6 +63,7 @@ class NoiseTests(unittest.SynchronousTestCase):
         self.assertTrue(1600 < above < 2400, above)
 
 
+@extended
 class DeafTests(unittest.SynchronousTestCase):
     """A node that runs its timers but does not read its input."""
 
@@ -93,6 +95,7 @@ class DeafTests(unittest.SynchronousTestCase):
         self.assertEqual(world.nodes[3].driver.replica.liveness.leeway_s, 0.0)
 
 
+@extended
 class CommandTests(unittest.SynchronousTestCase):
     """``--noise``."""
 

@@ -8,7 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import INCARNATION_BITS
@@ -210,7 +210,7 @@ class ClosedLoop(Watcher):
 class HandoverTests(unittest.SynchronousTestCase):
     """Handovers under load."""
 
-    @extended
+    @thorough
     def test_handover_does_not_delay_clients_until_a_tick(self) -> None:
         for mode in Mode:
             for node_id in (1, 2, 3):
@@ -306,6 +306,7 @@ class ElectionTests(unittest.SynchronousTestCase):
         world.check()
 
 
+@extended
 class LostDiskTests(unittest.SynchronousTestCase):
     """Nodes that restart with a different disk."""
 

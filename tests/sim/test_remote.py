@@ -8,6 +8,7 @@ from random import Random
 import attrs
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.client.batch import Batch
 from txvbcast.client.transactions import Transactions
@@ -232,6 +233,7 @@ PROFILE = attrs.evolve(
 )  # fmt: skip
 
 
+@extended
 class CheckTests(unittest.SynchronousTestCase):
     """The checks of a random run detect bugs in clients and nodes."""
 

@@ -6,6 +6,7 @@ from collections import Counter
 
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.follower import SPARED_ENTRIES
@@ -90,6 +91,7 @@ class StreamCase(unittest.SynchronousTestCase):
         self.world.check()
 
 
+@extended
 class DistantLinkTests(StreamCase):
     def assert_fast(self, compacted: bool, kind: type) -> None:
         """One round trip per 128 KiB would take 128 of them."""
@@ -140,6 +142,7 @@ class InterruptionTests(StreamCase):
         self.finish()
 
 
+@extended
 class SlowLinkTests(StreamCase):
     """Each node can send 200 kB/s, so that 128 KiB would delay everything else by 0.65 s."""
 

@@ -1,7 +1,7 @@
 """Random simulation runs. ``test_mutants`` and ``test_checks`` show that their checks can fail.
 
 ``scripts/test --thorough`` runs all seeds and regenerates ``reaching.txt``, the list of seeds that together hit every
-coverage probe. The extended tier runs those seeds, and a few others.
+coverage probe. The extended tier runs those seeds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from twisted.trial import unittest
 from tests.sim import test_streams
 from tests.sim.mutants import PROFILES, QUIET
 from tests.sim.test_regressions import LOSSES
-from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended
+from tests.tiers import FIRST_SEED, THOROUGH, cpu_bound, extended, thorough
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.errors import NoQuorum
 from txvbcast.sim.campaign import CampaignResult, Result, run
@@ -29,10 +29,10 @@ from txvbcast.wire.messages import ChangeMember, MemberChange
 
 #: Numbers of seeds and soak runs in the thorough tier.
 SEEDS, SOAKS = 1100, 30
-#: Number of seeds, starting at ``FIRST_SEED``, in the extended tier, which also has one soak run.
+#: Number of seeds, starting at ``FIRST_SEED``, that the campaign runs even without ``--thorough``.
 FEW_SEEDS = 70
 #: The seeds of the default tier.
-FIXED_SEEDS = range(6)
+FIXED_SEEDS = range(2)
 #: Seeds that together hit every coverage probe, one per line.
 REACHING = Path(__file__).with_name("reaching.txt")
 #: Number of extra seeds to try at a time if a protocol change means that those no longer hit every probe.
@@ -68,7 +68,7 @@ class SwarmTests(unittest.SynchronousTestCase):
 
     timeout = 3600  # trial's default of two minutes would make the result depend on the machine's speed
 
-    @extended
+    @thorough
     def test_campaign(self) -> None:
         """The campaign violates no invariant and hits every coverage probe."""
         soaks = self.campaign(range(SOAKS) if THOROUGH else [FIRST_SEED % SOAKS], soak=True)
@@ -101,7 +101,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         if THOROUGH:
             yield sorted({*range(SEEDS), *few})
             return
-        reaching = [int(line) for line in REACHING.read_text().split()]
+        reaching = reaching_seeds()
         say(f"seeds {few[0]} to {few[-1]}, and {len(reaching)} that hit every probe")
         yield sorted({*few, *reaching})
         others = [seed for seed in range(SEEDS) if seed not in reaching and seed not in few]
@@ -145,15 +145,26 @@ class SwarmTests(unittest.SynchronousTestCase):
         self.assertIn(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME, self.membership_timeout())
 
     def test_fixed_seeds_violate_no_invariant(self) -> None:
-        results = run(FIXED_SEEDS).results
+        self.assert_no_violation(FIXED_SEEDS)
+
+    @extended
+    def test_seeds_that_reach_the_most_probes_violate_no_invariant(self) -> None:
+        self.assert_no_violation(reaching_seeds())
+
+    def assert_no_violation(self, seeds: Sequence[int]) -> None:
+        results = run(seeds).results
         self.assertEqual([describe(result) for result in results if result.violation], [])
-        self.assertEqual(len(results), len(FIXED_SEEDS))
+        self.assertEqual(len(results), len(seeds))
 
     def test_seeds_cover_every_fault_and_cluster_size(self) -> None:
         options = [Options.draw(seed) for seed in range(FEW_SEEDS)]
         self.assertEqual({kind for option in options for kind in option.faults}, FAULTS.keys() - MEMBER_FAULTS)
         self.assertEqual({option.comings for option in options}, {False, True})
         self.assertEqual({option.nodes for option in options}, {2, 3, 4, 5, 6, 7, 8, 9})
+
+
+def reaching_seeds() -> list[int]:
+    return [int(line) for line in REACHING.read_text().split()]
 
 
 def cover(results: Iterable[Result]) -> list[int]:

@@ -24,7 +24,7 @@ from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.verify import verify
 from txvbcast.wire.messages import INTEGRITY_LEVEL, USERS_LEVEL
 
-CORRUPTION_SEEDS = range(300 if THOROUGH else 15)
+CORRUPTION_SEEDS = range(300 if THOROUGH else 5)
 CRASH_SEEDS = range(60 if THOROUGH else 3)
 #: The level at which a workload starts: entries are rows, entries are in segments, and the current format.
 LEVELS = (USERS_LEVEL, INTEGRITY_LEVEL - 1, INTEGRITY_LEVEL)
@@ -163,6 +163,7 @@ def torn(before: Image, after: Image, random: Random) -> Image | None:
     return {**after, name: mixed[: random.choice((len(new), random.randint(min(len(old), len(new)), len(new))))]}
 
 
+@extended
 @cpu_bound
 class CrashSweepTests(SweepCase):
     """Lose power before, during and after each write of a workload, including its starts, stops and upgrades."""

@@ -1388,6 +1388,7 @@ class Child:
         return [line.split()[0] for line in self.output if not line.startswith("acked ")]
 
 
+@extended
 class SqliteProcessTests(SqliteCase):
     """The real store in processes that are killed, and on disks that fail."""
 
@@ -1452,7 +1453,6 @@ class SqliteProcessTests(SqliteCase):
         self.assertGreater(len(child.acked), 10)
         await self.check_log(child.acked)
 
-    @extended
     async def test_full_disk_fails_store_and_acknowledged_entries_survive(self) -> None:
         if not _root_can_mount():
             raise unittest.SkipTest("only root can mount a small file system")
@@ -1485,7 +1485,6 @@ class SqliteProcessTests(SqliteCase):
             found += [name for name, pattern in names.items() if re.search(pattern, line)]
         return found
 
-    @extended
     async def test_each_acknowledgement_follows_a_sync(self) -> None:
         child = self.child("1", "--count", "20", under=self.traced())
         child.end()
@@ -1496,7 +1495,6 @@ class SqliteProcessTests(SqliteCase):
                 self.assertIn("sync", self.events()[before:index])
                 before = index + 1
 
-    @extended
     async def test_failed_sync_is_never_retried_or_acknowledged(self) -> None:
         await self.fill(1)
         # strace counts per thread. The opening thread makes fewer calls than this, and no checkpoint runs yet.
@@ -1508,7 +1506,6 @@ class SqliteProcessTests(SqliteCase):
         self.assertEqual(events[events.index("failed sync") :], ["failed sync"])
         await self.check_log(child.acked)
 
-    @extended
     async def test_store_opens_after_kill_at_each_sync_of_first_start(self) -> None:
         reached = 0
         for number in range(1, 10):

@@ -13,6 +13,7 @@ import yaml
 
 from tests.api.etcd.over_json import JsonConnection
 from tests.api.etcd.requests import Document
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls
 from tests.tools import tool
 from txvbcast.bench import baselines
@@ -58,7 +59,7 @@ def txvbcast(directory: Path, lost: int = 0) -> Iterator[list[str]]:
 
     :param lost: the number of nodes to kill.
     """
-    cluster = LocalCluster(directory)
+    cluster = ForkedCluster(directory)
     try:
         tolerate_stalls(cluster)
         cluster.start()

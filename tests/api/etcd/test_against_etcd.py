@@ -16,7 +16,7 @@ from tests.sim.test_swarm import say
 from tests.tiers import FIRST_SEED, THOROUGH, extended, sensitive
 
 #: The number of requests sent per protocol.
-REQUESTS: Final = 50_000 if THOROUGH else 5_000
+REQUESTS: Final = 50_000 if THOROUGH else 1_000
 
 _ALL: Final = {"key": b"\0", "range_end": b"\0"}
 #: A lease expires with four keys attached, after a fifth key was detached from it.

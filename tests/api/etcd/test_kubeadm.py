@@ -9,9 +9,9 @@ import yaml
 from twisted.trial import unittest
 
 from tests.api.etcd.servers import etcd_address
+from tests.cluster.forked import ForkedCluster
 from tests.tiers import extended
 from tests.tools import tool
-from txvbcast.deploy.local_cluster import LocalCluster
 
 
 @extended
@@ -19,7 +19,7 @@ class KubeadmTests(unittest.SynchronousTestCase):
     def test_external_etcd_version_check_passes(self) -> None:
         """kubeadm runs all checks and reports every failure, so it does not matter that this machine fails others."""
         kubeadm, directory = tool("kubeadm"), Path(self.mktemp()).absolute()
-        cluster = LocalCluster(directory, nodes=1, tls=True)
+        cluster = ForkedCluster(directory, nodes=1, tls=True)
         self.addCleanup(cluster.stop)
         cluster.start()
         files = {"caFile": "ca.pem", "certFile": "admin.pem", "keyFile": "admin-key.pem"}

@@ -9,9 +9,10 @@ from twisted.trial import unittest
 
 from tests.api.etcd.compare import PROTOCOLS
 from tests.api.etcd.servers import etcd_address
+from tests.cluster.forked import ForkedCluster
 from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
+from tests.tiers import extended
 from txvbcast.config import LimitsConfig
-from txvbcast.deploy.local_cluster import LocalCluster
 
 #: Sizes above the earlier version's limit, above the current limit, and above the gRPC message limit.
 LARGE_BYTES: Final = 3 << 19
@@ -19,11 +20,12 @@ TOO_LARGE_BYTES: Final = LimitsConfig().payload
 ENDLESS_BYTES: Final = TOO_LARGE_BYTES + (1 << 19)
 
 
+@extended
 class LimitsTests(unittest.SynchronousTestCase):
     """Three nodes, of which node 3 accepts at most 1 MiB from its own clients, and node 2 accepts 4 MiB."""
 
     def setUp(self) -> None:
-        self.cluster = LocalCluster(Path(self.mktemp()).absolute())
+        self.cluster = ForkedCluster(Path(self.mktemp()).absolute())
         self.addCleanup(self.cluster.stop)
         earlier = self.cluster[3].config
         earlier.write_text(f"{earlier.read_text()}\nlimits: {{payload: 1MiB, flight_bytes: 1MiB}}\n")
