@@ -23,14 +23,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: nodes applied the same log but have different data"
-          action: "run vbcast events to identify the nodes; see docs/operations/troubleshooting.md"
+          action: "run vbcast events to identify the nodes; see docs/operations/recovery.md"
 
       - alert: TxvbcastLogDiverged
         expr: max by (job) (increase(txvbcast_events_total{kind="log_diverged"}[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: the logs of two nodes have diverged, so acknowledged writes may be lost"
-          action: "run vbcast events to identify the nodes; see docs/design/divergence.md"
+          action: "run vbcast events to identify the nodes; see docs/operations/recovery.md"
 
       - alert: TxvbcastStoreAlarm
         expr: max by (job, rm, alarm) (txvbcast_kv_alarm) == 1

@@ -38,7 +38,7 @@ tests:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
               summary: 'txvbcast: nodes applied the same log but have different data'
-              action: 'run vbcast events to identify the nodes; see docs/operations/troubleshooting.md'
+              action: 'run vbcast events to identify the nodes; see docs/operations/recovery.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="log_diverged"}', values: '0 0 1x30'}
@@ -49,7 +49,7 @@ tests:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
               summary: 'txvbcast: the logs of two nodes have diverged, so acknowledged writes may be lost'
-              action: 'run vbcast events to identify the nodes; see docs/design/divergence.md'
+              action: 'run vbcast events to identify the nodes; see docs/operations/recovery.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_kv_alarm{job="txvbcast",instance="192.0.2.1:8412",rm="kv",alarm="NOSPACE"}', values: '0 1x10'}

@@ -1,0 +1,43 @@
+"""The manual names the current version, and keeps feature levels on the pages that need them."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.docs.pages import DOCS, PAGES, rows
+from txvbcast import __version__
+from txvbcast.wire.messages import LEVEL
+
+UPGRADING = DOCS / "operations/upgrading.md"
+CHANGELOG = ROOT / "CHANGELOG.md"
+
+
+def level_mentions(page: str) -> list[str]:
+    """Return the phrases of a page that mention a feature level. The targets of links do not count."""
+    text = re.sub(r"\]\([^)]*\)|[\[*`]", "", page)
+    return re.findall(r"feature[\s-]+level|\blevels?\s+\d+", text, re.IGNORECASE)
+
+
+class FeatureLevelTests(unittest.SynchronousTestCase):
+    def test_only_upgrading_the_specification_and_the_file_formats_mention_levels(self) -> None:
+        allowed = {UPGRADING, CHANGELOG, DOCS / "reference/file-formats.md", *(DOCS / "protocol").glob("*.md")}
+        found = {str(page): level_mentions(page.read_text()) for page in PAGES if page not in allowed}
+        self.assertEqual({page: mentions for page, mentions in found.items() if mentions}, {})
+
+    def test_mentions_are_found_across_lines_and_links(self) -> None:
+        page = "Needs [feature\nlevel](a.md) 4, or [level](a.md) 5. See [this](a.md#feature-levels) and the log level."
+        self.assertEqual(level_mentions(page), ["feature\nlevel", "level 5"])
+
+    def test_latest_release_has_the_current_version_and_level(self) -> None:
+        release, level, _ = rows(UPGRADING.read_text(), "## Feature levels")[-1]
+        self.assertEqual((release, int(level)), (__version__, LEVEL))
+
+
+class VersionTests(unittest.SynchronousTestCase):
+    def test_package_and_changelog_have_the_current_version(self) -> None:
+        self.assertEqual(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"], __version__)
+        self.assertIn(f"\n## {__version__}\n", CHANGELOG.read_text())
