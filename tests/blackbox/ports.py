@@ -18,6 +18,7 @@ from txvbcast.client.failures import LockNotFree
 from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
+from txvbcast.security.credentials import CredentialFiles
 
 PORTS: Final = ("native", "http", "etcd")
 #: The time after which a client gives up a request, and goes on to another.
@@ -61,9 +62,10 @@ def eventually(lab: Lab, what: str, attempt: Callable[[], _T]) -> _T:
 class Etcd:
     """A stock gRPC client that balances its calls over some nodes and waits for a connection, as etcd's does."""
 
-    def __init__(self, lab: Lab, *node_ids: int) -> None:
-        files = CertDirectory(lab.directory / CERTS).files(ADMIN)
-        credentials = grpc.ssl_channel_credentials(*(f.read_bytes() for f in (files.ca, files.key, files.certificate)))
+    def __init__(self, lab: Lab, *node_ids: int, files: CredentialFiles | None = None) -> None:
+        certs = CertDirectory(lab.directory / CERTS)
+        files = files or certs.files(ADMIN)
+        credentials = grpc.ssl_channel_credentials(*(f.read_bytes() for f in (certs.ca, files.key, files.certificate)))
         options = {
             "grpc.lb_policy_name": "round_robin",
             "grpc.default_authority": "localhost",

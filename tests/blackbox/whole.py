@@ -13,6 +13,7 @@ from tests.blackbox.lab import RECOVERY_S, Lab
 from tests.blackbox.maintenance import upgrade
 from tests.blackbox.session import Session
 from tests.blackbox.workloads.actions import Actions
+from tests.blackbox.workloads.admitted import Admitted
 from tests.blackbox.workloads.backups import Backups
 from tests.blackbox.workloads.connections import Connections
 from tests.blackbox.workloads.corruption import CorruptionChecks
@@ -33,6 +34,7 @@ WORKLOADS: Final = (
     Leases,
     Locks,
     Logins,
+    Admitted,
     Withdrawals,
     Connections,
     Managers,
