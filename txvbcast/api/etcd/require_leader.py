@@ -5,6 +5,7 @@ etcd's own clients set this option on their streams, and switch to another node 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -33,7 +34,7 @@ class _Guarded:
 
     stream: CallStream
     receiver: StreamReceiver
-    registry: dict[_Guarded, None]
+    release: Callable[[_Guarded], None]
 
     def received(self, message: Message) -> None:
         self.receiver.received(message)
@@ -45,7 +46,7 @@ class _Guarded:
         self.receiver.ready()
 
     def lost(self) -> None:
-        del self.registry[self]
+        self.release(self)
         self.receiver.lost()
 
 
@@ -79,11 +80,17 @@ class LeaderGuard:
         if not _requires_leader(stream.caller):
             return open(stream)
         self._check()
-        guarded = _Guarded(stream, open(stream), self._streams)
+        guarded = _Guarded(stream, open(stream), self._release)
         self._streams[guarded] = None
         if self._timer is None:
             self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         return guarded
+
+    def _release(self, guarded: _Guarded) -> None:
+        del self._streams[guarded]
+        if not self._streams and self._timer is not None:
+            self._timer.cancel()
+            self._timer, self._failed_polls = None, 0
 
     def _check(self) -> None:
         if self._node.driver.lacks_master:
