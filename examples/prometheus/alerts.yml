@@ -173,6 +173,13 @@ groups:
           summary: "{{ $labels.job }}: the CA expires in {{ $value | humanizeDuration }}"
           action: "replace it with vbcast cert rotate, or with your own CA's tools"
 
+      - alert: TxvbcastEtcdCertificateExpires
+        expr: txvbcast_etcd_certificate_valid_seconds < 30 * 86400 or txvbcast_etcd_client_ca_valid_seconds < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: etcd.cert or etcd.client_ca of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: "renew it with its own CA's tools, and replace the file"
+
       - alert: TxvbcastClientCertificateExpires
         expr: min by (job) (txvbcast_client_certificate_valid_seconds) < 30 * 86400
         labels: {severity: warning}

@@ -253,6 +253,8 @@ tests:
       - {series: 'txvbcast_certificate_lifetime_seconds{job="txvbcast",instance="192.0.2.3:8432"}', values: '86400x10'}
       - {series: 'txvbcast_certificate_problems{job="txvbcast",instance="192.0.2.1:8412"}', values: '1x600'}
       - {series: 'txvbcast_ca_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '5184000x10'}
+      - {series: 'txvbcast_etcd_certificate_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '1296000x10'}
+      - {series: 'txvbcast_etcd_client_ca_valid_seconds{job="txvbcast",instance="192.0.2.2:8422"}', values: '5184000x10'}
       - {series: 'txvbcast_client_certificate_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '1296000x10'}
     alert_rule_test:
       - alertname: TxvbcastCertificateExpires
@@ -276,6 +278,13 @@ tests:
             exp_annotations:
               summary: "txvbcast: the CA expires in 60d 0h 0m 0s"
               action: "replace it with vbcast cert rotate, or with your own CA's tools"
+      - alertname: TxvbcastEtcdCertificateExpires
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: "txvbcast: etcd.cert or etcd.client_ca of 192.0.2.1:8412 expires in 15d 0h 0m 0s"
+              action: "renew it with its own CA's tools, and replace the file"
       - alertname: TxvbcastClientCertificateExpires
         eval_time: 1m
         exp_alerts:

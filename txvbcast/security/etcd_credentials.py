@@ -96,7 +96,7 @@ def user_of(certificate: x509.Certificate) -> str:
 
 
 def warnings(config: Config, credentials: EtcdCredentials, now: datetime.datetime) -> list[str]:
-    """Return a warning for each certificate that expires within 30 days, and if the advertised address is missing."""
+    """Return warnings about certificates that expire within 30 days or lack the advertised address, and plaintext."""
     etcd = config.etcd
     found = [expiry_warning(etcd.cert, each, now, "renew it") for each in credentials.chain]
     found += [
@@ -107,6 +107,8 @@ def warnings(config: Config, credentials: EtcdCredentials, now: datetime.datetim
         "have it reissued, or set advertise.etcd"
         for host in _missing_hosts(config, credentials)
     ]
+    if etcd.admit_plaintext:
+        found.append("etcd.admit_plaintext: anyone who can connect to the etcd port may read and change all keys")
     return [warning for warning in found if warning]
 
 

@@ -16,6 +16,7 @@ import yaml
 from click.testing import CliRunner
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from prometheus_client.parser import text_string_to_metric_families
 from twisted.internet.threads import deferToThread
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial import unittest
@@ -138,6 +139,12 @@ class EtcdPortCase(JoinCase):
     async def findings(self) -> str:
         return (await deferToThread(CliRunner().invoke, root, ["--node", self.address, "doctor", "--json"])).stdout
 
+    def metrics(self) -> dict[str, float]:
+        connection = self.connect(self.host("h1").certs.files("admin"), self.port + 2)
+        connection.request("GET", "/metrics")
+        families = text_string_to_metric_families(connection.getresponse().read().decode())
+        return {sample.name: sample.value for family in families for sample in family.samples}
+
     @property
     def security(self) -> Any:
         return self.signer.status()["security"]
@@ -213,6 +220,9 @@ class ChangeTests(EtcdPortCase):
             await self.call(self.app, *PUT)
         self.assertEqual((self.security["problems"], self.signer.reload().changed), ([], ("etcd.cert",)))
         self.assertIn("expires within 3 days", await self.findings())
+        metrics = await deferToThread(self.metrics)
+        self.assertEqual(round(metrics["txvbcast_etcd_certificate_valid_seconds"] / 86400), 3)
+        self.assertEqual(round(metrics["txvbcast_etcd_client_ca_valid_seconds"] / 86400), 7300)
         checked = await self.vbcast("check-config", self.signer.config.file, "--json")
         expiry, address = json.loads(checked.stdout)["warnings"]
         self.assertIn("CN=server expires on", expiry)

@@ -362,6 +362,10 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     _of_security("txvbcast_client_certificate_valid_seconds",
                  "Time until the first certificate expires, among clients connected now or in the last hour",
                  lambda security: security.get("client_valid_ms"), per=1000),
+    _of_security("txvbcast_etcd_certificate_valid_seconds", "Time until the etcd port's own certificate expires",
+                 lambda security: port["valid_ms"] if (port := security.get("etcd")) else None, per=1000),
+    _of_security("txvbcast_etcd_client_ca_valid_seconds", "Time until the first of the etcd port's client CAs expires",
+                 lambda security: port["client_ca_valid_ms"] if (port := security.get("etcd")) else None, per=1000),
 )  # fmt: skip
 
 
