@@ -8,7 +8,8 @@ from twisted.python.reflect import namedAny
 from twisted.trial import unittest
 
 from tests import ROOT
-from txvbcast.conformance.catalog import all_cases, module_of
+from tests.conformance.stale_messages import OTHER_MUSTS, STALE_MESSAGE_CASES
+from txvbcast.conformance.catalog import all_cases, module_of, select
 from txvbcast.conformance.requirements import SECTIONS, SPEC_DIR, Requirement, load_requirements, parse_page
 
 
@@ -59,6 +60,16 @@ class CoverageTests(unittest.SynchronousTestCase):
         checked = {name for case in all_cases() for name in case.requirements}
         musts = [each for each in load_requirements().values() if each.keyword == "MUST" and not each.covered_by]
         self.assertEqual(" ".join(each.id for each in musts if each.id not in checked), "")
+
+    def test_every_must_is_classified_by_whether_it_concerns_stale_messages(self) -> None:
+        musts = {each.id for each in load_requirements().values() if each.keyword == "MUST"}
+        differing = musts ^ STALE_MESSAGE_CASES.keys() ^ OTHER_MUSTS
+        self.assertEqual(differing, set(), "list each MUST exactly once in tests/conformance/stale_messages.py")
+
+    def test_every_must_about_stale_messages_names_a_case_that_checks_it(self) -> None:
+        for requirement, name in STALE_MESSAGE_CASES.items():
+            (case,) = select([name])
+            self.assertIn(requirement, case.requirements, name)
 
     def test_every_not_observable_mark_names_an_existing_test(self) -> None:
         for requirement in load_requirements().values():

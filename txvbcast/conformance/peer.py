@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 import attrs
+import msgspec
 from OpenSSL import SSL
 
 from txvbcast.conformance import sealing
@@ -186,23 +187,27 @@ class Peer(Inbox, abc.ABC):
         self._loop.transcript.note(f"{self.name} connected to the node")
         return Connection(self._loop, self.name, connected)
 
-    def accept(self, greeting: Message | None = None) -> Connection:
+    def accept(self, greeting: Message | None = None, delay_s: float = 0.0) -> Connection:
         """Wait for a connection from the node, on which nothing is automatic. ``auto.links`` must be off.
 
         :param greeting: a message to send first. The result is then the first connection on which the node responds,
-            which skips the connect probes that follow the loss of a link.
+            which skips connect probes and the attempts that the node gives up.
+        :param delay_s: how long to wait before each greeting. The node must not send anything in that time.
         """
         greeted: list[Connection] = []
 
         def find() -> Connection | None:
             greeted[:] = [each for each in greeted if not each.is_closed or each.has_messages]
-            while self._incoming:
+            for _ in range(len(self._incoming)):  # more may arrive during the delay
                 connection = self._incoming.popleft()
-                if greeting is not None:
-                    connection.send(greeting)
-                    greeted.append(connection)
-                elif not connection.is_closed:
+                if delay_s:
+                    connection.expect_none(msgspec.Struct, quiet_s=delay_s)
+                if connection.is_closed:
+                    continue
+                if greeting is None:
                     return connection
+                connection.send(greeting)
+                greeted.append(connection)
             return next((each for each in greeted if each.has_messages), None)
 
         return self._loop.wait_until(f"the node to dial {self.name}" + (" and respond" if greeting else ""), find)

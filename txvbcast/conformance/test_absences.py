@@ -84,6 +84,44 @@ class AnnouncementTests(ConformanceCase):
         cluster.adapter.end()
         cluster.wait_normal()
 
+    @checks("ABS-2")
+    def test_late_response_to_an_earlier_absence_does_not_end_the_repetition(self) -> None:
+        cluster = self.start_follower()
+        master, incarnation = cluster.master, cluster.hello.incarnation
+        begin_absence(cluster)
+        cluster.adapter.end()
+        master.expect(Normal, change_id=1)
+        master.auto.standings = False
+        cluster.adapter.begin("second", expected_s=600)
+        master.expect(Inactive, via="link", change_id=2)
+
+        master.send(Confirmed(incarnation, 1), Unsafe(incarnation, 1, "late"))
+        master.sync()
+        master.clear()
+
+        master.expect(Inactive, via="link", change_id=2)
+        cluster.adapter.expect_none(Go)
+
+    @checks("ABS-16")
+    def test_late_entries_about_an_earlier_absence_do_not_make_the_node_normal(self) -> None:
+        cluster = self.start_follower()
+        master = cluster.master
+        master.auto.standings = False
+        for change_id in (1, 2):
+            cluster.adapter.begin(f"change-{change_id}", holdable=False)
+            master.expect(Inactive, change_id=change_id)
+            cluster.adapter.end(f"change-{change_id}")
+            master.expect(Resumed, change_id=change_id)
+        master.clear()
+
+        for standing in (Standing.INACTIVE, Standing.CATCHING_UP, Standing.NORMAL):
+            order = master.replicate(master.standing_entry(cluster.node_id, standing, change_id=1))
+        master.expect(HeartbeatReply, applied=order.seq)
+        master.expect_none(Normal)
+
+        master.auto.standings = True
+        master.expect(Normal, change_id=2)
+
     @checks("ABS-1", "ABS-13")
     def test_overlapping_changes_are_one_absence_that_ends_with_the_last_of_them(self) -> None:
         cluster = self.start_follower(config={"inactivity.max": "20m"})
@@ -283,6 +321,7 @@ class MasterTests(ConformanceCase):
         observer, _, responsive, silent = cluster.followers
         responsive.announce(expected_ms=250)
         responsive.expect(Confirmed)
+        earlier = silent.change_id = 1
         announced_s = time.monotonic()
         announcement = silent.announce(expected_ms=250, revision=2)
         silent.silence()
@@ -290,6 +329,8 @@ class MasterTests(ConformanceCase):
 
         for revision in (1, 2):  # neither is new, so neither extends the absence
             silent.send(replace(announcement, revision=revision, expected_ms=_LONG_MS))
+        silent.send(replace(announcement, change_id=earlier, revision=3, expected_ms=_LONG_MS))
+        silent.send(Normal(silent.id, silent.incarnation, earlier))  # it does not restore the heartbeat timeout
         silent.expect(Confirmed, change_id=announcement.change_id)
 
         cluster.run_for(SHORT_TIMEOUT_S)

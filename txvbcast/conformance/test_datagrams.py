@@ -119,6 +119,20 @@ class SealingTests(ConformanceCase):
         next_reply(master)
         master.expect_none(HeartbeatReply, beat=heartbeat.beat)
 
+    @checks("DGRAM-5")
+    def test_reordered_datagram_is_accepted_at_most_once(self) -> None:
+        master = self.start_follower(tls=True).master
+        fall_silent(master)
+        heartbeat = master.heartbeat()  # a repeated beat gets a reply, so only the seal can stop a replay
+        copies = [master.datagram(heartbeat) for _ in range(3)]
+
+        for index in (1, 0, 0, 0, 1, 2, 0, 1, 2):
+            master.send_datagram(copies[index])
+        master.expect(HeartbeatReply, beat=heartbeat.beat)
+        next_reply(master)
+
+        self.assertLess(len(master.received(HeartbeatReply, beat=heartbeat.beat)), 3, "the node accepted a replay")
+
     @checks("DGRAM-4", "DGRAM-6")
     def test_keys_outlive_their_link_until_a_new_link_replaces_them(self) -> None:
         cluster = self.start_follower(tls=True)

@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from txvbcast.conformance.case import ConformanceCase, checks
+from txvbcast.conformance.inbox import QUIET_S
 from txvbcast.conformance.link_steps import expect_rejected, link_with
 from txvbcast.conformance.log import next_epoch
 from txvbcast.conformance.member import Member
@@ -45,10 +46,7 @@ class DiallingTests(ConformanceCase):
         lines = tuple(map(cluster.line, (1, 2, 3)))
 
         for member in cluster.members.values():
-            connection = member.accept()
-            connection.expect_none(msgspec.Struct)
-            connection.send(member.hello())
-            hello = connection.expect(msgspec.Struct)
+            hello = member.accept(member.hello(), delay_s=QUIET_S).expect(msgspec.Struct)
 
             assert isinstance(hello, m.Hello), f"the first message is {type(hello).__name__}, not Hello"
             self.assertEqual((hello.cluster_id, hello.cluster_name, hello.node_id), (cluster.id, CLUSTER_NAME, 3))
@@ -199,6 +197,8 @@ class DiskTests(ConformanceCase):
         master.expect_closed()
         other.expect_closed()
         running = link_with(other)
+        other.send(m.Doubt(old, "a repetition"))
+        other.sync()
         cluster.restart()
         restarted = link_with(other)
 

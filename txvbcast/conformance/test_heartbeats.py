@@ -35,6 +35,8 @@ class MemberTests(ConformanceCase):
         self.assertEqual((reply.log_epoch, reply.stored, reply.applied), (master.epoch, order.seq, order.seq - 1))
         self.assertEqual(reply.standing, Standing.NORMAL)
 
+        master.send_datagram(heartbeat)  # an extra heartbeat repeats the beat
+        master.expect(HeartbeatReply, via="datagram", beat=heartbeat.beat)
         master.send_datagram(overtaken)
         urgent = master.heartbeat(urgent=True)
         master.send(urgent)

@@ -67,6 +67,10 @@ class FollowerTests(ConformanceCase):
         master.log.committed = master.log.last
         master.expect(HeartbeatReply, applied=master.log.last)
 
+        master.auto.heartbeats = False
+        master.send(Committed(master.epoch, first.seq, 0), master.heartbeat())  # a heartbeat has overtaken it
+        master.expect(HeartbeatReply, beat=master.beat, applied=master.log.last)
+
     @checks("REPL-6")
     def test_every_kind_of_order_yields_its_entry_once_the_payload_has_arrived(self) -> None:
         cluster = self.start_follower()
@@ -323,6 +327,7 @@ class ReadTests(ConformanceCase):
         reader.send(Read(1))
         first_check = reader.expect(QuorumCheck, epoch=reader.epoch)
         confirm(reader, first_check)
+        confirm(reader, first_check)
         reader.propose()
         expect_commit(reader, committed + 1)
         reader.send(Read(2))
@@ -332,6 +337,8 @@ class ReadTests(ConformanceCase):
         confirm(second, first_check)
         reader.expect(ReadAt, nonce=1, seq=committed)
         second_check = reader.expect(QuorumCheck, nonce=lambda nonce: nonce != first_check.nonce)
+        for member in cluster.followers:
+            confirm(member, first_check)
         reader.expect_none(ReadAt, nonce=2)
 
         confirm(reader, second_check)
@@ -343,11 +350,14 @@ class ReadTests(ConformanceCase):
         cluster = self.start_follower()
         master, client = cluster.master, cluster.client()
         master.auto.reads = master.auto.commits = False
+        answered: dict[int, ReadAt] = {}
 
         for value in (b"first", b"second"):
             order = master.order(master.flight(put_payload("key", value)))
             query = client.ask("key", linearizable=True)
-            master.send(ReadAt(master.expect(Read).nonce, order.seq))
+            nonce = master.expect(Read, nonce=lambda nonce: nonce not in answered).nonce
+            answered[nonce] = ReadAt(nonce, order.seq)
+            master.send(*answered.values())  # the response to the first read is stale for the second
             client.expect_none(Values)
 
             master.commit()

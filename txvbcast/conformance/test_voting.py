@@ -136,8 +136,10 @@ class CoordinatorTests(ConformanceCase):
         other.send(_rejection(flight, 0))
         master.expect(Decide, flight=flight.id, accepted=(1, 3))
 
-        flight = submit("ef")
-        master.send(Vote(flight.id))
+        earlier, flight = flight, submit("ef")
+        master.send(Vote(flight.id), Vote(flight.id))
+        other.send(_rejection(earlier, 0))
+        master.expect_none(Decide, flight=flight.id)
         other.send(Vote(flight.id))
         master.expect(Decide, flight=flight.id, accepted=None)
 
@@ -225,6 +227,7 @@ class MasterTests(ConformanceCase):
         coordinator.send(Decide(first.id, (1,)), Decide(second.id))
         slow.expect(Order, flight=first.id, accepted=(1,))
         slow.expect(Order, flight=second.id, accepted=None)
+        coordinator.send(Propose(first), Decide(first.id, (1,)), Decide(second.id))
         slow.expect_none(Order)
 
         slow.send(Vote(own.id))

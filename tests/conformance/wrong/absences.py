@@ -4,6 +4,13 @@ from tests.conformance.wrong import WrongNode
 
 WRONG = (
     WrongNode(
+        name="takes_the_confirmation_of_an_earlier_absence",
+        case="test_late_response_to_an_earlier_absence_does_not_end_the_repetition",
+        module="txvbcast.core.vm_changes",
+        old="if change.number <= upto_number:",
+        new="if True:",
+    ),
+    WrongNode(
         name="waits_for_the_vote_of_an_inactive_member",
         case="test_coordinator_does_not_wait_for_a_member_between_its_announcement_and_its_return",
         module="txvbcast.core.coordinator",

@@ -4,6 +4,13 @@ from tests.conformance.wrong import WrongNode
 
 WRONG = (
     WrongNode(
+        name="forgets_a_reordered_datagram",
+        case="test_reordered_datagram_is_accepted_at_most_once",
+        module="txvbcast.security.sealing",
+        old="self._seen |= 1 << age",
+        new="pass",
+    ),
+    WrongNode(
         name="ignores_the_cluster",
         case="test_invalid_datagrams_are_dropped_and_leave_the_links_open",
         module="txvbcast.wire.datagram",

@@ -4,6 +4,13 @@ from tests.conformance.wrong import WrongNode
 
 WRONG = (
     WrongNode(
+        name="takes_the_response_to_an_earlier_read",
+        case="test_follower_serves_a_linearizable_read_once_it_has_applied_the_seq_from_the_master",
+        module="txvbcast.core.reads",
+        old="self.batches.get(answer.nonce)",
+        new="next(iter(self.batches.values()), None)",
+    ),
+    WrongNode(
         name="commits_before_a_quorum_has_stored",
         case="test_flight_is_ordered_and_committed_only_once_a_quorum_has_stored_it",
         module="txvbcast.core.master_term",

@@ -1,0 +1,34 @@
+"""The conformance suite passes a node that uses a freedom which the specification leaves it."""
+
+from __future__ import annotations
+
+import sys
+
+from twisted.trial import unittest
+
+from tests.tiers import extended
+from txvbcast.conformance.catalog import select
+from txvbcast.conformance.report import to_text
+from txvbcast.conformance.results import Outcome
+from txvbcast.conformance.runner import run_cases
+from txvbcast.conformance.target import DEFAULT_COMMAND, PLACEHOLDER, Target
+from txvbcast.wire.messages import LEVEL
+
+#: Connects to the lower members, gives these attempts up after a moment, and then becomes the real node.
+_GIVES_UP = """
+import json, os, socket, sys, time
+with open(sys.argv[1]) as file:
+    config = json.load(file)
+peers = [each["peer"].split(":") for each in config["members"] if each["id"] < config["node"]["id"]]
+attempts = [socket.create_connection((host, int(port))) for host, port in peers]
+time.sleep(0.1)
+os.execvp(sys.argv[2], sys.argv[2:])
+"""
+
+
+@extended
+class RedialTests(unittest.SynchronousTestCase):
+    def test_node_that_gives_up_its_first_connection_passes(self) -> None:
+        command = (sys.executable, "-c", _GIVES_UP, PLACEHOLDER, *DEFAULT_COMMAND)
+        run = run_cases(Target(command, timeout_s=120, level=LEVEL), select(["LINK-3"]))
+        self.assertEqual([result.outcome for result in run.results], [Outcome.PASSED], to_text(run))
