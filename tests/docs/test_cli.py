@@ -103,7 +103,7 @@ def _common_options(rows: Iterable[OptionRow]) -> set[OptionRow]:
 
 
 def _help(command: click.Command, context: click.Context, common: set[OptionRow]) -> str:
-    """Return a command's help, in which the common options are only named. Only the root lists its commands."""
+    """Return a command's help, in which the common options are only named. Subcommands have their own sections."""
     rows = _option_rows(command, context)
     named = [f"[{row[0].split()[0]}]" for row in rows if row in common]
     own = [row for row in rows if row not in common]
@@ -114,8 +114,6 @@ def _help(command: click.Command, context: click.Context, common: set[OptionRow]
     if own:
         with formatter.section("Options"):
             formatter.write_dl(own)
-    if command is root:
-        root.format_commands(context, formatter)
     command.format_epilog(context, formatter)
     return formatter.getvalue()
 

@@ -8,6 +8,7 @@ import json
 import re
 import types
 import typing
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Union
 
@@ -16,6 +17,7 @@ import msgspec
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.messages import DATAGRAM_TYPES, INT64_MAX, OPCODES, Entry
 
+_FIELD_HEADERS = ("field", "type", "description")
 _PLAIN = {bool: "bool", str: "str", bytes: "bin", int: "int"}
 #: The names of the integer ranges, which ``docs/protocol/framing.md`` defines.
 INTEGERS = {
@@ -24,6 +26,8 @@ INTEGERS = {
     (1, 65535): "node",
     (-INT64_MAX - 1, INT64_MAX): "int64",
 }
+#: A field is described only once if this many maps of one protocol share it.
+COMMON_MIN = 3
 #: The possible origins of the annotation ``X | Y``, which depend on X and Y.
 UNIONS = (types.UnionType, Union)
 
@@ -45,9 +49,11 @@ def _tables(family: str, numbers: str, messages: Sequence[type], reachable: set[
     classes = sorted(reachable, key=lambda cls: cls.__name__)
     parts = [cls for cls in classes if issubclass(cls, msgspec.Struct) and cls not in messages]
     enums = [cls for cls in classes if issubclass(cls, enum.Enum)]
-    sections = [f"### {family.title()} message types", numbers, f"### {family.title()} messages"]
-    sections += [_fields(cls) for cls in messages]
-    sections += [f"### Structures in {family} messages", *(_fields(cls) for cls in parts)]
+    common = _common_rows([*messages, *parts])
+    sections = [f"### {family.title()} message types", numbers]
+    sections += [f"### Common fields in {family} messages", _table(_FIELD_HEADERS, common)]
+    sections += [f"### {family.title()} messages", *(_fields(cls, common) for cls in messages)]
+    sections += [f"### Structures in {family} messages", *(_fields(cls, common) for cls in parts)]
     sections += [f"### Enumerations in {family} messages", *(_enumeration(cls) for cls in enums)]
     return "\n\n".join(sections) + "\n"
 
@@ -80,13 +86,34 @@ def _type_numbers(opcodes: Mapping[int, type]) -> str:
     return _table(("type", "message"), rows)
 
 
-def _fields(cls: type) -> str:
+def _rows(cls: type) -> list[tuple[str, ...]]:
     descriptions = _descriptions(cls)
-    rows = [
+    return [
         (f"`{field.name}`", _shape(field.type) + _default(field), descriptions.get(field.name, ""))
         for field in msgspec.structs.fields(cls)
     ]
-    return f"#### {_title(cls)}\n\n{_summary(cls)}\n\n{_table(('field', 'type', 'description'), rows)}"
+
+
+def _common_rows(classes: Sequence[type]) -> list[tuple[str, ...]]:
+    """Return the most frequent row of each field name, if several maps share it."""
+    by_name: dict[str, tuple[str, ...]] = {}
+    for row, count in Counter(row for cls in classes if not _is_tuple(cls) for row in _rows(cls)).most_common():
+        if count >= COMMON_MIN:
+            by_name.setdefault(row[0], row)
+    return sorted(by_name.values())
+
+
+def _fields(cls: type, common: Sequence[tuple[str, ...]]) -> str:
+    """Describe a class. A tuple lists all its fields, because their order matters."""
+    shared = [] if _is_tuple(cls) else [row for row in _rows(cls) if row in common]
+    own = [row for row in _rows(cls) if row not in shared]
+    named = f" Common fields: {', '.join(row[0] for row in shared)}." if shared else ""
+    table = f"\n\n{_table(_FIELD_HEADERS, own)}" if own else ""
+    return f"#### {_title(cls)}\n\n{_summary(cls)}{named}{table}"
+
+
+def _is_tuple(cls: Any) -> bool:
+    return bool(cls.__struct_config__.array_like)
 
 
 def _shape(hint: Any) -> str:
@@ -103,7 +130,7 @@ def _shape(hint: Any) -> str:
         return _PLAIN[hint]
     if issubclass(hint, enum.Enum):
         return f"str {_link(hint)}"
-    kind = "tuple" if hint.__struct_config__.array_like else "map"
+    kind = "tuple" if _is_tuple(hint) else "map"
     return f"{kind} {_link(hint)}"
 
 

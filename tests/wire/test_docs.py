@@ -86,6 +86,8 @@ class PageTests(unittest.TestCase):
             "| `sticky` | bool, default false |",
             '| `source` | str, default "self" |',
             "| 60 | [Heartbeat](#heartbeat), also as datagram |",
+            "| `reason` | str | a human-readable explanation. |",
+            "Rejects a `MoveMaster`. Common fields: `reason`.",
             '`"broadcast"`, `"2pc"`, `"3pc"`',
         ):
             self.assertIn(row, tables)
