@@ -773,7 +773,7 @@ class Follower:
         if epoch < disk.promised or epoch <= disk.log_epoch:
             reason = "the epoch is stale"
         elif epoch > disk.promised and self.hears_master() and not is_handover:
-            reason = "this node still hears the master"
+            reason = "this node is still in contact with the master"
         elif epoch == self.granted[0] and self.process_of(peer)[1] != self.granted[1]:
             reason = "the epoch was granted to another process"
         else:  # ELECT-4

@@ -496,8 +496,8 @@ class AdapterContext:
     :ivar node_name: this node's name, by which the platform may know it.
     :ivar members: the node IDs of the members, by name.
     :ivar data_dir: the directory in which the adapter may keep one file, named after its plugin.
-    :ivar timeouts: a reactor whose clock and timers stand still while this node is paused, for the timeouts of requests
-        to the platform.
+    :ivar timeouts: a reactor whose clock and timers are suspended while this node is paused, for the timeouts of
+        requests to the platform.
     """
 
     reactor: Any

@@ -154,7 +154,7 @@ class MonotonicReactor(_RetimedReactor):
 
 
 class RunningTimeReactor(_RetimedReactor):
-    """A proxy for a reactor, whose clock and timers stand still while the event loop does not run.
+    """A proxy for a reactor, whose clock and timers are suspended while the event loop does not run.
 
     Use it for every timeout that judges a peer, a client or a connection, since the node could not have received
     anything during its own pause. A pause of any length counts as :data:`GAP_S_MAX` at most. Do not use it for the

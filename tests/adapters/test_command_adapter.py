@@ -354,7 +354,7 @@ class StopTests(CommandCase):
 
 
 class ChildTests(CommandCase):
-    """``ChildProcess`` with orders of events that adapters encounter only by chance."""
+    """``ChildProcess`` with orders of events that adapters encounter only rarely."""
 
     @inlineCallbacks
     def test_resume_after_kill_reads_nothing(self) -> Any:

@@ -2,7 +2,7 @@
 
 Usage: ``client_child.py twisted|blocking PER_S TIMEOUT_S MODE ENDPOINT...``
 
-The outcome of each transaction is printed as one line of JSON. After a line on stdin, the process waits for the
+The outcome of each transaction is printed as one JSON line. After a line on stdin, the process waits for the
 outstanding transactions and exits.
 """
 

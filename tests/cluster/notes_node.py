@@ -3,7 +3,7 @@
 Usage: ``notes_node.py NODE.yaml NOTES``
 
 A payload is a JSON object in which ``refuse`` and ``hold`` list node IDs. A node in ``refuse`` votes no. A node in
-``hold`` delays its vote until the file NOTES.vote exists. Each call is appended to NOTES as a line of JSON. The file
+``hold`` delays its vote until the file NOTES.vote exists. Each call is appended to NOTES as a JSON line. The file
 survives restarts, and each incarnation begins with the call ``start``.
 """
 

@@ -1,6 +1,6 @@
 """The load generator process: ``python -m txvbcast.bench.process``.
 
-It reads a :class:`~txvbcast.bench.load.LoadSpec` from stdin as one line of JSON, connects, and prints ``ready``. It
+It reads a :class:`~txvbcast.bench.load.LoadSpec` from stdin as one JSON line, connects, and prints ``ready``. It
 then reads a :class:`~txvbcast.bench.load.MeasurementWindow`, runs the load, and prints a
 :class:`~txvbcast.bench.load.LoadResult`.
 """

@@ -168,7 +168,7 @@ class LinkPool:
         """Choose and return the connection for new requests, or None if there is none.
 
         The current connection is kept unless it is no longer usable, the client can return to its home, or its node has
-        recently reported having no quorum. Such a node is not kept as the standby either. That makes room for another
+        recently reported having no quorum. Such a node is not kept as the standby either. That frees a slot for another
         node, because the new choice may be on the same side of a partition.
         """
 

@@ -314,7 +314,7 @@ class Session:
         return self._answered(now_s, link)
 
     def _answered(self, now_s: float, link: NodeLink) -> list[Effect]:
-        """Send queued transactions, because a response on ``link`` may have made room for more."""
+        """Send queued transactions, because a response on ``link`` may have freed capacity for more."""
         if link.idle:
             link.busy_s = None
             if link.leaving:

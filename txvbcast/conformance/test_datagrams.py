@@ -45,7 +45,7 @@ class FormatTests(ConformanceCase):
 
         master.send(heartbeat, master.heartbeat_reply(heartbeat))
         master.expect(HeartbeatReply, beat=heartbeat.beat)
-        self.assertFalse(ask_lost(other, 1), "the node must hear the master")
+        self.assertFalse(ask_lost(other, 1), "the node must have contact with the master")
 
         master.announce()
         master.sync()
@@ -81,7 +81,7 @@ class FormatTests(ConformanceCase):
         master.expect(HeartbeatReply, epoch=master.epoch, beat=longest.beat)
         master.expect_none(HeartbeatReply, beat=heartbeat.beat)
         master.expect_none(ProbeReply, quiet_s=0)
-        self.assertFalse(ask_lost(cluster[2], 2), "the node must still hear the master")
+        self.assertFalse(ask_lost(cluster[2], 2), "the node must keep contact with the master")
         self.assertTrue(all(link and not link.is_closed for link in links), "the links must stay open")
 
 

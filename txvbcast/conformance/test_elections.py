@@ -67,7 +67,7 @@ class ProbeTests(ConformanceCase):
         first, second = cluster.members.values()
         switch_off(cluster, "elections")
         cluster.connect()
-        self.assertTrue(ask_lost(second, 1), "a node that has just started hears no master")
+        self.assertTrue(ask_lost(second, 1), "a node that has just started has no contact with a master")
         cluster.bootstrap()
 
         fall_silent(first)
@@ -107,7 +107,7 @@ class ProbeTests(ConformanceCase):
                 break
             cluster.run_for(_PROBE_INTERVAL_S)
         else:
-            self.fail("the node still hears a master that has sent no master message for many heartbeat timeouts")
+            self.fail("the node does not report a master as lost after many heartbeat timeouts of silence")
         expect_not_before(candidate, silent_s, SHORT_TIMEOUT_S)
 
         candidate.expect(Grant, epoch=candidate.claim(ClaimWhy.SILENCE))
@@ -225,7 +225,7 @@ class CandidateTests(ConformanceCase):
         candidate, other = cluster.followers
         switch_off(cluster, "elections")
         epoch = candidate.epoch
-        self.assertFalse(ask_lost(candidate, 1), "a master hears itself")
+        self.assertFalse(ask_lost(candidate, 1), "a master never reports itself as lost")
         candidate.send(Claim(next_epoch(epoch, candidate.id), ClaimWhy.SILENCE, epoch))
         candidate.expect(Refuse, promised=epoch)
 

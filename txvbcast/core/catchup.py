@@ -268,7 +268,7 @@ class FetchServer:
         self._read(peer, fetch)
 
     def _continue_stream(self, peer: int) -> None:
-        """Read the next response for ``peer`` if its window has room. One read is in progress at a time."""
+        """Read the next response for ``peer`` unless its window is full. One read is in progress at a time."""
         stream = self.streams[peer]
         if not stream.has_room or any(reader == peer for reader, _ in self._reads.values()):
             return

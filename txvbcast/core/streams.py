@@ -109,7 +109,7 @@ class Stream:
 
     @property
     def responses_per_read(self) -> int:
-        """The number of responses for which to read entries: as many as the window has room for."""
+        """The number of responses for which to read entries: as many as fit in the window."""
         room_bytes = min(self._limit_bytes - self._in_flight_bytes, READ_BYTES_MAX)
         return max(1, min(room_bytes // self.response_bytes, IN_FLIGHT_RESPONSES_MAX - len(self.in_flight)))
 

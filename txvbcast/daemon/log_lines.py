@@ -44,7 +44,7 @@ def as_text(event: LogEvent) -> str:
 
 
 def as_json(event: LogEvent) -> str:
-    """Format an event and all its fields as one line of JSON. Return an empty string if it has no text."""
+    """Format an event and all its fields as single-line JSON. Return an empty string if it has no text."""
     message, failure = _message(event), event.get("log_failure")
     if not message and failure is None:
         return ""

@@ -66,7 +66,7 @@ class SortedKeys:
             yield
 
     def _sort(self) -> None:
-        """Sort one batch of new keys into a new sorted run, or merge it into the last run if that has room."""
+        """Sort one batch of new keys into a new sorted run, or merge it into the last run if it fits there."""
         self._unsorted += islice(reversed(self._keys), self.added)
         self.added = 0
         some = self._unsorted[-RUN_KEYS:]

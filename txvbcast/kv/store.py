@@ -245,7 +245,7 @@ class KvStore:
         self._counters.put("compacted", revision)
 
     def jump_revision_small(self, unix_us: int, seq: int) -> None:
-        """Make the revision jump, with room for 100,000 revisions per second since the previous small jump.
+        """Make the revision jump, allowing for 100,000 revisions per second since the previous small jump.
 
         The result always rises with ``unix_us``, so a second recovery of the same data starts above the first.
         """

@@ -29,7 +29,7 @@ class Admission:
     """The connection limit of the etcd port.
 
     :param seconds: a monotonic clock.
-    :ivar limiter: tracks the port's connections, and closes idle ones to make room.
+    :ivar limiter: tracks the port's connections, and closes idle ones to free their slots.
     """
 
     def __init__(self, connections_max: int, seconds: Callable[[], float]) -> None:

@@ -418,7 +418,7 @@ class UnaryResponse:
 
 
 class StreamResponse:
-    """The response to a streaming call, with one line of JSON per message.
+    """The response to a streaming call, with each message as a single-line JSON object.
 
     Implements :class:`PendingResponse` and :class:`~.dispatch.StreamSink`.
     """
@@ -465,7 +465,7 @@ class StreamResponse:
         self._to.abort()
 
     def send(self, chunks: Sequence[bytes]) -> None:
-        """Send a message as one line of JSON."""
+        """Send a message as a single-line JSON object."""
         line = b'{"result":%b}\n' % json_codec.merged(chunks)
         self._begin()
         self._to.send(line)

@@ -99,14 +99,14 @@ class LimitedConnection(Protocol):
     """A connection that counts towards a :class:`ConnectionLimiter`."""
 
     def timeoutConnection(self) -> None:
-        """Close this connection, which is idle or still sending its request, to make room for another client."""
+        """Close this connection, which is idle or still sending its request, to free its slot for another client."""
 
 
 class ConnectionLimiter:
     """Limits the number of connections to a port by evicting the one that has been idle longest.
 
     :param requests_max: the maximum number of outstanding client requests.
-    :param on_evict: called whenever a connection is closed to make room.
+    :param on_evict: called whenever a connection is closed to free its slot.
     """
 
     def __init__(self, requests_max: int, on_evict: Callable[[], None] = lambda: None) -> None:

@@ -1,4 +1,4 @@
-"""Hold back a native connection's large responses until the node's memory budget has room for them."""
+"""Hold back a native connection's large responses until they fit in the node's memory budget."""
 
 from __future__ import annotations
 

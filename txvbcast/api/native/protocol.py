@@ -428,7 +428,7 @@ class ClientPort(Factory):
             next(iter(self._closing)).abort()
 
     def _evict_one(self) -> None:
-        """Close one connection to make room for a new one.
+        """Close one connection to free a slot for a new one.
 
         A standby connection, which a client keeps open only for failover, is closed first. If there is none, the oldest
         connection that has not sent ClientHello is closed.

@@ -10,7 +10,7 @@ DAY_S: Final = 86_400
 #: Pauses within this span count as the same time of day.
 WINDOW_S: Final = 30 * 60
 DAYS_MIN: Final = 3
-#: The fraction of all pauses that must fall in the window. If pauses are frequent, some coincide by chance.
+#: The fraction of all pauses that must fall in the window. If pauses are frequent, some coincide anyway.
 FRACTION_MIN: Final = 0.25
 
 

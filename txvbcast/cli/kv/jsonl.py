@@ -66,7 +66,7 @@ def _not_a_listing(api: Api) -> CommandError:
 
 
 def parse_line(text: bytes) -> Any:
-    """Parse one line of JSON.
+    """Parse one line of a JSON Lines file.
 
     :raises ValueError: if the line is invalid.
     """

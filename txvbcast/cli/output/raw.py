@@ -19,7 +19,7 @@ def value_output(value: bytes) -> bytes | str:
 
 
 def json_output(line: bytes) -> bytes:
-    """Return a line of JSON in the form in which it can be written to stdout. Its meaning does not change."""
+    """Return single-line JSON in the form in which it can be written to stdout. Its meaning does not change."""
     if not is_terminal():
         return line
     return "".join(
