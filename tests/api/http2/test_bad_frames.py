@@ -119,6 +119,14 @@ class ProtocolErrorTests(TestCase):
                 self.ended_from_the_start(PREFACE + data), (ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
             )
 
+    def test_other_first_bytes_are_a_protocol_error_if_alpn_has_chosen_http_2(self) -> None:
+        side = Side()
+        transport: Any = side.transport
+        transport.negotiatedProtocol = b"h2"
+        responses = parse_frames(side.feed(b"GET /version HTTP/1.1\r\nHost: node\r\n\r\n"))
+        codes = [each.error_code for each in responses if isinstance(each, GoAwayFrame)]
+        self.assertEqual((codes, transport.ended), ([ErrorCode.PROTOCOL_ERROR], True))
+
     def test_wrong_frame_length_is_a_frame_size_error(self) -> None:
         self.check_ends(
             ErrorCode.FRAME_SIZE_ERROR,

@@ -63,7 +63,9 @@ class EtcdConnection(Protocol):
             data = self._start
             if len(data) < _SNIFF_BYTES and PREFACE.startswith(data):
                 return
-            self._protocol = self._port.build_http_protocol(self, is_http_2=data.startswith(PREFACE[:_SNIFF_BYTES]))
+            # After ALPN has chosen HTTP/2, anything else is an invalid preface (RFC 9113, section 3.4).
+            is_http_2 = data.startswith(PREFACE[:_SNIFF_BYTES]) or getattr(self._tcp, "negotiatedProtocol", "") == b"h2"
+            self._protocol = self._port.build_http_protocol(self, is_http_2)
             self._protocol.set_auth(self._auth)
             self._protocol.makeConnection(self._tcp)
         self._protocol.dataReceived(data)
