@@ -16,6 +16,7 @@ from tests.security.samples import DAY
 from tests.tiers import extended
 from txvbcast import Service
 from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.cli.diagnostics import doctor
 from txvbcast.errors import ConfigError
 from txvbcast.security import renewal
 from txvbcast.security.ca import (
@@ -158,6 +159,24 @@ class MemberTests(RenewalCase):
         self.assertEqual(in_use(second).authorities, (rotated.certificate, previous.certificate))
         self.assertIn("kept.example", hosts_of(in_use(second).chain[0]))
         await until(lambda: not security(second)["problems"])
+
+    async def test_doctor_warns_if_renewal_is_automatic_and_no_signer_responds(self) -> None:
+        second = await self.add("h2")
+
+        async def findings(node: Service) -> list[tuple[str, str]]:
+            result = await self.vbcast("--node", node.config.listen.http, "doctor", "--json")
+            found = json.loads(result.stdout)["findings"]
+            return [(each["state"], each["detail"]) for each in found if each["about"] == "renewal"]
+
+        self.assertEqual(await findings(self.signer), [(doctor.OK, "node 1 is a signer")])
+        self.assertEqual(await findings(second), [(doctor.OK, "node 1 is a signer")])
+        await self.signer.stopService()
+        [(state, detail)] = await findings(second)
+        self.assertEqual(state, doctor.WARNING)
+        self.assertIn("no member responds as a signer", detail)
+        self.configure("h2", "auto_renew: false")
+        second.reload()
+        self.assertEqual(await findings(second), [])
 
     async def test_member_that_cannot_write_its_certificate_is_renewed_by_the_timers_command(self) -> None:
         second = await self.add("h2")

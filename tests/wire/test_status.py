@@ -46,7 +46,7 @@ class DeclaredTypeTests(unittest.SynchronousTestCase):
 class OtherVersionTests(unittest.SynchronousTestCase):
     def test_complete_status_keeps_its_values(self) -> None:
         status = real_status()
-        status["security"] |= {"expiring_ca": None, "missing_hosts": [], "problems": []}
+        status["security"] |= {"expiring_ca": None, "missing_hosts": [], "problems": [], "auto_renew": False}
         status["security"] |= dict.fromkeys(("lifetime_ms", "ca_valid_ms", "client_valid_ms", "etcd"))
         self.assertEqual(complete(status), status)
 

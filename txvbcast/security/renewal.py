@@ -35,12 +35,15 @@ SIGNING_S: Final = 20.0
 _Certificates = Sequence[x509.Certificate]
 
 
+def is_automatic(config: Config, credentials: Credentials) -> bool:
+    """Return whether a node renews its certificate: it is from the cluster's own CA, and ``auto_renew`` is on."""
+    return config.security is not None and config.security.auto_renew and bool(_own_issuers(credentials))
+
+
 def is_due(config: Config, credentials: Credentials) -> bool:
-    """Return whether a node's certificate is from the cluster's own CA, and is in the last third of its life."""
-    if config.security is None or not config.security.auto_renew:
-        return False
+    """Return whether a node's certificate is renewed automatically, and is in the last third of its life."""
     life, end = life_of(credentials.chain[0]), credentials.chain[0].not_valid_after_utc
-    return now() >= end - life / 3 and bool(_own_issuers(credentials))
+    return now() >= end - life / 3 and is_automatic(config, credentials)
 
 
 def renew(config: Config, credentials: Credentials, addresses: Iterable[str]) -> bool:

@@ -6,6 +6,7 @@ import datetime
 from collections.abc import Iterable
 
 from txvbcast.runtime.version import VERSION
+from txvbcast.security import renewal
 from txvbcast.security.etcd_credentials import status_of
 from txvbcast.security.expiry import now
 from txvbcast.service.components import Components
@@ -63,6 +64,7 @@ def _security(components: Components, started: Started, problems: Iterable[str])
         "plain_members": network.plain(),
         **components.expiry_monitor.to_json(),
         "client_valid_ms": None if client_end is None else (client_end - now()) // datetime.timedelta(milliseconds=1),
+        "auto_renew": components.credentials is not None and renewal.is_automatic(config, components.credentials),
         "problems": [problem for problem in problems if problem],
         "etcd": None if config.listen.etcd is None else status_of(config, components.etcd_credentials, now()),
     }

@@ -276,6 +276,7 @@ class SecurityStatus(CertificateStatus):
     mode: str
     plain_members: list[int]
     client_valid_ms: NotRequired[int | None]
+    auto_renew: NotRequired[bool]
     problems: NotRequired[list[str]]
     etcd: NotRequired[EtcdPortStatus | None]
 

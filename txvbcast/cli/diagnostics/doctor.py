@@ -15,8 +15,9 @@ import msgspec
 
 from txvbcast.adapters.pause import Clocks
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.status_fields import complete
+from txvbcast.cli.connection.signer import certificates_in, find_signer, http_addresses
 from txvbcast.cli.diagnostics.recurrence import recurring
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.status_text import (
@@ -148,6 +149,7 @@ def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
         advice = "start the node, or specify its HTTP address with --node"
         return [Finding(PROBLEM, "node", failed.message, advice)], False
     findings = of_status(session.api.url, status)
+    findings += _renewal(session.api, status)
     if is_local(session.api):
         found = of_running_node(Machine(), session.api, status)
         findings = [each for each in findings if each.about != "adapters" or not found.announces_any]
@@ -332,6 +334,26 @@ def _security(document: SecurityStatus | None) -> list[Finding]:
         detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject this node"
         found.append(Finding(WARNING, "certificate", detail, renewal_advice(missing)))
     return found + _etcd_port(document["etcd"])
+
+
+def _renewal(api: Api, status: NodeStatus) -> list[Finding]:
+    """Check that a signer responds, if the node renews its certificate automatically."""
+    if status["security"] is None or not status["security"]["auto_renew"]:
+        return []
+    signer = status["node_id"]
+    others = http_addresses(member for member in status["members"] if member["node_id"] != signer)
+    try:
+        response = api.get("/v1/ca")
+        if not response.field("signer", bool):
+            signer = others[find_signer(others, certificates_in(response, "ca"))]
+    except CommandError:
+        detail = "no member responds as a signer, so this node's certificate cannot be renewed automatically"
+        advice = (
+            "start the signer, or set security.ca_key on one node; if you run vbcast cert renew yourself, set "
+            "security.auto_renew: false"
+        )
+        return [Finding(WARNING, "renewal", detail, advice)]
+    return [Finding(OK, "renewal", f"node {signer} is a signer")]
 
 
 def _etcd_port(port: EtcdPortStatus | None) -> list[Finding]:
