@@ -69,6 +69,7 @@ class Node:
     def __init__(self) -> None:
         self.node_metrics = NodeMetrics()
         self.document = real_status()
+        self.document["security"]["etcd"] = {"valid_ms": 1000, "client_ca_valid_ms": 2000}
 
     def status(self) -> dict[str, Any]:
         return self.document
