@@ -1,0 +1,53 @@
+"""Back up a real QEMU guest that runs the Debian package and the real guest agent."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.blackbox import machine
+from tests.cluster import debian_guest
+from tests.tiers import sensitive, thorough
+
+
+@thorough
+@sensitive
+class GuestBackupTests(unittest.TestCase):
+    timeout = 1800
+
+    def test_freeze_stop_and_thaw_of_the_master_are_one_announced_absence(self) -> None:
+        if os.geteuid() != 0 or not all(map(shutil.which, debian_guest.PROGRAMS)):
+            raise unittest.SkipTest(f"needs root and {', '.join(debian_guest.PROGRAMS)}")
+        folder = Path(self.mktemp()).absolute()
+        built = subprocess.run([ROOT / "scripts/deb", folder], capture_output=True, text=True)
+        self.assertEqual(built.returncode, 0, built.stderr)
+        debian_guest.build_image(folder, Path(built.stdout.splitlines()[-1]))
+        command = machine.isolated(sys.executable, "-m", "tests.cluster.guest_backup", str(folder))
+        with (folder / "steps.log").open("w") as log:
+            done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)
+        self.assertEqual(done.returncode, 0, (folder / "steps.log").read_text())
+        (folder / "observed.json").write_text(done.stdout)
+        observed = json.loads(done.stdout)
+
+        self.assertEqual(observed["failures"], [])
+        self.assertEqual(observed["frozen"], 1)
+        self.assertNotIn(0, observed["written_during_stop"])
+        self.assertEqual(observed["standings_during_stop"], ["inactive", "normal", "normal"])
+        self.assertEqual(observed["leases"], [200, 200])
+        standings = [each for each in observed["events"] if each.startswith("node_")]
+        self.assertEqual(standings, ["node_inactive", "node_catching_up", "node_normal"])
+        (absence,) = observed["history"]["absences"]
+        self.assertEqual((absence["source"], absence["confirmed"], absence["outcome"]), ("freeze-hook", True, "done"))
+        pauses = observed["history"]["pauses"]
+        self.assertEqual(pauses["announced"], 1)
+        self.assertEqual([each for each in pauses["unannounced"] if each >= absence["began"]], [])
+        (backups,) = [each for each in observed["platform"]["pauses"] if each["pause"] == "backups"]
+        self.assertEqual((backups["announced"], backups["last"]), ("yes", absence["began"]))
+        self.assertEqual(observed["uuid"], debian_guest.UUID)
