@@ -65,10 +65,38 @@ class AbsenceSlotTests(AbsencesCase):
         self.until(lambda: self.absences(2).documents()[-1]["confirmed"], "the cluster's response")
         later_s = self.absences(2).clock.seconds() + 0.2
         self.until(lambda: self.absences(2).clock.seconds() > later_s, "some time has passed")
-        self.assertEqual((self.clearances, asked), ({}, [(2, 0.5)]))
+        self.assertEqual((self.clearances, asked), ({}, [(2, 0.5, 0.0)]))
         drained.callback(None)
         self.until(lambda: 2 in self.clearances, "the answer")
         self.assertEqual(self.clearances[2], Clearance(confirmed=True))
+
+    def delayed(self, delay_s: float, hold_s: float) -> tuple[float, float, float]:
+        """Announce 2 s, and return the drain's limit, its delay and the resulting expected duration."""
+        asked = []
+        self.absences(2).drain_delay_s = lambda: delay_s
+        self.absences(2).wait_for_drain = lambda *arguments: asked.append(arguments) or Deferred()
+        held = self.hold(2, hold_s)
+        self.until(lambda: bool(asked), "the cluster's response")
+        return asked[0][1], asked[0][2], held.announced_s
+
+    def test_drain_delay_that_fits_into_the_margin_leaves_the_estimate(self) -> None:
+        limit_s, delay_s, expected_s = self.delayed(0.4, 10.0)
+        self.assertEqual((limit_s, expected_s), (0.5, 2.0))
+        self.assertAlmostEqual(delay_s, 0.4, places=1)
+
+    def test_long_drain_delay_prolongs_the_absence(self) -> None:
+        _, delay_s, expected_s = self.delayed(4.0, 10.0)
+        self.assertAlmostEqual(delay_s, 4.0, places=1)
+        self.assertAlmostEqual(expected_s, 6.0)
+        self.world.run(4.0)
+        self.world.nodes[2].freeze()
+        self.world.run(2.0)
+        self.assertEqual(self.standing(1, 2), "inactive")
+
+    def test_drain_delay_leaves_time_for_the_drain_before_the_deadline(self) -> None:
+        limit_s, delay_s, _ = self.delayed(30.0, 1.6)
+        self.assertAlmostEqual(delay_s, 0.8, places=1)
+        self.assertAlmostEqual(limit_s, 0.4, places=1)
 
     def test_second_of_two_simultaneous_absences_waits_for_the_first(self) -> None:
         changes = {node_id: self.hold(node_id) for node_id in (2, 3)}

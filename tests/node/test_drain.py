@@ -32,6 +32,7 @@ class FakePort:
         self.leaving: set[int] = set()
         self.must_leave: Callable[[int], bool] = lambda client: False
         self.on_closed: Callable[[], None] = lambda: None
+        self.idle_closings = 0
 
     @property
     def is_draining(self) -> bool:
@@ -44,6 +45,9 @@ class FakePort:
         self.must_leave = must_leave
         self.leaving |= set(filter(must_leave, self.served))
         self.served -= self.leaving
+
+    def close_idle_http_1(self) -> None:
+        self.idle_closings += 1
 
     def resume(self) -> None:
         self.must_leave = lambda client: False
@@ -195,6 +199,47 @@ class DrainTests(SynchronousTestCase):
         self.settings = EtcdConfig(drain="always")
         self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(self.port.leaving, {MOBILE, FIXED})
+
+    def assert_drain_begins_after(self, delay_s: float, drained: Any) -> None:
+        self.clock.pump([0.0, *[0.25] * (int(delay_s * 4) - 1)])
+        self.assertEqual((self.port.leaving, self.port.must_leave(MOBILE), self.port.idle_closings), (set(), False, 0))
+        self.clock.pump([0.25, 0.25])
+        self.assertEqual((self.port.leaving, self.port.idle_closings), ({MOBILE, FIXED}, 1))
+        self.assertNoResult(drained)
+        self.port.close()
+        self.clock.advance(0)
+        self.successResultOf(drained)
+
+    def test_delay_precedes_the_drain_of_every_absence(self) -> None:
+        self.settings = EtcdConfig(drain="always", drain_delay_s=5.0)
+        for _ in range(2):
+            self.port.served, self.port.idle_closings = {MOBILE, FIXED}, 0
+            self.enter("leaving")
+            self.assert_drain_begins_after(5.0, self.drains[1].wait(1, LIMIT_S, 5.0))
+            self.enter("normal")
+
+    def test_delay_is_cut_short_for_an_announcer_that_cannot_wait(self) -> None:
+        self.settings = EtcdConfig(drain="always", drain_delay_s=5.0)
+        self.enter("leaving")
+        self.assert_drain_begins_after(1.0, self.drains[1].wait(1, LIMIT_S, 1.0))
+
+    def test_delay_precedes_a_shutdown(self) -> None:
+        self.settings = EtcdConfig(drain_delay_s=5.0)
+        self.assert_drain_begins_after(5.0, self.drains[1].leave())
+
+    def test_proxy_waits_for_the_delay_of_the_member(self) -> None:
+        self.settings = EtcdConfig(drain="always", drain_delay_s=5.0)
+        self.replicas[1].changes.source = "node 2: operator"
+        self.enter("inactive")
+        self.assert_drain_begins_after(5.0, self.drains[2].wait(1, LIMIT_S, 5.0))
+
+    def test_absence_that_ends_during_the_delay_drains_nothing(self) -> None:
+        self.settings = EtcdConfig(drain="always", drain_delay_s=5.0)
+        self.enter("leaving")
+        drained = self.drains[1].wait(1, LIMIT_S, 5.0)
+        self.enter("normal")
+        self.successResultOf(drained)
+        self.assertEqual((self.port.leaving, self.clock.getDelayedCalls()), (set(), []))
 
     def test_proxy_waits_for_the_drain_of_the_member(self) -> None:
         drained = self.drains[2].wait(1, LIMIT_S)

@@ -23,7 +23,7 @@ class EtcdConfig:
         Choice(DRAIN_MODES),
         "auto",
         "Which gRPC clients are [moved to other nodes](../development/etcd-compatibility.md#announced-pauses) before "
-        "an absence. `auto` moves those that are also connected to another member.",
+        "an absence. `auto` moves those that can use another member.",
         reloadable=True,
     )
     drain_timeout_s: float = setting(
@@ -83,5 +83,14 @@ class EtcdConfig:
         BOOLEAN,
         False,
         "Grant all keys and etcd's maintenance calls to anyone who connects to the etcd port without TLS.",
+        reloadable=True,
+    )
+    drain_delay_s: float = setting(
+        "drain_delay",
+        DURATION,
+        0.0,
+        "Time for which `/readyz` fails before clients are moved, so that a "
+        "[load balancer](../development/etcd-compatibility.md#load-balancers) notices an absence or a shutdown first.",
+        maximum=60,
         reloadable=True,
     )

@@ -15,6 +15,7 @@ from txvbcast.adapters import BUILT_IN as ADAPTERS
 from txvbcast.api.etcd import backend
 from txvbcast.api.etcd import server as etcd
 from txvbcast.api.etcd.drain import Connections
+from txvbcast.api.etcd.fingerprints import loopback_scope
 from txvbcast.api.etcd.limits import Limits, request_bytes_max
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.fd_limits import share
@@ -129,7 +130,7 @@ class ApiServers:
         )
         self._http = _http_api(context, shares.requests)
         self._http.site.native_address = self.connections.facts.own_address
-        etcd_connections = Connections()
+        etcd_connections = Connections(loopback_scope(member.peer.host for member in config.members))
         self._etcd = _etcd_port(context, shares.etcd, etcd_connections, lambda: self.connections.leaving)
         self._drain = _drain(context, etcd_connections)
         votes = [manager.votes for manager in components.external_managers]
@@ -167,7 +168,7 @@ class ApiServers:
     def drain(self, reason: str) -> Deferred[None]:
         """Ask clients to use another node.  Outstanding requests are still answered.
 
-        :return: a Deferred that fires when the etcd port's gRPC clients have left, or after ``etcd.drain_timeout``.
+        :return: a Deferred that fires when the etcd port's gRPC clients have left, or the time for that is over.
         """
         self._is_draining = True
         self._grace.stop()
@@ -281,6 +282,7 @@ def _drain(context: ApiContext, connections: Connections) -> Drain:
     )
     driver.on_drain_message = drain.received
     driver.absences.wait_for_drain = drain.wait
+    driver.absences.drain_delay_s = lambda: components.config.etcd.drain_delay_s
     return drain
 
 

@@ -60,6 +60,7 @@ class Absences:
     :param remember: persists the record of a change that has begun or ended.
     :ivar held: the changes that are still waiting for permission to proceed.
     :ivar wait_for_drain: see :meth:`txvbcast.node.absence.drain.Drain.wait`.
+    :ivar drain_delay_s: returns ``etcd.drain_delay``.
     :ivar on_own_estimate: called with the remaining seconds of this node's absence whenever that estimate changes, and
         with None when the absence ends.
     """
@@ -86,7 +87,8 @@ class Absences:
         self._opening: dict[int, _Opening] = {}
         self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
         self._halted = False
-        self.wait_for_drain: Callable[[int, float], Deferred[None]] = lambda member, limit_s: succeed(None)
+        self.wait_for_drain: Callable[[int, float, float], Deferred[None]] = lambda *arguments: succeed(None)
+        self.drain_delay_s: Callable[[], float] = lambda: 0.0
         self.on_own_estimate: Callable[[float | None], None] = lambda expected_s: None
         self._deadlines_s: dict[int, float] = {}  # the caller's deadline for each change that awaits a response
 
@@ -372,10 +374,33 @@ class Absences:
             if record.change_id == effect.change_id:
                 record.confirmed, record.unsafe = effect.confirmed, effect.unsafe
                 if effect.confirmed and left_s > 0:
-                    drained = self.wait_for_drain(record.member, min(DRAIN_FRACTION * record.announced_s, left_s / 2))
+                    delay_s = self._allow_for_delay(record, left_s)
+                    limit_s = min(DRAIN_FRACTION * record.announced_s, (left_s - delay_s) / 2)
+                    drained = self.wait_for_drain(record.member, limit_s, delay_s)
                     drained.addCallback(lambda _, record: self._settle(record), record)
                 else:
                     self._settle(record)
+
+    def _allow_for_delay(self, record: ChangeRecord, left_s: float) -> float:
+        """Return the rest of ``etcd.drain_delay`` that fits before the deadline, and prolong a short absence by it.
+
+        :param left_s: the time until the announcer's deadline.
+        """
+        passed_s = self.clock.seconds() - record.began_s
+        wanted_s = max(0.0, self.drain_delay_s() - passed_s)
+        delay_s = min(wanted_s, left_s / 2)
+        if delay_s < wanted_s:
+            log.warn(
+                "shortening etcd.drain_delay by {cut_s:.1f} s to meet the deadline of absence {change_id}; a load "
+                "balancer may still use node {member}, so let the announcer wait longer",
+                cut_s=wanted_s - delay_s,
+                change_id=record.change_id,
+                member=record.member,
+            )
+        # An update replaces the estimator, so it is not made for a delay that fits into the margin.
+        if delay_s > DRAIN_FRACTION * record.expected_s:
+            self._step(inputs.ChangeUpdated(record.change_id, record.expected_s + delay_s, {}))
+        return delay_s
 
     def _settle(self, record: ChangeRecord) -> None:
         cancel(record.timeout)

@@ -3,6 +3,7 @@
 A gRPC client with several endpoints spreads its calls over all of them, and keeps using a frozen node until a ping
 times out. A node that announces an absence therefore drains such clients. A client that knows only this node must be
 served for as long as the node runs, so the node asks the other members which clients are also connected to them.
+Behind a load balancer, it first waits for ``etcd.drain_delay``, so that they are not sent back to it.
 
 None of this affects the log. See ``docs/design/absences.md``.
 """
@@ -10,6 +11,7 @@ None of this affects the log. See ``docs/design/absences.md``.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final, Protocol
 
 import attrs
@@ -45,8 +47,11 @@ class DrainablePort(Protocol):
     def clients(self) -> set[int]:
         """Return the fingerprints of the clients whose connections could be drained, and have not been."""
 
-    def drain(self, must_leave: Callable[[int], bool], /) -> None:
-        """Drain and hold off the clients whose fingerprint satisfies ``must_leave``, and serve all others."""
+    def drain(self, is_reported: Callable[[int], bool], /) -> None:
+        """Drain and hold off the clients that can move to a member that has reported them, and serve all others."""
+
+    def close_idle_http_1(self) -> None:
+        """Close the HTTP/1.1 connections that have no request in progress."""
 
     def resume(self) -> None:
         """Serve all clients again."""
@@ -87,6 +92,9 @@ class Drain:
         self._is_absent = False
         self._is_stopping = False
         self._is_done = False
+        self._is_delayed = False
+        self._began_s = 0.0
+        self._delay_deadline_s = inf  # the latest end of the delay that all announcers can wait for
         self._reports: dict[int, _Report] = {}
         self._unanswered: set[int] = set()  # the normal members that have not responded during this absence
         self._drained_peers: set[int] = set()  # the members that have finished the drain of their latest absence
@@ -96,15 +104,19 @@ class Drain:
         port.on_closed = self._check_done
         self._schedule_poll(0.0)
 
-    def wait(self, member: int, limit_s: float) -> Deferred[None]:
+    def wait(self, member: int, limit_s: float, delay_s: float = 0.0) -> Deferred[None]:
         """Return a Deferred that fires when an absent member has drained its clients.
 
-        It fires after ``limit_s`` or ``etcd.drain_timeout`` at the latest.
+        :param limit_s: the longest wait for the drain itself. ``etcd.drain_timeout`` limits it too.
+        :param delay_s: the longest wait for the drain to begin. This node cuts its ``etcd.drain_delay`` short to fit.
         """
         drained: Deferred[None] = Deferred()
         is_own = member == self._view.node_id
+        if is_own:
+            self._delay_deadline_s = min(self._delay_deadline_s, self._clock.seconds() + delay_s)
         if is_own or (member in self._peers() and member not in self._drained_peers):
-            timeout = self._clock.callLater(min(limit_s, self._settings().drain_timeout_s), self._fire, drained)
+            timeout_s = delay_s + min(limit_s, self._settings().drain_timeout_s)
+            timeout = self._clock.callLater(timeout_s, self._fire, drained)
             self._waiting[drained] = member, timeout
             self._schedule_poll(0.0)
         else:
@@ -114,7 +126,7 @@ class Drain:
     def leave(self) -> Deferred[None]:
         """Drain all clients, because the node is shutting down. Return a Deferred like that of :meth:`wait`."""
         self._is_stopping = True
-        return self.wait(self._view.node_id, self._settings().drain_timeout_s)
+        return self.wait(self._view.node_id, inf, self._settings().drain_delay_s)
 
     def stop(self) -> None:
         """Cancel all timers, and release everything that waits for a drain."""
@@ -159,6 +171,10 @@ class Drain:
             return bool(clients)
         return any(report.is_absent for report in self._reports.values()) and not all(map(self._is_reported, clients))
 
+    @property
+    def _delay_left_s(self) -> float:
+        return min(self._began_s + self._settings().drain_delay_s, self._delay_deadline_s) - self._clock.seconds()
+
     def _is_reported(self, client: int) -> bool:
         return any(client in report.clients for report in self._reports.values())
 
@@ -187,18 +203,27 @@ class Drain:
                 self._release(view.node_id)
                 return
             self._is_absent, self._is_done = True, False
+            self._is_delayed, self._began_s = self._settings().drain_delay_s > 0, self._clock.seconds()
             self._unanswered = {peer for peer in self._peers() if view.standing_of(peer) is Standing.NORMAL}
         for peer, report in tuple(self._reports.items()):
             report.missed_polls += 1
             if report.missed_polls > MISSED_POLLS_MAX:
                 del self._reports[peer]
-        self._schedule_poll(POLL_INTERVAL_S)
+        if self._is_delayed and self._delay_left_s <= 0:
+            self._end_delay()
+        self._schedule_poll(min(POLL_INTERVAL_S, max(0.0, self._delay_left_s)) if self._is_delayed else POLL_INTERVAL_S)
         self._drain()
         if self._port.clients() or self._reports:  # a drained client may come back at any time
             self._send_all()
 
+    def _end_delay(self) -> None:
+        self._is_delayed = False
+        if self._settings().drain != "never":
+            self._port.close_idle_http_1()  # the load balancer would pass their next request to this node
+
     def _resume(self) -> None:
         self._is_absent = False
+        self._delay_deadline_s = inf
         self._reports.clear()
         self._port.resume()
         self._release(self._view.node_id)
@@ -207,6 +232,8 @@ class Drain:
         mode = self._settings().drain
         if mode == "never":
             self._port.resume()
+        elif self._is_delayed:
+            self._port.drain(lambda client: False)
         elif mode == "always" or self._is_stopping:
             self._port.drain(lambda client: True)
         else:
@@ -217,7 +244,7 @@ class Drain:
         """Report the end of the drain, once every connection has closed or is known to stay."""
         if not self._is_absent or (self._is_done and not self._waiting):
             return
-        if self._port.is_draining or self._is_undecided:
+        if self._is_delayed or self._port.is_draining or self._is_undecided:
             return
         self._is_done = True
         if self._view.is_announced_by_proxy:  # a proxy is waiting
