@@ -24,7 +24,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cli.test_commands import Child, until
 from tests.net.samples import free_port
-from tests.tiers import extended, sensitive
+from tests.tiers import extended, sensitive, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.cli import main as cli
@@ -155,6 +155,7 @@ class InProcessTests(unittest.TestCase):
             code = cli.main(["demo", "--json", *words])
         return code, json.loads(out.getvalue() or "{}"), err.getvalue()
 
+    @thorough
     def test_keep_leaves_the_cluster_running_and_prints_hints(self) -> None:
         directory = Path(self.mktemp()) / "a cluster"
         with mock.patch.object(demo_show, "plans", lambda nodes: []):
@@ -173,6 +174,7 @@ class InProcessTests(unittest.TestCase):
         self.assertIn(f"kill {nodes[0]['pid']} {nodes[1]['pid']}", text)
         self.assertIn(f"its files in {directory.absolute()}:", text)
 
+    @thorough
     def test_failed_checks_are_reported_and_files_are_kept(self) -> None:
         directory = Path(self.mktemp())
         plan = DemoStep("a", 2, AbsenceKind.ANNOUNCED, is_master=False)

@@ -14,7 +14,7 @@ import attrs
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.cli.hosts.init import init
 from txvbcast.config import Address, Config, KvConfig
@@ -101,7 +101,7 @@ class WriteTests(unittest.TestCase):
     def test_name_with_yaml_syntax_is_quoted(self) -> None:
         self.assertEqual(self.write(1, name='a: "b" # é {x}')[0].cluster_name, 'a: "b" # é {x}')
 
-    @extended
+    @thorough
     def test_maximum_number_of_nodes_is_accepted(self) -> None:
         self.assertEqual(len(write_cluster(self.directory, NODES_MAX, ["127.0.0.1"], 1, "rack", True)), NODES_MAX)
 

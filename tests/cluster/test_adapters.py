@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from tests.cluster.running import LONG_TIMEOUT_S, ClusterCase
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.deploy.local_cluster import LocalNode
 
 TIMEOUT_S = 30.0
@@ -75,6 +75,7 @@ class CommandAdapterTests(AdaptersCase):
         (past,) = self.cluster[3].api.get("/v1/inactive/history").field("absences", list)
         self.assertEqual((past["source"], past["outcome"], past["basis"]), ("command", "done", "platform"))
 
+    @thorough
     def test_exited_command_is_reported_and_the_node_stays_normal(self) -> None:
         self.make()
         self.configure(self.cluster[3], plugin="command", options={"argv": ["false"]})

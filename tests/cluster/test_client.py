@@ -259,6 +259,7 @@ class PlannedChangeTests(ClientsCase):
     def test_clients_leave_a_master_that_announces_an_absence(self) -> None:
         self.check_absent(1)
 
+    @thorough
     def test_clients_stay_with_their_node_during_a_handover(self) -> None:
         cluster = self.start()
         with self.clients(1, mode="3pc"):

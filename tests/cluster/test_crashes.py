@@ -125,6 +125,7 @@ class ConnectProbeTests(ClusterCase):
 
 @extended
 class WholeClusterTests(ClusterCase):
+    @thorough
     def test_committed_writes_survive_killing_all_nodes_twice(self) -> None:
         cluster = self.start()
         for _ in range(2):

@@ -99,6 +99,7 @@ class MembersCase(unittest.TestCase):
 
 @extended
 class ReplacementTests(MembersCase):
+    @thorough
     def test_replacing_every_node_under_load_fails_no_transaction(self) -> None:
         cluster = self.start()
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")

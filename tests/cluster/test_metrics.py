@@ -54,6 +54,7 @@ def queries() -> dict[str, str]:
     return found
 
 
+@extended
 class EndpointTests(ClusterCase):
     """The monitoring endpoints of real nodes, read without Prometheus or a browser."""
 

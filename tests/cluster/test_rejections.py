@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.cluster.running import ClusterCase, endpoint
 from tests.net.samples import LOOPBACK, free_port
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.client import Credentials, Unreachable, blocking
@@ -131,7 +131,7 @@ class Relay:
         self._socket.close()
 
 
-@extended
+@thorough
 class DatagramTests(RejectionCase):
     def test_replayed_altered_truncated_and_plaintext_datagrams_are_dropped_and_logged(self) -> None:
         cluster = self.make()

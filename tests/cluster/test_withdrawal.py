@@ -15,7 +15,7 @@ from tests.cluster.open_access import PORTS, Gateway, OpenAccess, Secret, Viewer
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_backup_versions import LEVEL_10, run_earlier
 from tests.cluster.test_upgrade import unpack_earlier
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.config import ListenConfig
@@ -145,6 +145,7 @@ class TableTests(WithdrawalCase):
 
 @extended
 class NodeTests(WithdrawalCase):
+    @thorough
     def test_sessions_outlive_restarts_but_not_the_key_of_their_issuer(self) -> None:
         self.start(3)
         password = self.with_password("eve")
@@ -227,6 +228,7 @@ class WitnessTests(WithdrawalCase):
     def _check_stores_equal(self) -> None:
         """Compare nothing, because a witness has no keys."""
 
+    @thorough
     def test_witness_begins_and_ends_sessions(self) -> None:
         witness = self.make(3)[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))

@@ -6,7 +6,7 @@ from unittest import SkipTest
 
 import attrs
 
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.conformance.case import ConformanceCase
 from txvbcast.conformance.inbox import AtLeast
 from txvbcast.conformance.loop import Violation
@@ -16,7 +16,7 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 
 
-@extended
+@thorough
 class HarnessTests(ConformanceCase):
     def test_simulated_master_at_level_2_keeps_the_node_through_a_restart_and_a_change_of_master(self) -> None:
         cluster = self.start_follower(level=2)

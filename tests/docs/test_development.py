@@ -16,7 +16,7 @@ from tests.cluster.forked import ForkedCluster
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
 from tests.docs.pages import DOCS, EXAMPLES, blocks, rows
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from tests.tools import path_with
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native.kv import WATCHES_MAX
@@ -133,6 +133,7 @@ class EmbeddingTests(ClusterCase):
         self.run_cluster()
         self.assert_seats_are_replicated()
 
+    @thorough
     def test_tac_file_commits_in_every_mode(self) -> None:
         directory = self.write_examples()
         twistd = (

@@ -103,7 +103,7 @@ class CorpusTests(unittest.TestCase):
         self.assertLess(size_bytes, CORPUS_BYTES_MAX)
 
 
-@extended
+@thorough
 class MutationTests(unittest.TestCase):
     """The targets' structure-aware mutators."""
 

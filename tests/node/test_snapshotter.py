@@ -465,6 +465,7 @@ class TransferTests(SnapshotCase):
         self.assertEqual(self.other.failures, [])
         self.assertEqual(tuple(self.other.restarted().kv.items()), tuple(self.other.kv.items()))
 
+    @extended
     def test_superseded_delta_in_the_middle_of_a_received_file_is_merged_safely(self) -> None:
         """The second of three received deltas holds only history that the third replaces."""
         self.patch(history, "CHANGES", 4)

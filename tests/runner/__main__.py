@@ -21,8 +21,8 @@ from tests.runner.plan import Tier, all_modules, plan
 from tests.runner.scheduler import Scheduler
 from tests.runner.tasks import Check, Result, Task, Trial
 
-#: The default number of jobs of normal priority that run at once. On two cores, more would starve their nodes.
-SLOTS: Final = 3
+#: The default maximum number of jobs of normal priority that run at once. Many of them mostly wait for nodes.
+SLOTS: Final = 5
 
 CHECKS: Final = (
     Check("types", ("mypy", "--strict", "txvbcast")),
@@ -43,9 +43,11 @@ def parse_arguments() -> argparse.Namespace:
     tier.add_argument("--extended", action="store_true", help="run the tests that are slow or need system packages")
     tier.add_argument("--ci", action="store_true", help="run the checks, and the default and extended tiers together")
     tier.add_argument("--thorough", action="store_true", help="run all tests, with the long searches in full")
-    parser.add_argument("--jobs", type=int, default=SLOTS, metavar="N", help=f"run N jobs at once (default: {SLOTS})")
+    parser.add_argument(
+        "--jobs", type=int, default=SLOTS, metavar="N", help=f"run up to N jobs at once (default: {SLOTS})"
+    )
     parser.add_argument("--slowest", type=int, default=0, metavar="N", help="list the N slowest jobs and tests")
-    parser.add_argument("--record", action="store_true", help="record the jobs' durations, which decide their order")
+    parser.add_argument("--record", action="store_true", help="record the jobs' times for the scheduler")
     arguments = parser.parse_args()
     if arguments.jobs < 1:
         parser.error(f"--jobs must be at least 1, got {arguments.jobs}")
@@ -68,9 +70,7 @@ def run(arguments: argparse.Namespace, scratch: Path) -> tuple[list[Result], lis
     tasks: list[Task] = [] if arguments.names or arguments.extended else list(CHECKS)
     # The names are short because tests create Unix sockets in these directories.
     tasks += [Trial(job, scratch / str(n), ROOT / f"_trial_temp-{os.getpid():x}-{n}") for n, job in enumerate(jobs)]
-    recorded_s = durations.load()
-    tasks.sort(key=lambda task: -recorded_s.get(task.name, 0))  # a long job that starts late would finish alone
-    scheduler = Scheduler(tasks, scratch, arguments.jobs)
+    scheduler = Scheduler(tasks, scratch, arguments.jobs, durations.load())
     results, obsolete = [], []
     with contextlib.closing(scheduler.run()) as finished:
         for task, its_results in finished:

@@ -1,4 +1,4 @@
-"""The recorded durations of slow jobs. They only decide the order in which jobs start."""
+"""The recorded durations of slow jobs. They decide the order in which jobs start, and how many run at once."""
 
 from __future__ import annotations
 
@@ -21,14 +21,19 @@ class Times:
     wall_s: float
     cpu_s: float
 
+    @property
+    def cores(self) -> float:
+        """The average number of cores that the job kept busy."""
+        return self.cpu_s / self.wall_s
 
-def load() -> dict[str, int]:
-    """Return the recorded seconds by job name."""
-    lines = _FILE.read_text().splitlines()
-    return {name: int(seconds) for seconds, name in (line.split(maxsplit=1) for line in lines)}
+
+def load() -> dict[str, Times]:
+    """Return the recorded times by job name."""
+    rows = (line.split(maxsplit=2) for line in _FILE.read_text().splitlines())
+    return {name: Times(name, int(wall_s), int(cpu_s)) for wall_s, cpu_s, name in rows}
 
 
 def save(jobs: Iterable[Times]) -> None:
     """Replace the recorded durations."""
     slow = sorted((job for job in jobs if job.wall_s >= _RECORDED_MIN_S), key=lambda job: job.name)
-    _FILE.write_text("".join(f"{job.wall_s:4.0f} {job.name}\n" for job in slow))
+    _FILE.write_text("".join(f"{job.wall_s:4.0f} {job.cpu_s:4.0f} {job.name}\n" for job in slow))

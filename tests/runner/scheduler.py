@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,21 +18,28 @@ _POLL_INTERVAL_S: Final = 0.05
 _SILENCE_S: Final = 60.0
 #: How long interrupted tasks may clean up before they are killed.
 _CLEANUP_S: Final = 5.0
+#: The share of the cores that tasks of normal priority may keep busy on average. More would starve their nodes.
+_LOAD_MAX: Final = 0.85
+#: The number of cores that a task is assumed to keep busy if it has no recorded times.
+_ASSUMED_CORES: Final = 0.5
 
 
 class Scheduler:
     """Runs the exclusive tasks one at a time, then the sensitive ones, and then the normal ones side by side.
 
-    CPU-bound tasks run beside all but the exclusive ones. Tasks of the same priority start in the given order.
+    CPU-bound tasks run beside all but the exclusive ones. Among tasks of the same priority the longest starts first,
+    because it would otherwise finish alone.
 
     :param scratch: a directory for the tasks' output.
-    :param slots: the number of tasks of normal priority that run at once.
+    :param slots: the maximum number of tasks of normal priority that run at once. Fewer run if they need much CPU time.
+    :param recorded: the times of an earlier run, by task name.
     :ivar times: the times of the finished tasks.
     """
 
-    def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int) -> None:
+    def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int, recorded: Mapping[str, Times]) -> None:
         self._slots = {Priority.EXCLUSIVE: 1, Priority.SENSITIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
-        self._waiting = list(tasks)
+        self._recorded = recorded
+        self._waiting = sorted(tasks, key=lambda task: -recorded[task.name].wall_s if task.name in recorded else 0)
         self._running: dict[Task, Process] = {}
         self._scratch = scratch
         self._total = sum(task.size for task in tasks)
@@ -59,11 +67,23 @@ class Scheduler:
         else:
             allowed = {Priority.SENSITIVE if Priority.SENSITIVE in unfinished else Priority.NORMAL, Priority.CPU_BOUND}
         for task in list(self._waiting):
-            busy = sum(other.priority is task.priority for other in self._running)
-            if task.priority in allowed and busy < self._slots[task.priority]:
+            if task.priority in allowed and not self._has_room_for(task):
+                allowed.remove(task.priority)  # no shorter task may overtake it
+            if task.priority in allowed:
                 self._waiting.remove(task)
                 output = self._scratch / f"{len(self._waiting)}.log"
                 self._running[task] = Process.start(task.command(), task.priority, output)
+
+    def _has_room_for(self, task: Task) -> bool:
+        tasks = [task, *(other for other in self._running if other.priority is task.priority)]
+        if len(tasks) > self._slots[task.priority]:
+            return False
+        if task.priority is not Priority.NORMAL or len(tasks) == 1:
+            return True
+        return sum(map(self._cores_of, tasks)) <= _LOAD_MAX * (os.cpu_count() or 1)
+
+    def _cores_of(self, task: Task) -> float:
+        return self._recorded[task.name].cores if task.name in self._recorded else _ASSUMED_CORES
 
     def _finish(self, task: Task) -> list[Result]:
         process = self._running.pop(task)

@@ -183,13 +183,31 @@ class RunnerTests(unittest.TestCase):
         for name in ("a", "b", "c"):
             self.add_module(f"{name}/test_job", source)
         recorded = self.root / "tests" / "runner" / "durations.txt"
-        recorded.write_text("  20 tests.b\n 900 tests.c\n  30 tests.deleted\n")
+        recorded.write_text("  20 1 tests.b\n 900 1 tests.c\n  30 1 tests.deleted\n")
         output = self.expect("3 passed, 0 failed", 0, "--jobs=1", "--slowest=9", "--record")
         self.assertEqual(re.findall(r"tests\.(.): ok", output), ["c", "b", "a"])
         cpu_s = {name: float(seconds) for seconds, name in re.findall(r"([\d.]+) s CPU  (.*)", output)}
         self.assertGreaterEqual(cpu_s["tests.a"], cpu_s["tests.a.test_job.T.test_computes"])
         self.assertGreaterEqual(cpu_s["tests.a.test_job.T.test_computes"], 0.2)
         self.assertNotIn("tests.deleted", recorded.read_text())
+
+    @thorough
+    def test_jobs_run_side_by_side_only_if_their_recorded_load_fits_the_cores(self) -> None:
+        source = """
+            class T(unittest.TestCase):
+                def test_counts_the_jobs_that_have_started(self):
+                    until_s = time.monotonic() + 90
+                    while len(list(ROOT.glob("*.started"))) < {0} and time.monotonic() < until_s:
+                        (ROOT / f"{{__name__}}.started").touch()
+                        time.sleep(0.02)
+                    time.sleep(1)  # long enough for a job that should have waited to show up
+                    self.assertEqual(len(list(ROOT.glob("*.started"))), {0})
+            """
+        for name, started in (("busy", 1), ("idle", 3), ("waiting", 3)):
+            self.add_module(f"{name}/test_job", source.format(started))
+        recorded = f"90 {90 * os.cpu_count()} tests.busy\n30 1 tests.idle\n20 1 tests.waiting\n"
+        (self.root / "tests" / "runner" / "durations.txt").write_text(recorded)
+        self.expect("3 passed, 0 failed", 0)
 
     @thorough
     def test_interruption_kills_a_worker_that_ignores_it(self) -> None:

@@ -82,11 +82,10 @@ class CommandCase(unittest.SynchronousTestCase):
         return result
 
 
-@extended
+@thorough
 class OneRunTests(CommandCase):
     """``--seed``."""
 
-    @thorough
     def test_seed_gives_same_run_under_any_hash_seed(self) -> None:
         for seed in SEEDS:
             hashes = {campaign.run_seed(seed).trace_hash}

@@ -205,7 +205,7 @@ class StateCodecTests(TestCase):
         self.assertEqual(restorable.read(), before)
 
 
-@extended
+@thorough
 class CommandTests(TestCase):
     """``python -m txvbcast.sim.explore``."""
 

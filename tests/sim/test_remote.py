@@ -8,7 +8,7 @@ from random import Random
 import attrs
 from twisted.trial import unittest
 
-from tests.tiers import extended
+from tests.tiers import thorough
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.client.batch import Batch
 from txvbcast.client.transactions import Transactions
@@ -233,7 +233,7 @@ PROFILE = attrs.evolve(
 )  # fmt: skip
 
 
-@extended
+@thorough
 class CheckTests(unittest.SynchronousTestCase):
     """The checks of a random run detect bugs in clients and nodes."""
 

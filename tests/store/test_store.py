@@ -27,7 +27,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries, entry, make_format_1, members_entry
-from tests.tiers import extended
+from tests.tiers import extended, thorough
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
@@ -1506,6 +1506,7 @@ class SqliteProcessTests(SqliteCase):
         self.assertEqual(events[events.index("failed sync") :], ["failed sync"])
         await self.check_log(child.acked)
 
+    @thorough
     async def test_store_opens_after_kill_at_each_sync_of_first_start(self) -> None:
         reached = 0
         for number in range(1, 10):
