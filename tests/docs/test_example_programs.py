@@ -31,7 +31,7 @@ class ManagerCase(ClusterCase):
         cluster = self.make()
         self.folder = cluster.directory / "code" / "twisted" / "plugins"
         self.folder.mkdir(parents=True)
-        self.program, _ = blocks((DOCS / "development/resource-managers.md").read_text(), "python")
+        self.program, *_ = blocks((DOCS / "development/resource-managers.md").read_text(), "python")
         self.write(self.program)
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
@@ -146,7 +146,7 @@ class ExternalManagerTests(ManagerCase):
             with node.config.open("a") as config:
                 config.write(blocks(page, "yaml")[-1])
         self.run_cluster()
-        accounts, program = blocks(page, "python")
+        accounts, *_, program = blocks(page, "python")
         (cluster.directory / "accounts_plugin.py").write_text(accounts)
         for node_id, port in ((1, "8411"), (2, "8421")):
             program = program.replace(f":{port}", f":{load(cluster[node_id].config).listen.client.port}")
