@@ -132,9 +132,9 @@ class AddsRandomNumbers(Tally):
         return super().amount(tx) + random.randrange(1000)
 
 
-class StoresTheDay(Tally):
+class StoresTheTime(Tally):
     def commit(self, tx: Tx) -> bytes:
-        self.count += int(time.time() / 86_400)
+        self.count += time.time_ns() // 1000
         return super().commit(tx)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -32,10 +31,8 @@ class MistakeTests(unittest.SynchronousTestCase):
     def test_random_result_is_not_deterministic(self) -> None:
         self.assert_mistake(managers.AddsRandomNumbers, "determinism", "is not deterministic: the result of b'")
 
-    def test_coarse_time_in_the_snapshot_is_not_deterministic(self) -> None:
-        real = time.time
-        self.assert_mistake(managers.StoresTheDay, "determinism", "the snapshot is")
-        self.assertIs(time.time, real)
+    def test_time_in_the_snapshot_is_not_deterministic(self) -> None:
+        self.assert_mistake(managers.StoresTheTime, "determinism", "the snapshot is")
 
     def test_random_row_is_not_deterministic(self) -> None:
         self.assert_mistake(managers.HasRandomRow, "determinism", "the checksum of the rows")
