@@ -102,6 +102,13 @@ class NodeTests(DoctorCase):
         self.assertEqual(lines[-2:], ["", "problems: 0, warnings: 0"])
         self.assertEqual({each.state for each in (await self.findings()).values()}, {OK})
 
+    async def test_etcd_port_near_its_connection_limit_is_a_warning(self) -> None:
+        self.assertNotIn("etcd connections", await self.findings())
+        self.change_status(clients={"etcd": 80}, etcd_connections_max=100)
+        await self.expect(OK, "etcd connections", "80 open, with a limit of 100")
+        self.change_status(clients={"etcd": 81})
+        await self.expect(WARNING, "etcd connections", "81 open", "raise etcd.connections")
+
     async def test_unreachable_node_is_a_problem_and_the_machine_is_still_checked(self) -> None:
         found = await self.findings(3, node="http://127.0.0.1:1")
         self.assertEqual(set(found), {"node", "clock", "processors"})

@@ -309,6 +309,11 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "clash": (changed("127.0.0.1:8412", "127.0.0.1:8411"), 6, "listen.http: 127.0.0.1:8411 clashes with listen.client"),
     "clash with peer": (changed("127.0.0.1:8411", "127.0.0.1:8410"), 5, "listen.client: 127.0.0.1:8410 clashes with"),
     "clash by a wildcard": (changed("127.0.0.1:8412", "0.0.0.0:8411"), 6, "listen.http: 0.0.0.0:8411 clashes with"),
+    "metrics without the etcd port": (
+        changed("127.0.0.1:8412", "127.0.0.1:8412\n  etcd_metrics: 127.0.0.1:2381"),
+        7,
+        "listen.etcd_metrics: the etcd port is disabled",
+    ),
     # members
     "id 0": (changed("id: 2", "id: 0"), 9, "members[1].id: expected a number from 1 to 65535, got 0"),
     "id too high": (changed("id: 2", "id: 65536"), 9, "members[1].id: expected a number from 1 to 65535, got 65536"),

@@ -52,7 +52,7 @@ def allow_open_files(needed: int) -> int:
     return allowed
 
 
-def share(clients_max: int, members: int, etcd_max: int = 0) -> DescriptorBudget:
+def share(clients_max: int, members: int, etcd_max: int = 0, metrics_max: int = 0) -> DescriptorBudget:
     """Compute client limits that leave enough descriptors for members and operators to connect.
 
     The open file limit is raised as far as necessary and permitted.  If it is still too low, a warning is logged.
@@ -61,9 +61,11 @@ def share(clients_max: int, members: int, etcd_max: int = 0) -> DescriptorBudget
     :param members: the number of members of the cluster.
     :param etcd_max: the configured maximum of etcd connections (``etcd.connections``), or 0 if that API is disabled.
         The etcd port gets as many as the HTTP port, and more only from what the other ports do not need.
+    :param metrics_max: the maximum number of connections to ``listen.etcd_metrics``, or 0 if it is disabled.
     """
     requests_max, http_ports = HttpLimits().requests_max, 2 if etcd_max else 1
     reserved = OWN_FILES + LINKS_PER_MEMBER * members + EXTRA_CONNECTIONS + http_ports * http_channel.BESIDE_MAX
+    reserved += metrics_max
     needed = reserved + clients_max + http_ports * requests_max
     allowed = allow_open_files(needed)
     if allowed == needed:

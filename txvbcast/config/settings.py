@@ -430,6 +430,14 @@ class ListenConfig:
         "Addresses of the [etcd API](../development/etcd-compatibility.md).",
         default_doc="disabled",
     )
+    etcd_metrics: Address | None = setting(
+        "etcd_metrics",
+        ADDRESS,
+        None,
+        "Address that serves only [etcd's metrics](metrics.md#etcds-metrics) and health endpoints, over plain HTTP and "
+        "without credentials.",
+        default_doc="disabled",
+    )
 
     @property
     def etcd_addresses(self) -> tuple[Address, ...]:

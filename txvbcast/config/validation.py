@@ -217,6 +217,8 @@ def _listening(config: Config) -> Iterator[ConfigProblem]:
             if _clash(address, taken) and not is_apart:
                 yield ConfigProblem(key, f"{address} clashes with {other} ({taken}); use another port")
         seen[key] = address
+    if config.listen.etcd_metrics is not None and config.listen.etcd is None:
+        yield ConfigProblem("listen.etcd_metrics", "the etcd port is disabled: set listen.etcd, or remove this key")
 
 
 def _advertising(config: Config) -> Iterator[ConfigProblem]:

@@ -12,13 +12,16 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.logger import Logger
 
 from txvbcast.adapters import BUILT_IN as ADAPTERS
-from txvbcast.api.etcd import backend
+from txvbcast.api.etcd import backend, metrics_port
 from txvbcast.api.etcd import server as etcd
 from txvbcast.api.etcd.drain import Connections
 from txvbcast.api.etcd.fingerprints import loopback_scope
 from txvbcast.api.etcd.limits import Limits, request_bytes_max
+from txvbcast.api.etcd.metrics import EtcdMetrics
 from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.exposition import Exporter
 from txvbcast.api.fd_limits import share
+from txvbcast.api.grpc.gateway_http1 import JsonSite
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.enrolment import EnrolmentRequests
 from txvbcast.api.http.metrics import Metrics
@@ -112,12 +115,14 @@ class ApiServers:
 
     :ivar listeners: detects TLS and identifies the caller on all ports.
     :ivar connections: the clients of the native port.
+    :ivar etcd_connections_max: the etcd port's connection limit in effect, or None without that port.
     """
 
     def __init__(self, context: ApiContext) -> None:
         components, config = context.components, context.components.config
         etcd_max = 0 if config.listen.etcd is None else config.etcd.connections
-        shares = share(config.protocol.limits.clients, len(config.members), etcd_max)
+        metrics_max = 0 if config.listen.etcd_metrics is None else metrics_port.CONNECTIONS_MAX
+        shares = share(config.protocol.limits.clients, len(config.members), etcd_max, metrics_max)
         self.listeners = context.listeners
         self.connections = _native_connections(context, shares.clients)
         self._scheduler = ClientScheduler(components.timeouts)
@@ -131,7 +136,8 @@ class ApiServers:
         self._http = _http_api(context, shares.requests)
         self._http.site.native_address = self.connections.facts.own_address
         etcd_connections = Connections(loopback_scope(member.peer.host for member in config.members))
-        self._etcd = _etcd_port(context, shares.etcd, etcd_connections, lambda: self.connections.leaving)
+        self._etcd, self._metrics = _etcd_port(context, shares.etcd, etcd_connections, lambda: self.connections.leaving)
+        self.etcd_connections_max = None if self._etcd is None else shares.etcd
         self._drain = _drain(context, etcd_connections)
         votes = [manager.votes for manager in components.external_managers]
         self._grace = ReturnGrace(votes, components.events, components.timeouts, context.node.driver.view.state)
@@ -157,6 +163,8 @@ class ApiServers:
             ipv4_ports = {address.port for address in addresses.etcd_addresses if ip_version(address.host) == 4}
             for address in addresses.etcd_addresses:
                 await self._listen_tcp("etcd", address, listener, ipv6_only=address.port in ipv4_ports)
+        if self._metrics is not None and addresses.etcd_metrics is not None:
+            await self._listen_tcp("etcd_metrics", addresses.etcd_metrics, self.listeners.for_metrics(self._metrics))
 
     def connection_counts(self) -> dict[str, int]:
         """Return the number of open connections of each port."""
@@ -182,6 +190,8 @@ class ApiServers:
         self._http.close()
         for port in self._ports:
             await maybeDeferred(port.stopListening)
+        if self._metrics is not None:
+            self._metrics.limiter.close()
         if self._etcd is not None:
             await self._etcd.close()
         await self._native.close()
@@ -288,11 +298,11 @@ def _drain(context: ApiContext, connections: Connections) -> Drain:
 
 def _etcd_port(
     context: ApiContext, connections_max: int, connections: Connections, stopping: Callable[[], str]
-) -> EtcdPort | None:
-    """Create the etcd server.  Return None if the configuration has no address for it or no key-value store."""
+) -> tuple[EtcdPort | None, JsonSite | None]:
+    """Create the etcd server and its separate metrics site. Each needs an address, and both need a key-value store."""
     components, node, config = context.components, context.node, context.components.config
     if config.listen.etcd is None or not context.key_values:
-        return None
+        return None, None
     etcd_node = backend.Backend(
         driver=node.driver,
         kv=context.key_values[0],
@@ -305,19 +315,27 @@ def _etcd_port(
         by_password=context.authenticator.by_password,
         stalled=lambda: node.progress.problem,
     )
-    return EtcdPort(
-        etcd.methods(etcd_node, components.reactor, config.etcd, context.responses, components.timeouts),
-        etcd.documents(
-            etcd_node,
-            stopping,
-            Metrics(node.driver, components.reactor).render,
-            context.authenticator.by_header,
-            config.etcd.strict_health,
-        ),
+    methods = etcd.methods(etcd_node, components.reactor, config.etcd, context.responses, components.timeouts)
+    metrics = EtcdMetrics(etcd_node, methods)
+    documents = etcd.documents(
+        etcd_node,
+        stopping,
+        Metrics(node.driver, components.reactor, metrics.families).render,
+        context.authenticator.by_header,
+        config.etcd.strict_health,
+    )
+    port = EtcdPort(
+        methods,
+        documents,
         components.reactor,
         limits=Limits(request_bytes_max(config.protocol.limits.payload), connections_max=connections_max),
         connections=connections,
         timeouts=components.timeouts,
         turn=components.turn,
         by_token=context.authenticator.by_token,
+    )
+    if config.listen.etcd_metrics is None:
+        return port, None
+    return port, metrics_port.metrics_site(
+        Exporter(components.reactor, metrics.families), documents, components.timeouts
     )

@@ -50,6 +50,7 @@ def status_details(
         "plain_programs": [] if api is None else api.listeners.plain_programs(),
         "security": _security(components, started, certificate_problems),
         "clients": {} if api is None else api.connection_counts(),
+        "etcd_connections_max": None if api is None else api.etcd_connections_max,
     }
 
 

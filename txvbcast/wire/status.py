@@ -307,6 +307,7 @@ class NodeDetails(TypedDict):
     plain_programs: list[PlaintextClient]
     security: SecurityStatus | None  # None if the version has no TLS
     clients: dict[str, int]
+    etcd_connections_max: int | None
 
 
 class CheckedNode(TypedDict):

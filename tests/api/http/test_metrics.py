@@ -1,6 +1,6 @@
 """Tests of a node's metrics and of the examples in ``examples/prometheus/``.
 
-``TXVBCAST_REWRITE_DOCS=1`` regenerates the table in ``docs/reference/metrics.md``.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates the tables in ``docs/reference/metrics.md``.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import json
 import os
 import re
 import subprocess
+from collections.abc import Iterable
 from typing import Any
 
 import yaml
@@ -22,13 +23,18 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.prometheus import need_prometheus
 from tests.tiers import extended
+from txvbcast.api.etcd.metrics import ETCD_METRICS
 from txvbcast.api.http.metrics import METRICS, Metrics
 from txvbcast.core.absence_stats import OTHERS
 from txvbcast.node.metrics import FAILURES, NodeMetrics
 from txvbcast.wire.messages import Mode
 
 PAGE = ROOT / "docs" / "reference/metrics.md"
-BEGIN, END = "<!-- generated from txvbcast/api/http/metrics.py: begin -->\n", "<!-- generated: end -->\n"
+TABLES = {
+    "<!-- generated from txvbcast/api/http/metrics.py: begin -->\n": METRICS,
+    "<!-- generated from txvbcast/api/etcd/metrics.py: begin -->\n": ETCD_METRICS,
+}
+END = "<!-- generated: end -->\n"
 EXAMPLES = ROOT / "examples" / "prometheus"
 BOARD = json.loads((EXAMPLES / "board.json").read_text())
 
@@ -39,16 +45,17 @@ OPENMETRICS = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0
 ODD = '<script>alert("1")</script>\\ {x="y"} ü\u2028'
 
 
-def table() -> str:
-    """Return the Markdown table of the current metrics."""
+def table(metrics: Iterable[Any]) -> str:
+    """Return the Markdown table of these metrics."""
     lines = ["| metric | labels | type | description |", "| --- | --- | --- | --- |"]
-    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.help} |" for each in METRICS]
+    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.help} |" for each in metrics]
     return "\n".join(lines)
 
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    _before, _, _rest = PAGE.read_text().partition(BEGIN)
-    PAGE.write_text(f"{_before}{BEGIN}\n{table()}\n\n{END}{_rest.partition(END)[2]}")
+    for _begin, _metrics in TABLES.items():
+        _before, _, _rest = PAGE.read_text().partition(_begin)
+        PAGE.write_text(f"{_before}{_begin}\n{table(_metrics)}\n\n{END}{_rest.partition(END)[2]}")
 
 
 def real_status() -> dict[str, Any]:
@@ -164,8 +171,9 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(self.clock.count - few, few + len(counts))
 
     def test_documented_table_matches_the_metrics(self) -> None:
-        _, begin, rest = PAGE.read_text().partition(BEGIN)
-        self.assertEqual(rest.partition(END)[0].strip(), table(), "regenerate it with TXVBCAST_REWRITE_DOCS=1")
+        for begin, metrics in TABLES.items():
+            documented = PAGE.read_text().partition(begin)[2].partition(END)[0].strip()
+            self.assertEqual(documented, table(metrics), "regenerate it with TXVBCAST_REWRITE_DOCS=1")
 
     @extended
     def test_promtool_accepts_names_units_and_help(self) -> None:

@@ -111,6 +111,10 @@ class ListenerSet:
         """Return the listener for the etcd API."""
         return self._listener("etcd", port, HTTP_PROTOCOLS, tls12=True, no_tls=_NO_TLS)
 
+    def for_metrics(self, site: Any) -> TlsSniffer:
+        """Return the listener for ``listen.etcd_metrics``, which never uses TLS."""
+        return TlsSniffer(site, self._reactor, no_tls=_NO_TLS)
+
     def for_local_socket(self, site: Any) -> TlsSniffer:
         """Return the HTTP listener for the local socket, where root and the node's own user have all permissions."""
 

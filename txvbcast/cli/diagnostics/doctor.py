@@ -82,6 +82,9 @@ MEMORY_FRACTION_MAX = 0.7
 #: The approximate memory that a key needs in addition to its name and value.
 KEY_OVERHEAD_BYTES = 300
 
+#: An etcd port with more than this fraction of its connection limit in use is reported.
+CONNECTIONS_FRACTION_MAX = 0.8
+
 #: Plaintext clients last seen longer ago than this are not reported: they may have been fixed or removed.
 RECENT_MS = 3_600_000
 
@@ -166,6 +169,7 @@ def of_status(url: str, status: NodeStatus) -> list[Finding]:
     findings += _cluster(status)
     findings += _security(status["security"])
     findings += _plaintext_clients(status)
+    findings += _etcd_connections(status)
     findings += _disk(status["disk"])
     findings += map(_store, status["kv_stores"])
     findings += _memory(status["kv_stores"], status["memory_bytes"])
@@ -409,6 +413,21 @@ def _plaintext_clients(status: NodeStatus) -> list[Finding]:
         for each in found
         if each["since_ms"] <= RECENT_MS
     ]
+
+
+# --- connections -------------------------------------------------------------------------------
+
+
+def _etcd_connections(status: NodeStatus) -> list[Finding]:
+    """Check the etcd port's connections against its limit. Older versions do not report the limit."""
+    connected, limit = status["clients"].get("etcd", 0), status["etcd_connections_max"]
+    if limit is None:
+        return []
+    detail = f"{connected} open, with a limit of {limit}"
+    if connected <= CONNECTIONS_FRACTION_MAX * limit:
+        return [Finding(OK, "etcd connections", detail)]
+    advice = "raise etcd.connections, and the open file limit if necessary, or spread the clients over more nodes"
+    return [Finding(WARNING, "etcd connections", f"{detail}; at the limit, new watches and locks are refused", advice)]
 
 
 # --- disk --------------------------------------------------------------------------------------
