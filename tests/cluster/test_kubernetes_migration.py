@@ -1,23 +1,36 @@
-"""Move a Kubernetes control plane from etcd to txvbcast and back, with a real kube-apiserver."""
+"""Run the commands of ``docs/operations/migrating-from-etcd.md`` on three etcd members and a kube-apiserver."""
 
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
+import os
+import re
+import socket
+import ssl
+import subprocess
+import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
-from tests.api.etcd.dbfile.servers import TIMEOUT_S, Server, etcd, run
-from tests.api.etcd.servers import etcd_address
-from tests.cluster.test_migration import MigrationCase, vbcast
-from tests.tiers import extended
-from tests.tools import tool
-from txvbcast.admin_client.exit_codes import CommandError
-from txvbcast.bench.apiserver import NAMESPACE, KubeConnection, running_apiserver
-from txvbcast.deploy.local_cluster import LocalCluster
-from txvbcast.security.cert_dir import CertDirectory
+from twisted.trial.unittest import SynchronousTestCase
 
+from tests import ROOT
+from tests.api.etcd.dbfile.servers import TIMEOUT_S
+from tests.cluster.kubeadm_host import TOKEN, KubeadmHost
+from tests.docs.pages import DOCS, blocks
+from tests.tiers import extended
+from tests.tools import path_with
+from txvbcast.admin_client.exit_codes import CommandError
+from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.status_fields import read_status
+from txvbcast.bench.apiserver import NAMESPACE, ApiServer, KubeConnection
+from txvbcast.deploy.local_cluster import claim_base_port
+
+PAGE = (DOCS / "operations/migrating-from-etcd.md").read_text().replace("\\\n", "")
 WIDGETS = "/apis/example.org/v1/namespaces/default/widgets"
 DEFINITION = {
     "metadata": {"name": "widgets.example.org"},
@@ -68,16 +81,101 @@ def all_objects(kube: KubeConnection) -> dict[str, Any]:
 
 
 @extended
-class KubernetesMigrationTests(MigrationCase):
+class KubernetesMigrationTests(SynchronousTestCase):
+    """The API server runs on host 2, whose node joins, and uses only its local member, as kubeadm arranges it."""
+
     def setUp(self) -> None:
-        super().setUp()
-        self.cluster = LocalCluster(self.folder / "txvbcast", 1, tls=True)
-        self.addCleanup(self.cluster.stop)
-        self.certs = CertDirectory(self.cluster.admin.parent)
+        self.path = f"{Path(sys.executable).parent}{os.pathsep}{path_with('etcdctl', 'etcdutl', 'kubeadm')}"
+        base, claim = claim_base_port(1)
+        self.addCleanup(claim.close)
+        self.port = base + 10
+        folder = Path(self.mktemp()).absolute()
+        self.hosts = [KubeadmHost(folder, k, ("etcd", "kube-apiserver") if k == 2 else ("etcd",)) for k in (1, 2, 3)]
+        for host in self.hosts:
+            self.addCleanup(host.stop)
+            host.provision(self.hosts)
+        for host in self.hosts:
+            host.supervise()
+        self.steps = iter(blocks(PAGE, "console"))
+
+    def wait(self, condition: Callable[[], object]) -> None:
+        until_s = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < until_s:
+            with contextlib.suppress(CommandError, OSError):
+                if condition():
+                    return
+            time.sleep(0.2)
+        self.assertTrue(condition(), "".join(host.logs() for host in self.hosts))
+
+    def on(self, host: KubeadmHost, command: str) -> str:
+        """Run a command of the page with this test's addresses and directories, and return its output."""
+        usual = blocks(PAGE)[0].strip().replace(":2379", f":{host.client_port}")
+        command = re.sub("^etcdctl", f"{usual} --dial-timeout=60s --command-timeout=60s", command)
+        command = command.replace("/var/lib/etcd", str(host.data_dir)).replace("scp ", "cp ")
+        for k, each in enumerate(self.hosts, 1):
+            command = command.replace(f"192.0.2.{k}:/etc/kubernetes", str(each.folder))
+            command = command.replace(f"https://192.0.2.{k}:2380", each.peer_url).replace(f"192.0.2.{k}", each.address)
+        if command.startswith(("vbcast restore", "vbcast join")):
+            command += f" --port {self.port}"
+        if command.startswith("kubeadm"):
+            command += " --kubeconfig none"
+        if command.startswith("vbcast members"):
+            self.wait(lambda: self.members())  # systemctl returns only when the node is ready
+        if command.startswith("vbcast reset"):
+            host.stop("node")  # with the Debian package, the command does that
+        environment = {"PATH": self.path, "PYTHONPATH": str(ROOT), "VBCAST_HOME": str(host.home)}
+        environment["VBCAST_NODE"] = f"{host.address}:{self.port + 2}"
+        done = subprocess.run(
+            ["sh", "-c", command], cwd=host.folder, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S
+        )
+        self.assertEqual(done.returncode, 0, f"{host.name}# {command}\n{done.stdout}{done.stderr}{host.logs()}")
+        host.supervise()
+        return done.stdout
+
+    def follow_page(self) -> str:
+        """Run the page's next block of commands, each on the hosts that its prompt names. Return all output."""
+        token, outputs = "", []
+        for line in next(self.steps).splitlines():
+            prompt, command = line.split("# ", 1)
+            for k, host in enumerate(self.hosts, 1):
+                if prompt in ("hostK", host.name):
+                    outputs.append(self.on(host, re.sub(r"K\b", str(k), command).replace("TOKEN", token)))
+            if command == "vbcast members invite":
+                token = outputs[-1].strip()
+        return "".join(outputs)
+
+    def members(self) -> list[tuple[str, bool]]:
+        """Return each member's standing and whether it votes, or nothing while there is no master."""
+        status = read_status(Api(f"http://{self.hosts[0].address}:{self.port + 2}", checks_owner=True))
+        return [(each["standing"], each["voter"]) for each in status["members"] if status["master"]]
+
+    def files(self) -> dict[Path, bytes]:
+        """Return the manifests and the certificates that kubeadm has written."""
+        paths = [
+            path for host in self.hosts for each in ("pki", "manifests") for path in (host.folder / each).rglob("*")
+        ]
+        return {path: path.read_bytes() for path in paths if path.is_file()}
+
+    def serves_current_certificate(self, host: KubeadmHost) -> bool:
+        pki = host.folder / "pki/etcd"
+        context = ssl.create_default_context(cafile=pki / "ca.crt")
+        context.load_cert_chain(pki / "healthcheck-client.crt", pki / "healthcheck-client.key")
+        plain = socket.create_connection((host.address, host.client_port), TIMEOUT_S)
+        with context.wrap_socket(plain, server_hostname=host.address) as tls:
+            return tls.getpeercert(binary_form=True) == ssl.PEM_cert_to_DER_cert((pki / "server.crt").read_text())
+
+    def is_ready(self, host: KubeadmHost) -> bool:
+        """Make the request of kubeadm's readiness probe."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", host.metrics_port, TIMEOUT_S)) as probe:
+            probe.request("GET", "/readyz")
+            return probe.getresponse().status == 200
 
     @contextlib.contextmanager
-    def kubernetes(self, store: Server) -> Iterator[KubeConnection]:
-        with running_apiserver(tool("kube-apiserver"), [store.address], self.certs) as server, server.connect() as kube:
+    def kubernetes(self) -> Iterator[KubeConnection]:
+        host = self.hosts[1]
+        context = ssl.create_default_context(cafile=host.folder / "pki/ca.crt")
+        with ApiServer(host.api_port, context, TOKEN).connect() as kube:
+            self.wait(lambda: kube.call("GET", "/readyz") and kube.call("GET", NAMESPACE))
             yield kube
 
     def create(self, kube: KubeConnection, name: str) -> None:
@@ -103,24 +201,35 @@ class KubernetesMigrationTests(MigrationCase):
         self.assertEqual((event["type"], event["object"]["data"]), ("MODIFIED", {"moved": name}))
         kube.close()  # ends the watch; the next request reconnects
 
-    def test_control_plane_keeps_all_objects_in_both_directions(self) -> None:
-        with etcd(self.folder / "etcd", self.certs) as store:
-            with self.kubernetes(store) as kube:
-                kube.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", DEFINITION)
-                self.create(kube, "first")
-                objects = all_objects(kube)
-            there = self.save(store, "there.db")
+    def test_control_plane_moves_there_and_back_with_unchanged_flags_and_files(self) -> None:
+        files = self.files()
+        with self.kubernetes() as kube:
+            kube.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", DEFINITION)
+            self.create(kube, "first")
+            objects = all_objects(kube)
         self.assertGreater(len(objects), 150)
 
-        self.assertEqual(json.loads(vbcast("restore", there, self.cluster.directory, "--json"))["warnings"], [])
-        self.cluster.start()
-        store = Server(etcd_address(self.cluster[1]), self.certs)
-        with self.kubernetes(store) as kube:
+        rehearsal = self.follow_page()
+        self.assertEqual(rehearsal.count("etcd.progress_interval: 5s"), 3, rehearsal)
+        self.assertEqual([host.name for host in self.hosts if host.home.exists()], [])
+        self.follow_page()  # stops the API server and etcd
+        self.assertNotIn("Warning", rehearsal + self.follow_page())
+        self.wait(lambda: self.members() == [("normal", True)] * 3)
+        self.follow_page()
+        with self.kubernetes() as kube:
             self.assert_continues(kube, objects, "second")
             objects = all_objects(kube)
-        back = self.save(store, "back.db")
-        self.cluster.stop_nodes()
+            self.wait(lambda: all(self.is_ready(host) and self.serves_current_certificate(host) for host in self.hosts))
+            self.assertEqual(self.files(), {path: data for path, data in files.items() if path.name != "etcd.yaml"})
 
-        run("etcdutl", "snapshot", "restore", back, "--data-dir", self.folder / "back")
-        with etcd(self.folder / "back", self.certs) as store, self.kubernetes(store) as kube:
+            self.follow_page()  # renews a server certificate
+            self.wait(lambda: self.serves_current_certificate(self.hosts[1]))
+            kube.call("POST", f"{NAMESPACE}/configmaps", {"metadata": {"name": "renewed"}})
+
+        self.follow_page()
+        with self.kubernetes() as kube:
             self.assert_continues(kube, objects, "third")
+            get(kube, f"{NAMESPACE}/configmaps/renewed")
+        self.assertEqual(self.on(self.hosts[0], "etcdctl member list").count("started"), 3)
+        changed = {path.name for path, data in self.files().items() if data != files[path]}
+        self.assertEqual((changed, list(self.steps)), ({"server.crt", "server.key"}, []))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 import yaml
@@ -68,6 +69,8 @@ def _lines(each: Setting, value: object) -> list[str]:
     plain = each.type.to_yaml(value if each.example is None or value != each.default else each.example)
     if isinstance(plain, str) and plain.isdecimal() and not isinstance(value, str):
         plain = int(plain)  # a size without a unit needs no quotes
+    if isinstance(plain, Path):
+        plain = str(plain)
     return yaml.dump({each.key: plain}, Dumper=_Dumper, sort_keys=False).splitlines()
 
 

@@ -50,6 +50,14 @@ def load(path: Path) -> Config:
 
     :raises ConfigError: the file is unreadable or invalid. The message has one line per problem.
     """
+    return attrs.evolve(parse(read_text(path), str(path)), file=path.absolute())
+
+
+def read_text(path: Path) -> str:
+    """Return the text of a configuration file in UTF-8, or in UTF-16 with a byte order mark.
+
+    :raises ConfigError: the file is unreadable, too large or in another encoding.
+    """
     try:
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -61,12 +69,11 @@ def load(path: Path) -> Config:
         raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes, the limit for a configuration file")
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = content.decode("utf-16" if is_utf16 else "utf-8")
+        return content.decode("utf-16" if is_utf16 else "utf-8")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         byte = f"the byte 0x{content[error.start]:02x}"
         raise ConfigError(f"{path}:{line}: is not UTF-8: {byte} is invalid here; save the file as UTF-8") from error
-    return attrs.evolve(parse(text, str(path)), file=path.absolute())
 
 
 def parse(text: str, where: str) -> Config:

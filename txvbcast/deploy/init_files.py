@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import attrs
 import yaml
 
-from txvbcast.config import Address, KvConfig
+from txvbcast.config import Address, EtcdConfig, KvConfig, LimitsConfig
 from txvbcast.config.addresses import check_host, is_wildcard
 from txvbcast.config.comments import commented_settings
 from txvbcast.config.names import check_name
@@ -75,6 +75,16 @@ insecure: true
 
 
 @attrs.frozen
+class EtcdPortSpec:
+    """The addresses and settings of an etcd port that replaces an etcd member's."""
+
+    listen: tuple[Address, ...]
+    advertise: Address | None
+    metrics: Address | None
+    settings: EtcdConfig
+
+
+@attrs.frozen
 class NodeSpec:
     """The settings that differ between the nodes of a generated cluster.
 
@@ -83,6 +93,7 @@ class NodeSpec:
     :ivar same_ports: whether the node uses the ports of node 1, whatever its id.
     :ivar is_signer: whether the node gets the CA key, and issues the certificates of joining nodes.
     :ivar listen: the host on which the node listens, if that is not ``host``.
+    :ivar etcd: the etcd port, if that is not the node's fourth port with default settings.
     """
 
     number: int
@@ -92,6 +103,7 @@ class NodeSpec:
     same_ports: bool = False
     is_signer: bool = False
     listen: str = ""
+    etcd: EtcdPortSpec | None = None
 
     @property
     def name(self) -> str:
@@ -130,6 +142,7 @@ class ClusterSpec:
     :ivar kv: the limits of the key-value store.
     :ivar generation: the cluster's generation, which is 0 unless it was restored.
     :ivar settings: further settings, by top-level YAML key.
+    :ivar limits: the size limits, unless ``settings`` has them.
     """
 
     name: str
@@ -140,6 +153,7 @@ class ClusterSpec:
     kv: KvConfig = KvConfig(quota_bytes=QUOTA_BYTES)
     generation: int = 0
     settings: Mapping[str, object] = attrs.field(factory=dict)
+    limits: LimitsConfig = attrs.field(factory=LimitsConfig)
 
 
 def write_cluster(
@@ -307,17 +321,25 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
         files["ca_key"] = "ca-key.pem"
     security = ", ".join(f"{key}: {CERTS}/{file}" for key, file in files.items())
     advertise = _advertise(node)
+    sections: dict[str, object] = {"kv": cluster.kv, "limits": cluster.limits}
+    etcd, metrics = json.dumps(node.listen_address(3)), ""
+    if node.etcd is not None:
+        sections["etcd"] = node.etcd.settings
+        etcd = json.dumps([str(address) for address in node.etcd.listen])
+        if node.etcd.metrics is not None:
+            metrics = f"  etcd_metrics: {json.dumps(str(node.etcd.metrics))}      # etcd's metrics and health\n"
     text = _TEMPLATE.format(
         node=node,
         peer=json.dumps(node.listen_address(0)),
         client=json.dumps(node.listen_address(1)),
         http=json.dumps(node.listen_address(2)),
-        etcd=json.dumps(node.listen_address(3)),
+        etcd=etcd,
+        metrics=metrics,
         is_served="#" if node.witness else "",
         advertise=advertise,
         members=lines,
         access=_MODES[cluster.mode].format(security=f"security: {{{security}}}"),
-        optional=commented_settings((*_IN_TEMPLATE, "advertise") if advertise else _IN_TEMPLATE, {"kv": cluster.kv}),
+        optional=commented_settings((*_IN_TEMPLATE, "advertise") if advertise else _IN_TEMPLATE, sections),
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
@@ -332,11 +354,14 @@ def config_text(node: NodeSpec, cluster: ClusterSpec, data: Path | None, needs_p
 
 def _advertise(node: NodeSpec) -> str:
     """Return the ``advertise`` section, or an empty string if the member list implies the node's addresses."""
-    if node.listen in ("", node.host) or is_wildcard(node.listen):
-        return ""
-    ports = ("client", "http") if node.witness else ("client", "http", "etcd")
-    lines = [f"  {port}: {json.dumps(node.address(offset))}\n" for offset, port in enumerate(ports, 1)]
-    return "\n# The addresses at which clients reach those ports.\nadvertise:\n" + "".join(lines)
+    addresses = {}
+    if node.listen not in ("", node.host) and not is_wildcard(node.listen):
+        ports = ("client", "http") if node.witness or node.etcd else ("client", "http", "etcd")
+        addresses = {port: node.address(offset) for offset, port in enumerate(ports, 1)}
+    if node.etcd is not None and node.etcd.advertise is not None:
+        addresses["etcd"] = str(node.etcd.advertise)
+    lines = "".join(f"  {port}: {json.dumps(address)}\n" for port, address in addresses.items())
+    return lines and f"\n# The addresses at which clients reach those ports.\nadvertise:\n{lines}"
 
 
 def _text(name: str) -> str:
@@ -368,7 +393,7 @@ listen:
   client: {client}    # clients of the native protocol
   http: {http}      # status, transactions, key-value store
   {is_served}etcd: {etcd}      # etcd clients
-{advertise}
+{metrics}{advertise}
 # The members when this file was written, including this node, and their peer addresses.
 # The lowest id is the preferred master. After bootstrap, change the membership with 'vbcast members'.
 members:

@@ -58,7 +58,7 @@ def load(config: Config) -> EtcdCredentials:
     chain, key = _read(etcd.cert), read_key(etcd.key)
     if chain[0].public_key() != key.public_key():
         raise ConfigError(f"{etcd.cert}: does not match the key in {etcd.key}; specify a matching certificate and key")
-    _check_usable(chain, etcd.cert)
+    check_usable(chain, etcd.cert)
     return EtcdCredentials(chain, key, authorities)
 
 
@@ -67,7 +67,8 @@ def _read(path: Path) -> tuple[x509.Certificate, ...]:
     return read_certificates(path)
 
 
-def _check_usable(chain: tuple[x509.Certificate, ...], path: Path) -> None:
+def check_usable(chain: tuple[x509.Certificate, ...], path: Path) -> None:
+    """Raise ConfigError if a server cannot present the certificate chain from the file ``path``."""
     for extension in chain[0].extensions:
         uses = extension.value
         if isinstance(uses, x509.ExtendedKeyUsage) and ExtendedKeyUsageOID.SERVER_AUTH not in uses:

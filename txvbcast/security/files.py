@@ -130,14 +130,15 @@ def decode_certificates(content: bytes) -> tuple[x509.Certificate, ...]:
     return certificates
 
 
-def read_key(path: Path) -> PrivateKey:
+def read_key(path: Path, checks_access: bool = True) -> PrivateKey:
     """Read a private key from a file that only its owner can access.
 
     If root owns the file, its group may also read it. That is how a service account gets a key that it cannot modify.
 
+    :param checks_access: False for another program's file, which may have any mode.
     :raises ConfigError: if the file is unusable. The message says why, and how to fix it.
     """
-    content = _read(path, "private key", is_secret=True)
+    content = _read(path, "private key", is_secret=checks_access)
     try:
         key = load_pem_private_key(content, password=None)
     except TypeError as error:

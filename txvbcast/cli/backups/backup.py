@@ -31,6 +31,7 @@ from txvbcast.cli.hosts.host import (
     warn_if_loopback,
 )
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
+from txvbcast.cli.hosts.takeover import describe, print_dry_run, read_takeover, takeover_options
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
 from txvbcast.config import Config
@@ -96,6 +97,7 @@ def backup(session: CommandSession, file: str) -> None:
     type=_EXISTING_DIRECTORY,
     help="Without DIR: the folder with the old cluster's ca.pem and ca-key.pem. Default: this host's, if it has them.",
 )
+@takeover_options
 @listen_option
 @port_option
 @home_option
@@ -112,6 +114,10 @@ def restore(
     directory: Path | None,
     address: str | None,
     certs: Path | None,
+    etcd_file: Path | None,
+    admit_certificates: bool,
+    admit_plaintext: bool,
+    dry_run: bool,
     listen: str,
     port: int | None,
     home: Path | None,
@@ -133,20 +139,24 @@ def restore(
     jumps ahead and its history counts as compacted, so fencing tokens keep rising.
 
     FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
-    restored, and the output says what could not be carried over.
+    restored, and the output says what could not be carried over. With --host and --from-etcd, etcd's clients
+    keep their addresses and certificates.
 
     Nothing is overwritten. If FILE is corrupt, nothing is restored. If the command is interrupted, run it again; it
     names any directory that you must remove first.
     """
-    if directory is not None and not (address or certs or listen or port or no_start):
+    takeover = read_takeover(etcd_file, admit_certificates, admit_plaintext, dry_run)
+    if directory is not None and not (address or certs or listen or port or no_start or takeover):
         _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
         return
     if directory is not None or address is None or node_id is not None:
         raise click.UsageError(
-            "give either DIR or --host H; --node needs DIR, and --certs, --listen, --port and --no-start need --host"
+            "give either DIR or --host H; --node needs DIR, and --from-etcd, --certs, --listen, --port and --no-start "
+            "need --host"
         )
     host = Host.at(home)
-    node, defaults = first_node(host, address, port, listen=listen)
+    check_node = partial(first_node, host, address, port, listen=listen, takeover=takeover, dry_run=dry_run)
+    node, defaults = check_node()
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
 
     def avoid_removed_id(chunks: Iterator[bytes]) -> None:
@@ -154,18 +164,29 @@ def restore(
         nonlocal node
         table = membership_of(chunks)
         if node.number in table.removed:
-            node, _ = first_node(
-                host, address, port, max(*table.removed, *(m.node_id for m in table.members)) + 1, listen
-            )
+            node, _ = check_node(max(*table.removed, *(m.node_id for m in table.members)) + 1)
 
     first_pass = None if kept is None else avoid_removed_id
     with _restoring(file), _read_backup(file, defaults, not skip_hash_check, first_pass) as (chunks, from_etcd):
-        config, header = create_from_backup(chunks, host, node, kept, small_jump)
+        if (admit_certificates or admit_plaintext) and from_etcd is not None and from_etcd.has_auth:
+            option = "--admit-certificates" if admit_certificates else "--admit-plaintext"
+            raise StoreError(f"etcd had authentication enabled, which {option} would bypass; omit the option")
+        if dry_run:
+            config, header = defaults, _check(chunks)
+        else:
+            config, header = create_from_backup(chunks, host, node, kept, small_jump, takeover)
     warn_if_loopback(node)
     details, text = _describe(header, from_etcd, end=".")
     about_ca = "The CA was kept, so existing client certificates remain valid."
     if kept is None:
-        about_ca = f"The cluster has a new CA, so its clients need new certificates.\n{keep_the_ca(host)}"
+        use = ", so its clients need new certificates" if takeover is None else " for its nodes and administrators"
+        about_ca = f"The cluster has a new CA{use}.\n{keep_the_ca(host)}"
+    if takeover is not None:
+        taken, settings = describe(takeover, host)
+        details, text = {**details, **taken}, f"{text}\n{settings}"
+    if dry_run:
+        print_dry_run(details, f"Would restore to {printable(str(config.data_dir))}: {text}", as_json)
+        return
     summary = f"Restored to {printable(str(config.data_dir))}: {text}\n{about_ca}"
     no_start = no_start or (from_etcd is not None and from_etcd.exceeds_quota)
     host.start(config, no_start, as_json, summary, INVITE_OTHERS, **details, kept_ca=kept is not None)

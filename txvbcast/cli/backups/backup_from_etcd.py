@@ -55,6 +55,11 @@ class EtcdImport:
         """Whether the keys and values exceed the node's ``kv.quota``."""
         return self._config is not None and 0 < self._config.kv.quota_bytes < self._counts["bytes"]
 
+    @property
+    def has_auth(self) -> bool:
+        """Whether etcd had authentication enabled."""
+        return self._snapshot.has_auth
+
     def backup(self) -> Iterator[bytes]:
         """Yield the backup in chunks. Its cluster ID is empty, because no txvbcast cluster has made it."""
         origin = ("etcd", "", _NODE_ID, (_NODE_ID,))

@@ -32,6 +32,7 @@ from txvbcast.config import Config
 from txvbcast.config.generation import new_generation
 from txvbcast.config.names import check_name
 from txvbcast.deploy.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
+from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
 from txvbcast.node.formats.backup_format import BackupHeader, unpack
 from txvbcast.runtime.text import printable
@@ -106,7 +107,12 @@ def keep_the_ca(host: Host) -> str:
 
 
 def create_from_backup(
-    chunks: Iterable[bytes], host: Host, node: NodeSpec, kept: CertDirectory | None, small_jump: bool | None
+    chunks: Iterable[bytes],
+    host: Host,
+    node: NodeSpec,
+    kept: CertDirectory | None,
+    small_jump: bool | None,
+    takeover: Takeover | None = None,
 ) -> tuple[Config, BackupHeader]:
     """Set up the only node of a cluster that continues from a backup.
 
@@ -115,6 +121,8 @@ def create_from_backup(
     """
     header, chunks = _peek(iter(chunks))
     cluster = ClusterSpec(header.cluster_name, secrets.token_hex(16), [node.member], "tls")
+    if takeover is not None:
+        cluster = takeover.with_limits(cluster)
     if kept is not None:
         kept.authority().check_valid(now())
         cluster_id = kept.cluster_id()
@@ -127,6 +135,8 @@ def create_from_backup(
     if host.certs.ca.exists() and (kept is None or read_authorities(host.certs.ca) != read_authorities(kept.ca)):
         raise ConfigError(f"{host.certs.path} holds another CA, or one without its key; move that directory away")
     restore(chunks, host.plan(node, cluster), small_jump)
+    if takeover is not None and takeover.certificates is not None:
+        host.copy_certificates(takeover.certificates)
     return _install(host, node, cluster, kept), header
 
 
@@ -139,12 +149,22 @@ def _peek(chunks: Iterator[bytes]) -> tuple[BackupHeader, Iterator[bytes]]:
 
 
 def first_node(
-    host: Host, address: str, port: int | None, number: int = 1, listen: str = ""
+    host: Host,
+    address: str,
+    port: int | None,
+    number: int = 1,
+    listen: str = "",
+    takeover: Takeover | None = None,
+    dry_run: bool = False,
 ) -> tuple[NodeSpec, Config]:
     """Check that the host can run a cluster's first node. Return that node, and its default configuration."""
     host.check_no_node()
     node = node_at(number, bare(address), port or FIRST_PORT, is_signer=True, listen=listen)
-    return node, host.check_free(node)
+    if takeover is None:
+        return node, host.check_free(node)
+    node = attrs.evolve(node, etcd=takeover.port)
+    host.check_free(node, takeover.etcd_ports if dry_run else ())
+    return node, host.plan(node, takeover.with_limits(ClusterSpec("new", "new", [node.member], "tls")))
 
 
 def _install(host: Host, node: NodeSpec, cluster: ClusterSpec, kept: CertDirectory | None = None) -> Config:

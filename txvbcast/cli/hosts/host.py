@@ -7,6 +7,7 @@ that the node needs, and only the data directory belongs to the service's user.
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import json
 import os
@@ -15,7 +16,7 @@ import shlex
 import socket
 import subprocess
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,7 @@ from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host
 from txvbcast.config.file import load, parse
+from txvbcast.deploy.etcd_certificates import COPIES, EtcdCertificates
 from txvbcast.deploy.init_files import (
     CERTS,
     DEFAULT_PORT,
@@ -198,9 +200,10 @@ class Host:
                 raise other_node(config, f"with {option} {found} instead of {wanted}")
         return config
 
-    def check_free(self, node: NodeSpec) -> Config:
+    def check_free(self, node: NodeSpec, freed_ports: Collection[int] = ()) -> Config:
         """Check that a new node's data directory is unused, and that the node will be able to listen.
 
+        :param freed_ports: ports that may still be in use, because their program will stop before the node starts.
         :return: the configuration that the node would have with default settings.
         """
         config = self.plan(node, ClusterSpec("new", "new", [node.member], "tls"))
@@ -208,13 +211,18 @@ class Host:
             reject_used_directory(config)
         except StoreError:
             raise ConfigError(f"{config.data_dir} holds the data of an earlier node; move it away") from None
-        for address in config.listen.by_key().values():
+        for key, address in config.listen.by_key().items():
             try:
                 family, _, _, _, where = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
                 socket.create_server(where, family=family).close()
             except OSError as error:
+                is_used = error.errno == errno.EADDRINUSE
+                if is_used and address.port in freed_ports:
+                    continue
                 reason = str(error.strerror).partition(" (")[0]
                 advice = "specify an address of this host with --host or --listen, or free ports with --port"
+                if node.etcd is not None and key.startswith("listen.etcd"):
+                    advice = "stop etcd first, or add --dry-run" if is_used else "specify the file of this host's etcd"
                 raise ConfigError(f"cannot listen on {address}: {reason}; {advice}") from error
         return config
 
@@ -244,12 +252,19 @@ class Host:
             account = pwd.getpwnam(PACKAGE_USER)
             hand_over(config.data_dir, account.pw_uid, account.pw_gid)
             for key in [self.certs.files(node.name).key, *([self.certs.ca_key] if node.is_signer else [])]:
-                os.chown(key, 0, account.pw_gid)
-                key.chmod(0o640)
+                _share_key(key)
         with atomic_write(str(self._path(node))) as file:
             file.write(self._text(node, cluster).encode())
             os.fchmod(file.fileno(), 0o644)
         return load(self._path(node))
+
+    def copy_certificates(self, certificates: EtcdCertificates) -> list[Path]:
+        """Copy etcd's certificates and key so that the node can read them, and return the copies."""
+        self.make_directories()
+        written = certificates.write(self.home)
+        if self.is_packaged:
+            _share_key(self.home / COPIES["key"])
+        return written
 
     def _path(self, node: NodeSpec) -> Path:
         return self.home / f"{node.name}.yaml"
@@ -333,6 +348,12 @@ def hand_over(data_dir: Path, uid: int, gid: int) -> None:
         for name in (*directories, *files):
             os.chown(name, uid, gid, dir_fd=descriptor, follow_symlinks=False)
     os.chown(data_dir, uid, gid, follow_symlinks=False)
+
+
+def _share_key(key: Path) -> None:
+    """Let the service read a key, but not change it."""
+    os.chown(key, 0, pwd.getpwnam(PACKAGE_USER).pw_gid)
+    key.chmod(0o640)
 
 
 def _unit(config: Config) -> str:

@@ -15,6 +15,7 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import SHORT_S, Api, ApiResponse
 from txvbcast.cli.connection.signer import AnonymousApi, certificates_in, unverified_authorities
 from txvbcast.cli.hosts.host import (
+    FIRST_PORT,
     PORT,
     Host,
     home_option,
@@ -28,9 +29,10 @@ from txvbcast.cli.hosts.host import (
     start_option,
     warn_if_loopback,
 )
+from txvbcast.cli.hosts.takeover import describe, print_dry_run, read_takeover, takeover_options
 from txvbcast.cli.session import Duration, json_command, read_input
 from txvbcast.config import Config
-from txvbcast.deploy.init_files import NodeSpec, bare
+from txvbcast.deploy.init_files import DEFAULT_HOST, NodeSpec, bare
 from txvbcast.deploy.init_join import CHANGE_S, own_address
 from txvbcast.deploy.join_settings import fetch_settings, joined_cluster, warn_not_copied
 from txvbcast.errors import ConfigError
@@ -82,6 +84,7 @@ class _Retries:
     metavar="H",
     help="This host's name or address. Default: the local address used to reach the signer.",
 )
+@takeover_options
 @listen_option
 @click.option(
     "--port", metavar="P", type=PORT, help="First of the node's four ports. Default: as on the inviting node."
@@ -102,6 +105,10 @@ def join(
     text: str | None,
     file: str | None,
     address: str | None,
+    etcd_file: Path | None,
+    admit_certificates: bool,
+    admit_plaintext: bool,
+    dry_run: bool,
     listen: str,
     port: int | None,
     wait_s: float | None,
@@ -120,7 +127,17 @@ def join(
     has caught up.
 
     If the command fails halfway, run it again on the same host. No other host can use the token after that.
+
+    --dry-run needs no token, and does not contact the cluster.
     """
+    takeover = read_takeover(etcd_file, admit_certificates, admit_plaintext, dry_run)
+    if takeover is not None and dry_run:
+        host = Host.at(home)
+        host.check_no_node()
+        node = node_at(1, bare(address or DEFAULT_HOST), port or FIRST_PORT, listen=listen)
+        host.check_free(attrs.evolve(node, etcd=takeover.port), takeover.etcd_ports)
+        print_dry_run(*describe(takeover, host), as_json)
+        return
     try:
         token = parse_token(read_input(text, file, "token").decode(errors="replace"))
     except ValueError as error:
@@ -136,6 +153,8 @@ def join(
     host.check_no_node()
     api = retries.call(lambda: _verified_signer(token, host))
     node = node_at(token.node_id, bare(address) if address else own_address(api.url), port or token.port, listen=listen)
+    if takeover is not None:
+        node = attrs.evolve(node, etcd=takeover.port)
     host.check_free(node)
     response = _enrol(api, token, host, node, retries)
     files = host.certs.files(node.name)
@@ -143,10 +162,19 @@ def join(
     write_certificates(files.certificate, certificates_in(response, "certificate"))
     mode = "both" if response.field("insecure", bool) else "tls"
     cluster = joined_cluster(response, node, mode, _settings(response, files))
-    config = host.install(attrs.evolve(node, witness=response.field("role", str) == "witness"), cluster)
+    if response.field("role", str) == "witness":
+        if takeover is not None:
+            click.echo("Warning: a witness serves no clients, so --from-etcd is ignored", err=True)
+        node, takeover = attrs.evolve(node, witness=True, etcd=None), None
+    if takeover is not None and takeover.certificates is not None:
+        host.copy_certificates(takeover.certificates)
+    config = host.install(node, cluster)
     warn_if_loopback(node)
     summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
     next_step, details = "'vbcast status' shows when it has caught up.", {"changed": True} if if_missing else {}
+    if takeover is not None:
+        taken, settings = describe(takeover.within(config), host)
+        details, summary = {**details, **taken}, f"{summary}\n{settings}"
     host.start(config, no_start, as_json, summary, next_step, setup_platform, **details)
 
 

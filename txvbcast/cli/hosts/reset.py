@@ -10,6 +10,7 @@ import click
 from txvbcast.cli.hosts.host import Host, home_option, refusing, set_aside
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
+from txvbcast.deploy.etcd_certificates import ETCD_CERTS
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.runtime.text import printable
 from txvbcast.store.directory import DirectoryLock
@@ -57,4 +58,4 @@ def _files(host: Host, config: Config) -> list[Path]:
     assert config.file is not None
     files = host.certs.files(config.file.stem)
     trusted = [] if host.certs.ca_key.exists() else [files.ca]
-    return [config.data_dir, files.certificate, files.key, *trusted, config.file]
+    return [config.data_dir, files.certificate, files.key, *trusted, host.home / ETCD_CERTS, config.file]

@@ -1,0 +1,85 @@
+"""Copy an etcd member's server certificate, its key and its client CAs, because the service cannot read etcd's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import attrs
+from cryptography import x509
+
+from txvbcast.deploy.etcd_flags import EtcdFlags
+from txvbcast.deploy.init_files import CERTS
+from txvbcast.errors import ConfigError
+from txvbcast.security.credentials import format_time
+from txvbcast.security.etcd_credentials import check_usable
+from txvbcast.security.expiry import now
+from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
+
+#: The directory of the copies, relative to the node's configuration file.
+ETCD_CERTS: Final = Path(CERTS, "etcd")
+
+#: The path of each copy, by its key in the ``etcd`` section.
+COPIES: Final = {
+    "cert": ETCD_CERTS / "server.pem",
+    "key": ETCD_CERTS / "server-key.pem",
+    "client_ca": ETCD_CERTS / "client-ca.pem",
+}
+
+#: The flags that reject some certificates of a trusted CA, and have no equivalent.
+_RESTRICTIONS: Final = ("client-crl-file", "client-cert-allowed-hostname", "client-cert-allowed-cn")
+
+
+@attrs.frozen
+class EtcdCertificates:
+    """The contents of the files with which an etcd member serves TLS.
+
+    :ivar sources: the paths of etcd's files, by the keys of :data:`COPIES`.
+    """
+
+    sources: dict[str, Path]
+    chain: tuple[x509.Certificate, ...]
+    key: PrivateKey = attrs.field(repr=False)
+    authorities: tuple[x509.Certificate, ...]
+
+    @classmethod
+    def read(cls, flags: EtcdFlags) -> EtcdCertificates | None:
+        """Read and check the files that the flags name. Return None if there is no server certificate.
+
+        :raises ConfigError: if a file is unusable, or a copy would grant more than etcd does.
+        """
+        cert, key_file = flags.path("cert-file"), flags.path("key-file")
+        if cert is None and key_file is None:
+            return None
+        if cert is None or key_file is None:
+            raise flags.error(
+                "key-file" if cert else "cert-file", "is missing; etcd needs both a certificate and a key"
+            )
+        ca = flags.path("trusted-ca-file")
+        for name in _RESTRICTIONS:
+            if ca and name in flags.values:
+                problem = "has no equivalent, so the node would accept certificates that etcd rejects"
+                raise flags.error(name, f"{problem}; to accept that, remove it from a copy of the file")
+        chain, key = read_certificates(cert), read_key(key_file, checks_access=False)
+        authorities = read_certificates(ca) if ca else ()
+        if chain[0].public_key() != key.public_key():
+            raise ConfigError(f"{cert}: does not match the key in {key_file}")
+        if any(each.public_key() == key.public_key() for each in authorities):
+            raise ConfigError(f"{key_file}: is the key of a CA in {ca}; issue a server certificate with another key")
+        check_usable(chain, cert)
+        if chain[0].not_valid_after_utc < now():
+            raise ConfigError(f"{cert}: expired on {format_time(chain[0].not_valid_after_utc)}; renew it first")
+        return cls({"cert": cert, "key": key_file, **({"client_ca": ca} if ca else {})}, chain, key, authorities)
+
+    def write(self, home: Path) -> list[Path]:
+        """Write the copies, and return their paths. They get nothing else that etcd's files contain, such as a CA key.
+
+        :param home: the directory of the node's configuration file.
+        """
+        (home / ETCD_CERTS).mkdir(exist_ok=True)
+        (home / ETCD_CERTS).chmod(0o755)
+        if self.authorities:
+            write_certificates(home / COPIES["client_ca"], self.authorities)
+        write_key(home / COPIES["key"], self.key)
+        write_certificates(home / COPIES["cert"], self.chain)
+        return [home / COPIES[name] for name in self.sources]
