@@ -88,6 +88,7 @@ class EndpointTests(EtcdMetricsCase):
         self.assertGreater(self.value(1, "etcd_disk_wal_fsync_duration_seconds_count"), 0)
         labels = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV", "grpc_method": "Put", "grpc_code": "OK"}
         self.assertEqual(self.value(1, "grpc_server_handled_total", **labels), 1)
+        self.assertIn('grpc_code="Unavailable",grpc_method="Put"', fetch(f"{url}/metrics")[1])
 
 
 @extended

@@ -24,6 +24,12 @@ _CODES: Final = {code: code.name.title().replace("_", "") for code in Code} | {
     Code.OK: "OK",
     Code.CANCELLED: "Canceled",
 }
+#: The codes that etcd's alerts treat as failures. They start at zero, or ``rate()`` would miss the first failures.
+_NO_FAILURES: Final = dict.fromkeys(
+    (Code.UNKNOWN, Code.FAILED_PRECONDITION, Code.RESOURCE_EXHAUSTED, Code.INTERNAL, Code.UNAVAILABLE, Code.DATA_LOSS,
+     Code.DEADLINE_EXCEEDED),
+    0,
+)  # fmt: skip
 _OF_METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
 
 #: The label values, followed by a number or a histogram.
@@ -105,7 +111,9 @@ def _started(source: EtcdMetrics) -> Iterator[Sample]:
 
 def _handled(source: EtcdMetrics) -> Iterator[Sample]:
     for method in source.methods:
-        yield from ((*_labels(method), _CODES[code], count) for code, count in method.stats.handled.items())
+        labels, stats = _labels(method), method.stats
+        handled = (_NO_FAILURES if stats.started else {}) | stats.handled
+        yield from ((*labels, _CODES[code], count) for code, count in handled.items())
 
 
 def _durations(source: EtcdMetrics) -> Iterator[Sample]:
