@@ -10,8 +10,6 @@ import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.trial import unittest
 
-from tests.sim.action_checks import Execution
-from tests.sim.actions import SimActions, SimMachine
 from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.actions import decider, runner, state
 from txvbcast.actions.hosts import present_hosts
@@ -19,6 +17,8 @@ from txvbcast.cli.output import action_text
 from txvbcast.config import HEARTBEAT_PRESETS, HeartbeatConfig, ProtocolConfig, QueueConfig
 from txvbcast.errors import Aborted
 from txvbcast.node.driver import Driver
+from txvbcast.sim.action_checks import Execution
+from txvbcast.sim.actions import SimActions, SimMachine
 from txvbcast.sim.options import LOSSY_FAULT, Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation

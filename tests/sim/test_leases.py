@@ -5,11 +5,11 @@ from __future__ import annotations
 import attrs
 from twisted.trial import unittest
 
-from tests.sim.lease_holders import HOLD_MAX_S, TTL_S, Holders
 from tests.tiers import extended
 from txvbcast.kv import lessor
 from txvbcast.kv.lease_term import LeaseTerm
 from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.sim.lease_holders import HOLD_MAX_S, TTL_S, Holders
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm

@@ -9,12 +9,12 @@ from typing import Final
 import attrs
 from twisted.internet.defer import Deferred
 
-from tests.sim.action_checks import ActionChecks, Execution
 from txvbcast.actions.manager import ActionsManager
 from txvbcast.actions.service import ActionService
 from txvbcast.config.actions import MISSED_POLICIES, ActionConfig
 from txvbcast.errors import SubmissionError
 from txvbcast.node.processes.command_process import CommandSpec, ProcessResult
+from txvbcast.sim.action_checks import ActionChecks, Execution
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
