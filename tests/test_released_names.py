@@ -10,9 +10,11 @@ from zope.interface import implementer
 from zope.interface.verify import verifyClass
 
 from txvbcast import client, errors, interfaces
+from txvbcast.adapters import child
 from txvbcast.adapters.sink import ChangeSink
 from txvbcast.client import blocking, connect
 from txvbcast.interfaces import Go, IChangeAdapter, Surroundings
+from txvbcast.node.processes import command_process
 from txvbcast.runtime.moved_modules import MOVED
 from txvbcast.sim.world import World
 
@@ -64,6 +66,15 @@ class NameTests(unittest.TestCase):
         for former, current in MOVED.items():
             self.assertIs(import_module(former), import_module(current))
             self.assertEqual(import_module(former).__name__, current)
+
+    def test_simulator_modules_that_only_tests_use_can_be_imported(self) -> None:
+        for name in ("action_checks", "actions", "lease_holders", "scenario"):
+            self.assertEqual(import_module(f"txvbcast.sim.{name}").__package__, "txvbcast.sim")
+
+    def test_process_supervisors_keep_their_logger_names(self) -> None:
+        """The name also decides which key of ``log.levels`` applies."""
+        self.assertEqual(child.log.namespace, "txvbcast.adapters.child")
+        self.assertEqual(command_process.log.namespace, "txvbcast.node.command_process")
 
     def test_former_names_are_the_same_objects(self) -> None:
         """This keeps ``isinstance`` and ``except`` working."""

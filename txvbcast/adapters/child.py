@@ -11,12 +11,15 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IPushProducer
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.node.processes.command_group import ProcessGroup
 from txvbcast.runtime.text import quote_output
+
+log = Logger()
 
 #: Number of trailing bytes of stderr that are kept, so that a process's last error line can be reported.
 ERRORS_BYTES_MAX: Final = 4096
@@ -69,7 +72,7 @@ class ChildProcess(ProcessGroup):
         on_output: Callable[[bytes], None],
         on_full: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(reactor, argv)
+        super().__init__(reactor, argv, log)
         self._on_output = on_output
         self._on_full = on_full
         self._errors = b""

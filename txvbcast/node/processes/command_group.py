@@ -17,8 +17,6 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-log = Logger("txvbcast.node.command_group")
-
 #: Time to wait after SIGKILL, so that an unkillable program does not block the node.
 KILLED_S: Final = 2.0
 #: Interval at which a process group is checked while a time limit runs.
@@ -39,11 +37,12 @@ class ProcessGroup(ProcessProtocol):
     :ivar exit_code: its exit code; None while it runs, or if a signal has terminated it.
     """
 
-    def __init__(self, reactor: Any, words: Sequence[str]) -> None:
+    def __init__(self, reactor: Any, words: Sequence[str], log: Logger) -> None:
         self.exit_text = ""
         self.exit_code: int | None = None
         self._reactor = reactor
         self._words = words
+        self._log = log
         self._process: Any = None
         self._group = 0  # 0 again once the group was seen empty, because its ID can then be reused
         self._last_signal: signal.Signals | None = None
@@ -153,7 +152,7 @@ class ProcessGroup(ProcessProtocol):
             with contextlib.suppress(ProcessExitedAlready):
                 self._process.signalProcess(number)  # the process has not created its group yet
         except PermissionError as error:  # it runs as another user, for example through sudo
-            log.warn("cannot terminate {program}: {error}", program=self._words[0], error=error)
+            self._log.warn("cannot terminate {program}: {error}", program=self._words[0], error=error)
 
     def _finish(self, has_survived: bool = False) -> None:
         self._is_finished = True

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 import attrs
+from twisted.logger import Logger
 
 from txvbcast.config import Config
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.units import format_duration, format_size
 from txvbcast.node.processes.command_group import ProcessGroup
+
+log = Logger("txvbcast.node.command_process")
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S: Final = 5.0
@@ -74,7 +77,7 @@ class CommandProcess(ProcessGroup):
     """
 
     def __init__(self, reactor: Any, command: CommandSpec, on_end: Callable[[ProcessResult], None]) -> None:
-        super().__init__(reactor, command.words)
+        super().__init__(reactor, command.words, log)
         self._command = command
         self._on_end = on_end
         self._printed = b""
