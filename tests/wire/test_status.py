@@ -23,6 +23,8 @@ def check(status: NodeStatus) -> None:
     print(status["master"], status["members"][0]["standing"])
     print(status["mastre"])
     print(status["members"][0]["standnig"])
+    print(status.get("level"), status.get("levle"))
+    print(status["security"] and status["security"].get("problms", []))
 """
 
 
@@ -35,12 +37,19 @@ class DeclaredTypeTests(unittest.SynchronousTestCase):
     def test_misspelt_field_fails_the_type_checker(self) -> None:
         program = Path(self.mktemp() + ".py").absolute()
         program.write_text(PROGRAM)
-        command = [sys.executable, "-m", "mypy", "--config-file=", f"--cache-dir={os.devnull}"]
+        command = [
+            sys.executable,
+            "-m",
+            "mypy",
+            f"--config-file={ROOT / 'pyproject.toml'}",
+            f"--cache-dir={os.devnull}",
+        ]
         # Skipping other imports keeps mypy from checking the whole package.
         command += ["--follow-imports=skip", str(program), str(ROOT / "txvbcast/wire/status.py")]
         output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-        self.assertEqual(re.findall(r'error: .* has no key "(\w+)"', output), ["mastre", "standnig"], output)
-        self.assertIn("Found 2 errors", output)
+        misspelt = ["mastre", "standnig", "levle", "problms"]
+        self.assertEqual(re.findall(r'error: .* has no key "(\w+)"', output), misspelt, output)
+        self.assertIn("Found 4 errors", output)
 
 
 class OtherVersionTests(unittest.SynchronousTestCase):

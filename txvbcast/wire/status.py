@@ -1,7 +1,7 @@
 """The type of a node's status, the JSON object of ``GET /v1/status``. ``docs/reference/http-api.md`` explains it.
 
-Read a field by subscript, never with ``get``: the type checker accepts any name there. Commands pass a response
-through :func:`txvbcast.admin_client.status_fields.complete`, which adds the fields that older versions lack.
+Commands pass a response through :func:`txvbcast.admin_client.status_fields.complete`, which adds the fields that older
+versions lack.
 """
 
 from typing import NotRequired, TypedDict
