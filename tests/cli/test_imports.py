@@ -55,9 +55,13 @@ class ImportTests(CliCase):
             self.assertEqual(await self.imported(*words) - BASICS, set(), words)
 
     async def test_status_also_loads_only_its_types_and_formatting(self) -> None:
-        formatting = {"rich", "typing_extensions", "attr", "attrs", "txvbcast.store", "txvbcast.store.space"}
+        formatting = {"rich", "typing_extensions"}
         types = {"txvbcast.wire", "txvbcast.wire.status"}  # these import nothing but typing
         self.assertEqual(await self.imported("status") - BASICS - formatting - types, set())
+
+    async def test_platform_and_hooks_load_neither_twisted_nor_certificates_nor_the_store(self) -> None:
+        for words in (("platform", "--help"), ("hook", "freeze", "--help")):
+            self.assertEqual(await self.imported(*words) & {"twisted", "cryptography", "apsw", "msgspec"}, set(), words)
 
 
 class CredentialsImportTests(unittest.TestCase):

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.store.space import FREE_BYTES_MIN, HORIZON_FACTOR, WINDOW_S, DiskUsage, Space, format_approximate_size
+from txvbcast.config.units import format_approximate_size
+from txvbcast.store.space import FREE_BYTES_MIN, HORIZON_FACTOR, WINDOW_S, DiskUsage, Space
 
 GIB = 1 << 30
 

@@ -89,6 +89,15 @@ def format_size(size_bytes: int) -> str:
     return str(size_bytes)
 
 
+def format_approximate_size(size_bytes: float) -> str:
+    """Format a size with at most one decimal place, in the largest unit up to GiB that fits."""
+    for unit in ("B", "KiB", "MiB"):
+        if size_bytes < 1024:
+            return f"{size_bytes:.1f}".removesuffix(".0") + unit
+        size_bytes /= 1024
+    return f"{size_bytes:.1f}GiB"
+
+
 def _split(text: str, wanted: str) -> re.Match[str]:
     found = _QUANTITY.fullmatch(text)
     if found is None:

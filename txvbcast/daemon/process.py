@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.config import Config
+from txvbcast.config.units import format_approximate_size
 from txvbcast.core.vm_changes import silence_timeout_s
 from txvbcast.daemon import exit_status
 from txvbcast.daemon.log_queue import LogQueue
@@ -30,7 +31,7 @@ from txvbcast.daemon.systemd import Supervisor
 from txvbcast.errors import ConfigError, CorruptStore, DiskFull, NodeRemoved, StoreError, reason_of
 from txvbcast.interfaces import IObserver
 from txvbcast.service import Service
-from txvbcast.store.space import Space, format_approximate_size
+from txvbcast.store.space import Space
 
 log = Logger()
 

@@ -20,7 +20,6 @@ from txvbcast.config.names import check_name
 from txvbcast.config.schema import COPIED
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
-from txvbcast.security.cert_dir import CertDirectory
 
 DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_NAME: Final = "vbcast"
@@ -206,6 +205,8 @@ def certify(directory: Path, nodes: Iterable[NodeSpec], cluster: ClusterSpec) ->
 
     :raises ConfigError: if a file cannot be written or belongs to another cluster.
     """
+    from txvbcast.security.cert_dir import CertDirectory  # imported late: slow to load
+
     hosts = {node.number: node.host for node in nodes}
     now = datetime.datetime.now(datetime.UTC)
     CertDirectory(directory / CERTS).provide(cluster.name, cluster.cluster_id, hosts, now)
@@ -242,6 +243,8 @@ def write_nodes(
 
 
 def _units(directory: Path, nodes: Sequence[NodeSpec], mode: str, data: Path | None) -> dict[Path, str]:
+    from txvbcast.security.cert_dir import CertDirectory  # imported late: slow to load
+
     certs = CertDirectory(directory / CERTS)
     return {
         directory / unit_name(node.name): unit(

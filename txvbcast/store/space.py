@@ -9,7 +9,7 @@ from typing import Final, Self
 
 import attrs
 
-from txvbcast.config.units import format_duration
+from txvbcast.config.units import format_approximate_size, format_duration
 
 #: A disk with less free space than this is reported as low on space, however slowly it fills.
 FREE_BYTES_MIN = 1 << 30
@@ -94,12 +94,3 @@ def _approximate_duration(duration_s: float) -> str:
     """Format a duration in whole seconds, minutes or hours, rounded as on the dashboard."""
     unit_s = 1 if duration_s < 120 else 60 if duration_s < 7200 else 3600
     return format_duration(round(duration_s / unit_s) * unit_s)
-
-
-def format_approximate_size(size_bytes: float) -> str:
-    """Format a size with at most one decimal place, in the largest unit up to GiB that fits."""
-    for unit in ("B", "KiB", "MiB"):
-        if size_bytes < 1024:
-            return f"{size_bytes:.1f}".removesuffix(".0") + unit
-        size_bytes /= 1024
-    return f"{size_bytes:.1f}GiB"

@@ -36,6 +36,7 @@ from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
 from txvbcast.config import Config
 from txvbcast.config.file import load
+from txvbcast.config.units import format_approximate_size
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.formats.backup_format import BackupHeader, mark_without_quorum, unpack
 from txvbcast.node.formats.restored_log import membership_of
@@ -44,7 +45,6 @@ from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restore import reject_used_directory
 from txvbcast.store.restore import restore as restore_to
-from txvbcast.store.space import format_approximate_size
 from txvbcast.store.verify import verify as verify_directory
 
 #: Number of bytes read from a file at a time.

@@ -13,6 +13,7 @@ from typing import Any, Final
 from txvbcast.api.etcd.dbfile.reader import EtcdSnapshot
 from txvbcast.cli.backups.etcd_accounts import ImportedAccounts
 from txvbcast.config import Config
+from txvbcast.config.units import format_approximate_size
 from txvbcast.core import epochs
 from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.errors import StoreError
@@ -21,7 +22,6 @@ from txvbcast.kv.store import KvStore
 from txvbcast.node.formats.backup_format import BackupHeader, pack
 from txvbcast.node.formats.snapshot_format import VERSION, DeltaHeader, Packer, pack_rows
 from txvbcast.node.managers.manager_snapshots import OF_TABLE
-from txvbcast.store.space import format_approximate_size
 from txvbcast.wire.key_names import name_of
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LEVEL, Run

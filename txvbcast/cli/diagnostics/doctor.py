@@ -38,7 +38,7 @@ from txvbcast.cli.platform.machine import Machine
 from txvbcast.cli.platform.summary import is_local, of_running_node
 from txvbcast.cli.session import CommandSession, single_node_command
 from txvbcast.config.reloading import RELOADABLE
-from txvbcast.config.units import format_duration
+from txvbcast.config.units import format_approximate_size, format_duration
 from txvbcast.config.validation import MARGIN_MAX
 from txvbcast.core.absence_stats import Prediction
 from txvbcast.core.estimator import PAST_MIN
@@ -46,7 +46,6 @@ from txvbcast.runtime.text import printable
 from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
 from txvbcast.security.expiry import renewal_advice
-from txvbcast.store.space import format_approximate_size
 from txvbcast.wire.status import (
     ActionStatus,
     AdapterStatus,

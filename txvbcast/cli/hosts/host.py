@@ -18,7 +18,7 @@ import subprocess
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 import click
@@ -42,9 +42,10 @@ from txvbcast.deploy.init_files import (
 )
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.runtime.text import printable
-from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.directory import make_directory
-from txvbcast.store.restore import reject_used_directory
+
+if TYPE_CHECKING:
+    from txvbcast.security.cert_dir import CertDirectory
 
 #: The unit file, by which the Debian package is detected, and the package's directories and user.
 PACKAGE_UNIT: Final = Path("/lib/systemd/system/txvbcast@.service")
@@ -160,6 +161,8 @@ class Host:
     @property
     def certs(self) -> CertDirectory:
         """The certificate directory."""
+        from txvbcast.security.cert_dir import CertDirectory  # imported late: slow to load
+
         return CertDirectory(self.home / CERTS)
 
     def _config_files(self) -> list[Path]:
@@ -206,6 +209,8 @@ class Host:
         :param freed_ports: ports that may still be in use, because their program will stop before the node starts.
         :return: the configuration that the node would have with default settings.
         """
+        from txvbcast.store.restore import reject_used_directory  # imported late: slow to load
+
         config = self.plan(node, ClusterSpec("new", "new", [node.member], "tls"))
         try:
             reject_used_directory(config)

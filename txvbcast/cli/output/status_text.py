@@ -14,8 +14,8 @@ from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.output import action_text
 from txvbcast.cli.output.tables import short_duration, standing_text, table
 from txvbcast.cli.session import CommandSession
+from txvbcast.config.units import format_approximate_size
 from txvbcast.runtime.text import printable
-from txvbcast.store.space import format_approximate_size
 from txvbcast.wire.status import (
     AdapterStatus,
     DiskStatus,
