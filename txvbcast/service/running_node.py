@@ -143,7 +143,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
         # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
         network, driver = make_driver(components, store, stored, resource_managers, callbacks, page_key)
-        driver.node_metrics.disk_writes = store.write_durations
+        driver.node_metrics.disk_writes = store.write_timer.durations
         _connect_users(components.users, network, driver)
         leases = None
         if components.kv_managers:
@@ -158,7 +158,7 @@ def open_node(components: Components, resource_managers: ResourceManagers, callb
             driver=driver,
             leases=leases,
             limits_publishers=tuple(LimitsPublisher(driver, kv, components.clock) for kv in components.kv_managers),
-            disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
+            disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor, store.write_timer),
             progress=ProgressMonitor(driver, components.turn, components.clock, callbacks.halted),
             viewer_tokens=ViewerTokens(page_key, lambda: dashboards(network, driver), users=components.users),
             session_keys=SessionKeyPublisher(

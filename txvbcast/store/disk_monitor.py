@@ -25,6 +25,7 @@ from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.corrupt_files import list_set_aside
 from txvbcast.store.space import DiskUsage, Space
+from txvbcast.store.write_timer import WriteTimer
 from txvbcast.wire.status import DiskStatus
 
 log = Logger()
@@ -57,9 +58,18 @@ class DiskMonitor:
     """Checks for stalled writes in the reactor thread, and for free space and lost files in a dedicated thread.
 
     :param driver: the driver of the node that uses ``store``.
+    :param write_timer: the store's timer, which learns from the monitor's ticks that the node is running.
     """
 
-    def __init__(self, data_dir: Path, store: WatchedStore, driver: Driver, reactor: MonitorReactor) -> None:
+    def __init__(
+        self,
+        data_dir: Path,
+        store: WatchedStore,
+        driver: Driver,
+        reactor: MonitorReactor,
+        write_timer: WriteTimer | None = None,
+    ) -> None:
+        self._write_timer = write_timer or WriteTimer()
         self._data_dir = data_dir
         self._store = store
         self._driver = driver
@@ -113,6 +123,7 @@ class DiskMonitor:
 
     def _on_tick(self) -> None:
         self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_tick)
+        self._write_timer.tick(self._heartbeat.interval_s)
         was_stalled, work = self._is_stalled, self._store.work
         if work and work == self._work:
             self._ticks += 1

@@ -21,10 +21,8 @@ import msgspec
 from twisted.logger import Logger
 
 from txvbcast.core.inputs import PastAbsence, StoredState
-from txvbcast.node.metrics import DISK_BOUNDS_S
 from txvbcast.runtime import machine_id
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue
-from txvbcast.runtime.histogram import Histogram
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import absence_history, database, database_open, disk_identity, quarantine
 from txvbcast.store.base import BaseStore, Completion, Operation, QueuedRead, QueuedWrite
@@ -38,6 +36,7 @@ from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
 from txvbcast.store.snapshot_files import DIRECTORY_NAME, SnapshotFiles, delete_unlisted, read_all
 from txvbcast.store.verify import check_store
+from txvbcast.store.write_timer import WriteTimer
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -84,7 +83,7 @@ class SqliteStore(BaseStore):
     """The store of a real node. Create it with :meth:`open`.
 
     :ivar snapshots: reads and writes the snapshot files.
-    :ivar write_durations: the time that each transaction took to become durable.
+    :ivar write_timer: measures the time that each transaction takes to become durable.
     """
 
     @classmethod
@@ -160,7 +159,7 @@ class SqliteStore(BaseStore):
             stopped=partial(self._callbacks.put, self._join),
         )
         self.snapshots = self._writer.snapshots
-        self.write_durations = self._writer.write_durations
+        self.write_timer = self._writer.write_timer
         self._snapshot_names = state.state.split()
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
         start_thread(self._thread)
@@ -273,7 +272,7 @@ class _Writer:
     ) -> None:
         self.batches: PipeQueue[list[Operation] | None] = PipeQueue()
         self.transactions = 0
-        self.write_durations = Histogram(DISK_BOUNDS_S)
+        self.write_timer = WriteTimer()
         self.work = 0
         self._path = path
         self._connections = connections
@@ -340,9 +339,9 @@ class _Writer:
 
     def _commit(self, write_batch: WriteBatch, callbacks: list[Completion]) -> None:
         self.work = self.transactions + 1
-        began_s = time.monotonic()
+        began_s, running_s = time.monotonic(), self.write_timer.running_s
         pages = self.mutator.commit(write_batch)
-        self.write_durations.observe(time.monotonic() - began_s)
+        self.write_timer.record(time.monotonic() - began_s, running_s)
         self.transactions += 1
         self._deliver(callbacks)
         if pages:
