@@ -80,7 +80,7 @@ class PrometheusTests(ClusterCase):
     def configure(self) -> dict[str, Any]:
         """Run the manual's commands, and return a Prometheus configuration that uses the files they create."""
         folder = self.cluster.directory.parent
-        section = (DOCS / "operations/monitoring.md").read_text().partition("\n## Prometheus\n")[2]
+        section = (DOCS / "operations/monitoring.md").read_text().partition("\n## Prometheus\n")[2].partition("\n#")[0]
         (commands,) = blocks(section)
         environment = {
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
