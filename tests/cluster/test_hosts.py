@@ -18,9 +18,12 @@ from typing import Any
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts
+from tests.api.etcd.dbfile.samples import database, put, sealed
 from tests.blackbox import machine
 from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
+from tests.tools import tool
+from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.cli.hosts.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
 from txvbcast.cli.platform.machine import AGENT_PORT
 from txvbcast.deploy.unit import package_unit
@@ -80,15 +83,53 @@ class Namespaces:
         self._outer.communicate()
 
 
+def require_namespaces() -> None:
+    """Skip the test if this machine cannot run hosts, unless it is the reference machine."""
+    missing = "only root can run nodes as another user" if os.geteuid() else ""
+    if missing := missing or machine.failure(machine.isolated("sh", "-ec", INSTALL), {"UNIT": UNIT}):
+        assert not machine.is_reference(), missing
+        raise unittest.SkipTest(missing)
+
+
+@extended
+class TakeoverTests(unittest.SynchronousTestCase):
+    def test_service_can_read_the_copies_of_certificates_that_only_root_can_read(self) -> None:
+        """kubeadm's files, addresses and ports are the default ones."""
+        require_namespaces()
+        kubeadm, etcdctl = tool("kubeadm"), tool("etcdctl")
+        snapshot = Path(self.mktemp()).absolute()
+        snapshot.write_bytes(sealed(database({buckets.KEYS: [put(2, b"key", b"kept")]})))
+        host = Namespaces(f"{INSTALL}ip address add 192.0.2.1/32 dev lo")
+        self.addCleanup(host.end)
+        done = host.attempt(f"""cd /run/home; cat >kubeadm.yaml <<END
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: InitConfiguration
+localAPIEndpoint: {{advertiseAddress: 192.0.2.1}}
+nodeRegistration: {{name: host1, criSocket: "unix:///run/none.sock"}}
+---
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+encryptionAlgorithm: ECDSA-P256
+kubernetesVersion: $({kubeadm} version --output=short)
+END
+            for phase in "certs all" "etcd local"; do {kubeadm} init phase $phase --config kubeadm.yaml; done
+            cd /etc/kubernetes
+            vbcast restore {snapshot} --host 192.0.2.1 --from-etcd manifests/etcd.yaml --admit-certificates
+            {etcdctl} --endpoints https://127.0.0.1:2379 --dial-timeout 60s --command-timeout 60s get key \\
+              --cacert pki/etcd/ca.crt --cert pki/apiserver-etcd-client.crt --key pki/apiserver-etcd-client.key
+            vbcast cert import-etcd manifests/etcd.yaml
+            stat -c '%a %U:%G' {PACKAGE_HOME}/certs/etcd/server-key.pem""")
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr + host.read("*.log"))
+        self.assertIn("\nkey\nkept\n", done.stdout)
+        self.assertEqual(done.stdout.splitlines()[-1], f"640 root:{PACKAGE_USER}")
+
+
 @extended
 class HostTests(unittest.TestCase):
     timeout = 600
 
     def setUp(self) -> None:
-        missing = "only root can run nodes as another user" if os.geteuid() else ""
-        if missing := missing or machine.failure(machine.isolated("sh", "-ec", INSTALL), {"UNIT": UNIT}):
-            self.assertFalse(machine.is_reference(), missing)
-            raise unittest.SkipTest(missing)
+        require_namespaces()
         switch = Namespaces("ip link add switch type bridge; ip link set switch up")
         self.addCleanup(switch.end)
         self.hosts: dict[int, Namespaces] = {}
