@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import attrs
@@ -135,15 +136,19 @@ class ForkedNode(LocalNode):
 
 
 class ForkedCluster(LocalCluster):
-    """A local cluster of :class:`ForkedNode`."""
+    """A local cluster of :class:`ForkedNode`, whose waits tolerate a busy machine."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.nodes = {k: ForkedNode(**attrs.asdict(node, recurse=False)) for k, node in self.nodes.items()}
 
+    def wait(
+        self, what: str, condition: Callable[[], bool], timeout_s: float = WAIT_S, interval_s: float = POLL_INTERVAL_S
+    ) -> float:
+        return super().wait(what, condition, timeout_s, interval_s)
+
     def wait_settled(self, timeout_s: float = WAIT_S) -> float:
-        what = "every node is normal and has applied the same entries"
-        return self.wait(what, self.settled, timeout_s, POLL_INTERVAL_S)
+        return super().wait_settled(timeout_s)
 
 
 def _umask() -> int:

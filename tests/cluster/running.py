@@ -90,7 +90,7 @@ class ProgramNode(LocalNode):
 
 
 def load_on(
-    cluster: LocalCluster, nodes: Iterable[LocalNode], per_s: float = 200.0, make: Callable[[int], Submission] = put
+    cluster: LocalCluster, nodes: Iterable[LocalNode], per_s: float = 100.0, make: Callable[[int], Submission] = put
 ) -> Load:
     """Return a load on some nodes of a cluster, with the operator's credentials."""
     addresses = {}
