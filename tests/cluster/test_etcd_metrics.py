@@ -65,6 +65,7 @@ class EtcdMetricsCase(ClusterCase):
         return sum(each.value for each in samples if labels.items() <= each.labels.items())
 
 
+@extended
 class EndpointTests(EtcdMetricsCase):
     def test_metrics_address_serves_only_etcds_metrics_and_health_without_credentials(self) -> None:
         self.start_with_metrics(1)
