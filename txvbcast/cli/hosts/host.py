@@ -29,7 +29,6 @@ from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host
 from txvbcast.config.file import load, parse
-from txvbcast.deploy.etcd_certificates import COPIES, EtcdCertificates
 from txvbcast.deploy.init_files import (
     CERTS,
     DEFAULT_PORT,
@@ -45,6 +44,7 @@ from txvbcast.runtime.text import printable
 from txvbcast.store.directory import make_directory
 
 if TYPE_CHECKING:
+    from txvbcast.deploy.etcd_certificates import EtcdCertificates
     from txvbcast.security.cert_dir import CertDirectory
 
 #: The unit file, by which the Debian package is detected, and the package's directories and user.
@@ -265,6 +265,8 @@ class Host:
 
     def copy_certificates(self, certificates: EtcdCertificates) -> list[Path]:
         """Copy etcd's certificates and key so that the node can read them, and return the copies."""
+        from txvbcast.deploy.etcd_certificates import COPIES  # imported late: slow to load
+
         self.make_directories()
         written = certificates.write(self.home)
         if self.is_packaged:
