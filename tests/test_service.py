@@ -400,6 +400,21 @@ class ReadBarrierTests(EmbeddedCase):
         with self.assertRaises(NoQuorum):
             await self.services[0].read_barrier(0.1)
 
+    async def test_barrier_fails_on_a_witness_because_its_managers_apply_nothing(self) -> None:
+        base_port, claim = claim_base_port(3)
+        self.addCleanup(claim.close)
+        paths = write_cluster(
+            Path(self.mktemp()), 3, ["127.0.0.1"], base_port, "witnessed", insecure=True, witness=True
+        )
+        set_long_heartbeat_timeout(paths)
+        self.configs = list(map(load, paths))
+        await self.start()
+        await self.services[0].submit("register", b"skipped", timeout=30)
+
+        with self.assertRaisesRegex(NoQuorum, "node 3 is a witness"):
+            await self.services[2].read_barrier(30)
+        self.assertEqual(self.registers[2].held, b"")
+
 
 class InvalidServiceTests(EmbeddedCase):
     async def test_only_the_manager_that_lacks_methods_gets_a_warning_at_the_start(self) -> None:

@@ -242,13 +242,17 @@ class Service(service.Service):
     def read_barrier(self, timeout: float = 5.0) -> Deferred[int]:
         """Wait until this node's resource managers have applied every transaction that was committed before the call.
 
-        Reading a manager of this node afterwards is linearizable.
+        Reading a manager of this node afterwards is linearizable. That excludes the instances of an external manager,
+        which apply later.
 
         :param timeout: the time in seconds after which the Deferred fires at the latest.
-        :return: a Deferred that fires with a seq that this node has applied, or fails with NoQuorum.
+        :return: a Deferred that fires with a seq that this node has applied, or fails with NoQuorum. It always fails
+            on a witness, whose managers apply nothing.
         :raises ValueError: if the timeout is not positive.
         """
         check_thread(_THIS)
+        if self.config.protocol.witness:
+            return fail(errors.NoQuorum(f"node {self.config.node_id} is a witness and has no data; use another node"))
         return self.driver.read_barrier(timeout)
 
     def begin_change(
