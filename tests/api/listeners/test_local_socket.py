@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from twisted.logger import capturedLogs, formatEvent
+
 from tests.api.listeners.http_listener import ListenerCase, in_thread, reactor
 from tests.net.samples import free_port
 from txvbcast.admin_client.local_node import dial
@@ -22,6 +24,7 @@ class LocalSocketTests(ListenerCase):
             reactor, Address(host, port), self.listeners(**options).for_local_socket(self.site), 5
         )
         self.addCleanup(listening.stopListening)
+        return listening
 
     async def response(self, host: str, port: int) -> str:
         """Return the response body from the local socket, or an empty string if no trusted socket is found."""
@@ -58,6 +61,13 @@ class LocalSocketTests(ListenerCase):
         self.open("192.0.2.1", port)
         caught = self.assertRaises(OSError, self.open, "192.0.2.2", port)
         self.assertIn("in use", str(caught))
+
+    async def test_log_lines_have_no_nul_byte_from_the_abstract_name(self) -> None:
+        with capturedLogs() as events:
+            await self.open("127.0.0.1", free_port()).stopListening()
+        lines = list(map(formatEvent, events))
+        self.assertNotIn("\0", "".join(lines))
+        self.assertIn("(UNIX Port for local commands Closed)", lines)
 
     async def test_other_user_is_a_plaintext_client_and_an_untrusted_server(self) -> None:
         port = free_port()

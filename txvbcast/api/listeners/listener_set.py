@@ -7,7 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from twisted.internet import unix
 from twisted.internet.error import CannotListenError
+from twisted.python.failure import Failure
+from twisted.python.log import callWithContext
 
 from txvbcast.api.listeners import local_socket
 from txvbcast.api.listeners.client_certificates import ClientCertificates
@@ -200,6 +203,14 @@ class ListenerSet:
         return (self._http_host, *certified)
 
 
+class _AbstractPort(unix.Port):
+    """A Unix port whose closing is logged without its name, because Twisted would write the name's NUL byte."""
+
+    def connectionLost(self, reason: Failure) -> None:
+        context = {"log_format": "(UNIX Port for local commands Closed)"}
+        callWithContext(context, super().connectionLost, reason)
+
+
 def listen_on_local_socket(reactor: Any, listen: Address, listener: TlsSniffer, backlog: int) -> Any:
     """Listen on the local socket, and return the listening port.
 
@@ -208,8 +219,11 @@ def listen_on_local_socket(reactor: Any, listen: Address, listener: TlsSniffer, 
     """
     if not local_socket.IS_SUPPORTED:
         raise OSError(errno.ENOSYS, "abstract Unix sockets require Linux")
+    name = local_socket.socket_name(listen.host, listen.port)
+    port = _AbstractPort(name.encode(), listener, backlog, reactor=reactor)
     try:
-        return reactor.listenUNIX(local_socket.socket_name(listen.host, listen.port), listener, backlog)
+        port.startListening()  # type: ignore[no-untyped-call]
     except CannotListenError as error:
         listener.doStop()  # type: ignore[no-untyped-call]  # Twisted has started it
         raise error.socketError from error
+    return port
