@@ -6,6 +6,7 @@ import sys
 
 from twisted.trial import unittest
 
+from tests.conformance.wrong import WrongNode
 from tests.tiers import extended
 from txvbcast.conformance.catalog import select
 from txvbcast.conformance.report import to_text
@@ -31,4 +32,18 @@ class RedialTests(unittest.SynchronousTestCase):
     def test_node_that_gives_up_its_first_connection_passes(self) -> None:
         command = (sys.executable, "-c", _GIVES_UP, PLACEHOLDER, *DEFAULT_COMMAND)
         run = run_cases(Target(command, timeout_s=120, level=LEVEL), select(["LINK-3"]))
+        self.assertEqual([result.outcome for result in run.results], [Outcome.PASSED], to_text(run))
+
+
+@extended
+class NonceTests(unittest.SynchronousTestCase):
+    def test_node_that_reuses_the_nonce_of_an_answered_read_passes(self) -> None:
+        node = WrongNode(
+            name="reuses_nonces",
+            case="test_follower_serves_a_linearizable_read_once_it_has_applied_the_seq_from_the_master",
+            module="txvbcast.core.reads",
+            old="self.nonce += 1\n        self.batches[",
+            new="self.nonce = max(self.batches, default=0) + 1\n        self.batches[",
+        )
+        run = run_cases(Target(node.command, timeout_s=120, level=LEVEL), select([node.case]))
         self.assertEqual([result.outcome for result in run.results], [Outcome.PASSED], to_text(run))

@@ -355,13 +355,15 @@ class ReadTests(ConformanceCase):
         for value in (b"first", b"second"):
             order = master.order(master.flight(put_payload("key", value)))
             query = client.ask("key", linearizable=True)
-            nonce = master.expect(Read, nonce=lambda nonce: nonce not in answered).nonce
+            nonce = master.expect(Read).nonce
             answered[nonce] = ReadAt(nonce, order.seq)
-            master.send(*answered.values())  # the response to the first read is stale for the second
+            master.send(*answered.values())  # the first response is stale for a second read with another nonce
             client.expect_none(Values)
 
             master.commit()
             client.expect(Values, query=query, values=(Value(value, order.seq),))
+            master.sync()
+            master.clear()  # the node may have repeated its request
 
 
 class HashChainTests(ConformanceCase):
