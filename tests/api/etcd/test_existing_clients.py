@@ -20,6 +20,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from twisted.internet.threads import deferToThread
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial import unittest
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection, Request, TextMessage
 
 from tests.cli.test_join import JoinCase
 from tests.cluster.embedded import until
@@ -124,6 +126,23 @@ class EtcdPortCase(JoinCase):
 
         return await deferToThread(call)
 
+    def call_by_websocket(self, files: CredentialFiles | None, path: str, body: object, token: str) -> Any:
+        """Like :meth:`call`, but blocking, and with the token as a subprotocol."""
+        connection, client = self.connect(files), WSConnection(ConnectionType.CLIENT)
+        connection.send(client.send(Request("127.0.0.1", path, subprotocols=["Bearer", token])))
+        text = ""
+        while data := connection.sock.recv(65536):
+            client.receive_data(data)
+            for event in client.events():
+                if isinstance(event, AcceptConnection):
+                    connection.send(client.send(TextMessage(json.dumps(body))))
+                elif isinstance(event, TextMessage):
+                    text += event.data
+                    if event.message_finished:
+                        response = json.loads(text)
+                        return response.get("message", response)
+        raise ConnectionError("the connection ended without a response")
+
     async def watch(self, files: CredentialFiles | None) -> http.client.HTTPResponse:
         connection = self.connect(files)
         await deferToThread(connection.request, "POST", "/v3/watch", '{"create_request": {"key": "dw=="}}')
@@ -177,6 +196,8 @@ class IdentityTests(EtcdPortCase):
         for files, scheme in ((self.app, "https"), (self.ca.issue("admin"), "https"), (None, "http")):
             self.assertIn("header", await self.call(files, *PUT, token="expired"))
             self.assertEqual(await self.call(files, *USERS, token=token), DENIED)
+            self.assertIn("header", await deferToThread(self.call_by_websocket, files, *PUT, "expired"))
+            self.assertEqual(await deferToThread(self.call_by_websocket, files, *USERS, token), DENIED)
             self.assertIn("not enabled", await self.call(files, "/v3/auth/authenticate", {"name": "app"}))
             (member,) = (await self.call(files, "/v3/cluster/member/list", {}))["members"]
             self.assertEqual(member["clientURLs"], [f"{scheme}://127.0.0.1:{self.etcd_port}"])
