@@ -160,7 +160,7 @@ class MemberTests(RenewalCase):
         self.assertIn("kept.example", hosts_of(in_use(second).chain[0]))
         await until(lambda: not security(second)["problems"])
 
-    async def test_doctor_warns_if_renewal_is_automatic_and_no_signer_responds(self) -> None:
+    async def test_doctor_warns_if_automatic_renewal_is_due_and_no_signer_responds(self) -> None:
         second = await self.add("h2")
 
         async def findings(node: Service) -> list[tuple[str, str]]:
@@ -170,7 +170,13 @@ class MemberTests(RenewalCase):
 
         self.assertEqual(await findings(self.signer), [(doctor.OK, "node 1 is a signer")])
         self.assertEqual(await findings(second), [(doctor.OK, "node 1 is a signer")])
+        issuer = self.certs.authority()
         await self.signer.stopService()
+        [(state, detail)] = await findings(second)
+        self.assertEqual(state, doctor.OK)
+        self.assertIn("no member responds as a signer", detail)
+        old = self.age("h2", 500, issuer)
+        await until(lambda: in_use(second).chain == (old,))
         [(state, detail)] = await findings(second)
         self.assertEqual(state, doctor.WARNING)
         self.assertIn("no member responds as a signer", detail)

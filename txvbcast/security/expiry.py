@@ -17,6 +17,8 @@ from txvbcast.wire.status import CertificateStatus
 
 #: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
+#: A certificate is due for renewal in this last part of its life.
+DUE_FRACTION: Final = 1 / 3
 
 _MS: Final = datetime.timedelta(milliseconds=1)
 

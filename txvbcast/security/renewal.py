@@ -21,7 +21,7 @@ from txvbcast.errors import ConfigError
 from txvbcast.security.ca import REPLACE_CA, format_time, hosts_of, is_issued_by, life_of
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.credentials import Credentials, is_trusted_by, load
-from txvbcast.security.expiry import now
+from txvbcast.security.expiry import DUE_FRACTION, now
 from txvbcast.security.files import FILE_BYTES_MAX, decode_certificates, write_certificates
 from txvbcast.security.identity import NodeIdentity, cluster_of
 from txvbcast.security.signing_requests import signing_request
@@ -43,7 +43,7 @@ def is_automatic(config: Config, credentials: Credentials) -> bool:
 def is_due(config: Config, credentials: Credentials) -> bool:
     """Return whether a node's certificate is renewed automatically, and is in the last third of its life."""
     life, end = life_of(credentials.chain[0]), credentials.chain[0].not_valid_after_utc
-    return now() >= end - life / 3 and is_automatic(config, credentials)
+    return now() >= end - life * DUE_FRACTION and is_automatic(config, credentials)
 
 
 def renew(config: Config, credentials: Credentials, addresses: Iterable[str]) -> bool:

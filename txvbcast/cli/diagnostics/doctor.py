@@ -45,7 +45,7 @@ from txvbcast.core.estimator import PAST_MIN
 from txvbcast.runtime.text import printable
 from txvbcast.security.ca import REPLACE_CA
 from txvbcast.security.credentials import EXPIRY_WARNING
-from txvbcast.security.expiry import renewal_advice
+from txvbcast.security.expiry import DUE_FRACTION, renewal_advice
 from txvbcast.wire.status import (
     ActionStatus,
     AdapterStatus,
@@ -340,8 +340,12 @@ def _security(document: SecurityStatus | None) -> list[Finding]:
 
 
 def _renewal(api: Api, status: NodeStatus) -> list[Finding]:
-    """Check that a signer responds, if the node renews its certificate automatically."""
-    if status["security"] is None or not status["security"]["auto_renew"]:
+    """Check that a signer responds, if the node renews its certificate automatically.
+
+    A cluster needs no signer, so the lack of one is a warning only once the certificate is due for renewal.
+    """
+    security = status["security"]
+    if security is None or not security["auto_renew"]:
         return []
     signer = status["node_id"]
     others = http_addresses(member for member in status["members"] if member["node_id"] != signer)
@@ -351,6 +355,8 @@ def _renewal(api: Api, status: NodeStatus) -> list[Finding]:
             signer = others[find_signer(others, certificates_in(response, "ca"))]
     except CommandError:
         detail = "no member responds as a signer, so this node's certificate cannot be renewed automatically"
+        if (security["valid_ms"] or 0) > (security["lifetime_ms"] or 0) * DUE_FRACTION:
+            return [Finding(OK, "renewal", "not due yet; no member responds as a signer, so use vbcast cert renew")]
         advice = (
             "start the signer, or set security.ca_key on one node; if you run vbcast cert renew yourself, set "
             "security.auto_renew: false"
