@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import ssl
 import urllib.error
 import urllib.request
@@ -14,6 +15,8 @@ from tests.cluster.running import WAIT_S, ClusterCase, common_master
 from tests.net.samples import free_port
 from tests.tiers import extended
 from txvbcast.api.etcd.metrics import ETCD_METRICS
+from txvbcast.api.etcd.metrics_port import CONNECTIONS_MAX
+from txvbcast.api.listeners.http_channel import REQUEST_S
 from txvbcast.config.file import load as load_config
 
 FAILOVERS = "etcd_server_leader_changes_seen_total"
@@ -81,6 +84,7 @@ class EndpointTests(EtcdMetricsCase):
             self.assertEqual(fetch(url + path)[0], 200, path)
         for path, body in (("/v3/kv/put", put), ("/v3/kv/range", b"{}"), ("/version", None), ("/v1/status", None)):
             self.assertEqual(fetch(url + path, body)[0], 404, path)
+        self.check_limits(url)
 
         self.assertGreater(self.cluster[1].api.get("/v1/status").field("etcd_connections_max", int), 0)
         status = json.loads(self.from_etcd_port(1, "/v3/maintenance/status", b"{}")[1])
@@ -90,6 +94,15 @@ class EndpointTests(EtcdMetricsCase):
         labels = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV", "grpc_method": "Put", "grpc_code": "OK"}
         self.assertEqual(self.value(1, "grpc_server_handled_total", **labels), 1)
         self.assertIn('grpc_code="Unavailable",grpc_method="Put"', fetch(f"{url}/metrics")[1])
+
+    def check_limits(self, url: str) -> None:
+        """Check that a large body is rejected, and that silent connections are evicted in favour of a scrape."""
+        self.assertEqual(fetch(f"{url}/metrics", bytes(2048))[0], 429)
+        address = "127.0.0.1", int(url.rpartition(":")[2])
+        silent = [self.enterContext(socket.create_connection(address, WAIT_S)) for _ in range(CONNECTIONS_MAX + 1)]
+        silent[0].settimeout(REQUEST_S / 2)  # the eviction, not the idle timeout
+        self.assertEqual(silent[0].recv(1), b"")
+        self.assertEqual(fetch(f"{url}/metrics")[0], 200)
 
 
 @extended
