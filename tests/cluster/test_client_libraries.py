@@ -15,19 +15,25 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
+
+import attrs
 
 from tests import ROOT
 from tests.cluster.client_programs import ClientProgram, haproxy
+from tests.cluster.test_mixed_checksums import VERSION_0_2
 from tests.cluster.test_stock_clients import StockClientCase
+from tests.cluster.test_upgrade import unpack_earlier
 from tests.net.samples import free_port
 from tests.tiers import exclusive, extended, thorough
 from tests.tools import tool
 from txvbcast.bench import baselines
+from txvbcast.deploy.local_cluster import LocalCluster
 
 #: The clients that draining moves to other nodes, and those that it must leave alone.
 MOVING = ("etcdctl", "grpcio-round_robin", "npm-round_robin")
-STAYING = ("npm", "grpcio-pick_first", "python-etcd3", "aetcd", "etcd3gw")
+STAYING = ("npm", "grpcio-pick_first", "python-etcd3", "etcd3gw")
 #: The client whose watch is an HTTP/1.1 stream, which is never moved.
 HTTP_1 = "etcd3gw"
 
@@ -101,12 +107,16 @@ class LibraryCase(StockClientCase):
             self.assertEqual(steps - {0}, {1}, client.kind)
 
     @contextlib.contextmanager
-    def balancer(self, interval: str = "500ms") -> Iterator[tuple[str, Callable[[], str]]]:
-        """Run the example's HAProxy, which prefers node 1. Yield its address, and a function that returns its log."""
+    def balancer(self, is_patient: bool = False) -> Iterator[tuple[str, Callable[[], str]]]:
+        """Run the example's HAProxy, which prefers node 1. Yield its address, and a function that returns its log.
+
+        :param is_patient: whether the health checks allow for slow handshakes and a slow handover.
+        """
         port = free_port()
         replacements = {f"127.0.0.1:84{k}3": address for k, address in enumerate(self.addresses, 1)}
-        replacements |= {":2379": f":{port}", "leastconn": "first", "inter 500ms": f"inter {interval}"}
-        replacements["check 2s"] = "check 30s"
+        replacements |= {":2379": f":{port}", "leastconn": "first", "check 2s": "check 30s"}
+        if is_patient:
+            replacements |= {"connect 2s": "connect 30s", "inter 500ms fastinter 100ms": "inter 3s"}
         if not self.closed:
             replacements[" check-ssl verify required ca-file cluster/certs/ca.pem"] = ""
         with haproxy(self.cluster.directory.parent, replacements) as log:
@@ -119,13 +129,13 @@ class FreezeTests(LibraryCase):
     """A node stays frozen until the clients have made progress, so no outcome depends on the machine's speed."""
 
     timeout = 600
-    KINDS = ("etcdctl", "grpcio-round_robin", "npm", "python-etcd3", "aetcd", "etcd3gw")
+    KINDS = ("etcdctl", "grpcio-round_robin", "npm", "python-etcd3", "etcd3gw")
 
     def test_clients_get_through_a_freeze_directly_and_behind_haproxy(self) -> None:
         self.start_for(self.KINDS)
         with self.clients(self.KINDS, self.addresses) as clients:
             self.check_clients_are_moved_or_served(clients)
-        with self.balancer("3s") as (address, log), self.clients(self.KINDS, [address]) as clients:
+        with self.balancer(is_patient=True) as (address, log), self.clients(self.KINDS, [address]) as clients:
             self.check_balancer_moves_all_clients(clients, log)
 
     def check_clients_are_moved_or_served(self, clients: Sequence[ClientProgram]) -> None:
@@ -169,6 +179,31 @@ class FreezeTests(LibraryCase):
         api.send("DELETE", f"/v1/inactive/{receipts[0].field('change_id', int)}", {"outcome": "done"})
         self.wait_home()
         self.wait_for_progress(clients, "put", "event")
+        self.assert_none(clients, "error")
+        self.assert_no_event_is_missed(clients)
+
+
+@thorough
+class MixedVersionTests(LibraryCase):
+    """Node 1 runs version 0.2.0."""
+
+    def make(self, *arguments: Any) -> LocalCluster:
+        code = Path(self.mktemp()).absolute()
+        unpack_earlier(code, VERSION_0_2)
+        cluster = super().make(*arguments)
+        cluster.nodes[1] = attrs.evolve(cluster[1], program=code)
+        return cluster
+
+    def test_balancing_clients_move_from_each_version_to_the_other(self) -> None:
+        self.start_for(MOVING)
+        with self.clients(MOVING, self.addresses[:2], self.addresses[2]) as clients:
+            for node_id in (1, 2):
+                now_s = time.monotonic()
+                self.wait_for_each(
+                    clients, "uses both nodes", lambda client, now_s=now_s: set(client.values("put", now_s)) == {1, 2}
+                )
+                with self.absent(node_id), self.frozen(node_id):
+                    self.wait_for_progress(clients, "put", "event")
         self.assert_none(clients, "error")
         self.assert_no_event_is_missed(clients)
 
@@ -266,3 +301,12 @@ class RustTests(TimedTests):
 
     closed = False
     KINDS = ("rust",)
+
+
+@thorough
+@exclusive
+class AetcdTests(TimedTests):
+    """aetcd has no TLS either. It runs alone, because only a certificate would tell it from another client."""
+
+    closed = False
+    KINDS = ("aetcd",)

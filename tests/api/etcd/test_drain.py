@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Any
 
 from h2.events import RemoteSettingsChanged
@@ -12,7 +13,7 @@ from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
 from tests.api.grpc.test_gateway import request
 from txvbcast.api.etcd.drain import HOLD_S_MAX
-from txvbcast.api.etcd.fingerprints import fingerprint, loopback_scope
+from txvbcast.api.etcd.fingerprints import Client, fingerprint, loopback_scope
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -176,9 +177,21 @@ class ConnectionTests(SynchronousTestCase):
         self.assertEqual([each.disconnecting for each in transports], [False, False, True])
 
     def test_only_loopback_clients_differ_between_machines(self) -> None:
-        for host, count in (("127.0.0.1", 2), ("::1", 2), ("::ffff:127.0.0.2", 2), ("192.0.2.9", 1)):
+        for host in ("127.0.0.1", "::1", "::ffff:127.0.0.2", "192.0.2.9"):
             self.side.connect(host)
-            self.assertEqual(len({fingerprint(self.side.transport, scope) for scope in (b"a", b"b")}), count, host)
+            here, there = (Client.of(self.side.transport, scope).identified("grpc-go/", "") for scope in (b"a", b"b"))
+            self.assertTrue(here.can_move(here.fingerprints.__contains__), host)
+            self.assertEqual(here.can_move(there.fingerprints.__contains__), host == "192.0.2.9", host)
+
+    def test_clients_move_to_and_from_a_member_of_version_0_2(self) -> None:
+        for host in ("127.0.0.1", "192.0.2.9"):
+            self.side.connect(host)
+            older = int.from_bytes(sha256(host.encode()).digest()[:8]) >> 1  # all that such a member reports or seeks
+            for user_agent in ("", "grpc-go/", "grpc-c/", "grpc-node-js/", "tonic/"):
+                client = Client.of(self.side.transport, b"a").identified(user_agent, "one")
+                self.assertIn(older, client.fingerprints, (host, user_agent))
+                self.assertTrue(client.can_move({older}.__contains__), (host, user_agent))
+                self.assertTrue(client.can_wait({older}.__contains__), (host, user_agent))
 
     def test_cluster_on_loopback_addresses_is_one_machine(self) -> None:
         self.assertEqual(loopback_scope(["127.0.0.1", "::1", "localhost"]), b"")

@@ -111,11 +111,9 @@ def python_etcd3() -> Calls:
 
 
 def aetcd() -> Calls:
+    """Use aetcd, which has no TLS."""
     import aetcd
-    import grpc
 
-    # aetcd has no option for TLS.
-    aetcd.rpc.insecure_channel = lambda target, options: grpc.aio.secure_channel(target, credentials(), options)
     run, iterate = event_loop()
     client = aetcd.Client(HOST, int(PORT))
     run(client.connect)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from txvbcast.api.etcd.fingerprints import Client, IsReported, fingerprint
+from txvbcast.api.etcd.fingerprints import Client, IsReported
 from txvbcast.api.grpc.gateway_http1 import JsonChannel
 from txvbcast.api.http2.connection import Http2Connection
 from txvbcast.api.http2.headers import RequestHeaders
@@ -48,8 +48,8 @@ class Connections:
         if isinstance(connection, JsonChannel):
             self._http_1.add(connection)
             return
-        origin = fingerprint(transport, self._loopback_scope)
-        client = self._clients[connection] = self._drained.get(origin) or Client(origin)
+        client = Client.of(transport, self._loopback_scope)
+        client = self._clients[connection] = self._drained.get(client.origin, client)
         self._unused.add(connection)
         if self._is_reported is not None and client.can_move(self._is_reported):
             connection.hold(None if client.can_wait(self._is_reported) else HOLD_S_MAX)

@@ -43,6 +43,13 @@ _LIBRARIES: Final = {
     "grpc-node-js/": Library.PER_ENDPOINT,
     "tonic/": Library.PER_ENDPOINT,
 }
+#: The names of the fingerprints that only some libraries' connections have.
+_REPORTED: Final = {
+    Library.UNKNOWN: ("client",),
+    Library.BALANCING: ("client", "balancing"),
+    Library.EITHER: ("client", "channels", "channel"),
+    Library.PER_ENDPOINT: ("channel",),
+}
 
 
 def _number(data: bytes) -> int:
@@ -69,62 +76,64 @@ def loopback_scope(peer_hosts: Iterable[str]) -> bytes:
         return socket.gethostname().encode()
 
 
-def fingerprint(transport: Any, scope: bytes = b"") -> int:
-    """Return a number that identifies a client by its IP address and its certificate, equally on every node.
+def _host_of(transport: Any) -> str:
+    host: str = transport.getPeer().host
+    return host.removeprefix("::ffff:")  # an IPv4 address on an IPv6 socket
 
-    :param scope: the result of :func:`loopback_scope`.
-    """
-    host = transport.getPeer().host.removeprefix("::ffff:")  # an IPv4 address on an IPv6 socket
+
+def fingerprint(transport: Any) -> int:
+    """Return a number that identifies a client by its IP address and its certificate, equally on every node."""
     certificate: Any = transport.getPeerCertificate() if ISSLTransport.providedBy(transport) else None
     digest = b"" if certificate is None else certificate.to_cryptography().fingerprint(SHA256())
-    return _number(host.encode() + digest + (scope if _is_loopback(host) else b""))
+    return _number(_host_of(transport).encode() + digest)
 
 
 @attrs.frozen
 class Client:
     """What is known about the client of a connection.
 
-    :ivar origin: the :func:`fingerprint` of its address and certificate.
-    :ivar fingerprints: those that this node reports for the connection.
+    :ivar origin: the :func:`fingerprint` of its address and certificate. A member of version 0.2 knows no other.
+    :ivar scope: the :func:`loopback_scope` if it has a loopback address, otherwise empty.
     """
 
     origin: int
+    scope: bytes = b""
     library: Library = Library.UNKNOWN
     authority: str = ""
-    fingerprints: tuple[int, ...] = attrs.field(init=False)
+    _derived: dict[str, int] = attrs.field(init=False, eq=False)
 
-    @fingerprints.default
-    def _fingerprints(self) -> tuple[int, ...]:
-        match self.library:
-            case Library.BALANCING:
-                return self.origin, self._derive("balancing")
-            case Library.EITHER:
-                return self.origin, self._derive("channels"), self._channel
-            case Library.PER_ENDPOINT:
-                return (self._channel,)
-        return (self.origin,)
+    @_derived.default
+    def _derive(self) -> dict[str, int]:
+        origin = self.origin.to_bytes(8)
+        texts = {name: name for name in ("client", "balancing", "channels")} | {"channel": f"channel {self.authority}"}
+        derived = {name: _number(origin + text.encode("latin-1") + self.scope) for name, text in texts.items()}
+        return derived | {"detailed": _number(origin + b"detailed")}  # shows that a member reports more than the origin
+
+    @classmethod
+    def of(cls, transport: Any, scope: bytes) -> Client:
+        """Return the client of a connection that has not sent a request, given this node's :func:`loopback_scope`."""
+        return cls(fingerprint(transport), scope if _is_loopback(_host_of(transport)) else b"")
 
     @property
-    def _channel(self) -> int:
-        return self._derive(f"channel {self.authority}")
-
-    def _derive(self, text: str) -> int:
-        return _number(self.origin.to_bytes(8) + text.encode("latin-1"))
+    def fingerprints(self) -> tuple[int, ...]:
+        """The fingerprints that this node reports for the connection."""
+        return self.origin, self._derived["detailed"], *(self._derived[name] for name in _REPORTED[self.library])
 
     def identified(self, user_agent: str, authority: str) -> Client:
         """Return the client as the headers of its first request describe it."""
         library = next((library for text, library in _LIBRARIES.items() if text in user_agent), Library.UNKNOWN)
-        return Client(self.origin, library, authority)
+        return Client(self.origin, self.scope, library, authority)
 
     def can_move(self, is_reported: IsReported) -> bool:
         """Return whether the client would send this connection's calls to another member."""
-        match self.library:
-            case Library.PER_ENDPOINT:
-                return is_reported(self._channel)
-            case Library.EITHER if is_reported(self._derive("channels")):
-                return is_reported(self._channel)
-        return is_reported(self.origin)
+        if not is_reported(self._derived["detailed"]):
+            return is_reported(self.origin)
+        needs_channel = self.library is Library.PER_ENDPOINT or (
+            self.library is Library.EITHER and is_reported(self._derived["channels"])
+        )
+        return is_reported(self._derived["channel" if needs_channel else "client"])
 
     def can_wait(self, is_reported: IsReported) -> bool:
-        """Return whether a client that can move is known to send no call to a connection that is held off."""
-        return self.library is not Library.UNKNOWN or is_reported(self._derive("balancing"))
+        """Return whether a client that can move is expected to send no call to a connection that is held off."""
+        is_known = self.library is not Library.UNKNOWN or is_reported(self._derived["balancing"])
+        return is_known or not is_reported(self._derived["detailed"])
