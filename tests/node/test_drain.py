@@ -14,7 +14,7 @@ from txvbcast.config import EtcdConfig
 from txvbcast.core.standing import OwnStanding
 from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
-from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, Drain
+from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, RECONNECT_S, Drain
 from txvbcast.node.event_log import EventLog
 from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, DrainMessage, Standing
 
@@ -137,6 +137,14 @@ class DrainTests(SynchronousTestCase):
         self.port.close()
         self.clock.pump([POLL_INTERVAL_S] * (MISSED_POLLS_MAX + 2))
         self.assertTrue(self.port.must_leave(MOBILE))
+
+    def test_client_stays_held_off_while_it_reconnects_to_the_other_members(self) -> None:
+        self.announce()
+        self.ports[2].served = self.ports[3].served = set()
+        self.clock.pump([POLL_INTERVAL_S] * 2)
+        self.assertTrue(self.port.must_leave(MOBILE))
+        self.clock.advance(RECONNECT_S)
+        self.assertFalse(self.port.must_leave(MOBILE))
 
     def test_members_that_cannot_serve_do_not_count(self) -> None:
         self.enter("catching_up", 2)

@@ -30,6 +30,9 @@ POLL_INTERVAL_S: Final = 0.2
 #: A member's clients are forgotten after it has ignored this many requests. Requests are counted instead of seconds,
 #: because this node's own pause must not count.
 MISSED_POLLS_MAX: Final = 10
+#: A client is reported for this long after it was last seen. npm's client closes all its connections when a stream is
+#: drained, and the absent node must not serve it again while it reconnects.
+RECONNECT_S: Final = 1.0
 
 
 class DrainablePort(Protocol):
@@ -96,6 +99,7 @@ class Drain:
         self._began_s = 0.0
         self._delay_deadline_s = inf  # the latest end of the delay that all announcers can wait for
         self._reports: dict[int, _Report] = {}
+        self._seen_s: dict[int, float] = {}  # when a member's request last found each of this node's clients connected
         self._unanswered: set[int] = set()  # the normal members that have not responded during this absence
         self._drained_peers: set[int] = set()  # the members that have finished the drain of their latest absence
         self._waiting: dict[Deferred[None], tuple[int, Timer]] = {}  # each with the member that it waits for
@@ -138,7 +142,7 @@ class Drain:
     def received(self, peer: int, message: DrainMessage) -> None:
         """Handle a message from another member."""
         if isinstance(message, Draining):
-            clients = tuple(self._port.clients()) if self._can_take_clients else ()
+            clients = self._recent_clients() if self._can_take_clients else ()
             self._send(peer, Clients(clients, self._has_announced or UNSET))
             if message.is_done:
                 self._drained_peers.add(peer)
@@ -147,6 +151,12 @@ class Drain:
             self._reports[peer] = _Report(frozenset(message.fingerprints), message.is_absent is True)
             self._unanswered.discard(peer)
             self._drain()
+
+    def _recent_clients(self) -> tuple[int, ...]:
+        now_s = self._clock.seconds()
+        self._seen_s = {client: at_s for client, at_s in self._seen_s.items() if now_s - at_s < RECONNECT_S}
+        self._seen_s |= dict.fromkeys(self._port.clients(), now_s)
+        return tuple(self._seen_s)
 
     @property
     def _can_take_clients(self) -> bool:
