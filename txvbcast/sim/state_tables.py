@@ -278,10 +278,10 @@ STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "ParticipantMachine",
         "Flight participant",
-        "A node runs one of these machines for each proposal that it holds and has not yet applied, including its own "
-        "(`txvbcast/core/flight_machines.py`). It holds the payload in every commit mode. It asks the resource "
-        "managers to vote only in 2pc and 3pc mode, and only while it is normal or leaving or if the flight is its "
-        "own. Every prepared transaction ends in exactly one commit or abort.",
+        "A node runs one of these machines for each 2pc or 3pc proposal that it holds and has not yet applied, "
+        "including its own (`txvbcast/core/flight_machines.py`). It asks the resource managers to vote only while it "
+        "is normal or leaving, or if the flight is its own. Every prepared transaction ends in exactly one commit or "
+        "abort.",
         ParticipantMachine,
         ParticipantInputs,
         tuple(state.value for state in ParticipantPhase),
