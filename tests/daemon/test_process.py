@@ -275,9 +275,11 @@ class ProcessTests(unittest.TestCase):
         document: Any = self.api.get("/v1/status").to_json()["security"]
         return document["valid_until"]
 
-    def test_sighup_without_a_log_file_keeps_the_node_running(self) -> None:
+    def test_sighup_and_sigusr1_without_a_log_file_keep_the_node_running(self) -> None:
         with self.running() as process:
             wait("the node serves", self.serves)
+            process.send_signal(signal.SIGUSR1)
+            wait("the signal is logged", lambda: "no log file to rotate" in self.printed())
             process.send_signal(signal.SIGHUP)
             wait("the signal is logged", lambda: "no log file to reopen" in self.printed())
             self.assertTrue(self.serves())

@@ -45,7 +45,7 @@ class EtcdConfig:
         BOOLEAN,
         True,
         "With `false`, [`/health`](../development/etcd-compatibility.md#health-and-metrics) fails only while the node "
-        "has no master.",
+        "has no master or is stalled.",
     )
     connections: int = setting(
         "connections",

@@ -741,7 +741,7 @@ class ProtocolConfig:
         "node.witness",
         BOOLEAN,
         False,
-        "Run as a [witness](../operations/membership.md), which stores the log and votes but applies nothing.",
+        "Run as a [witness](../operations/membership.md), which stores the log and votes but serves no data.",
     )
     check_interval_s: float = setting(
         "corruption_check_interval",

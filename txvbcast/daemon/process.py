@@ -93,6 +93,8 @@ def install_signal_handlers(reactor: Any, file: LogFile | None, queue: LogQueue,
         _on_signal(reactor, signal.SIGHUP, lambda: _on_sighup(reactor, file, has_terminal, reload))
         if file is not None:
             _on_signal(reactor, signal.SIGUSR1, partial(queue.put, file.rotate))
+        else:
+            _on_signal(reactor, signal.SIGUSR1, partial(log.info, "SIGUSR1: no log file to rotate"))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     install()
