@@ -39,6 +39,7 @@ ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:2381
 ETCD_CERT_FILE=PKI/server.pem
 ETCD_KEY_FILE=PKI/server-key.pem
 ETCD_TRUSTED_CA_FILE=PKI/ca.pem
+ETCD_CLIENT_CERT_AUTH=1
 ETCD_CLIENT_CRL_FILE=
 ETCD_QUOTA_BACKEND_BYTES=1
 ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL=1m30s
@@ -57,6 +58,7 @@ client-transport-security:
   cert-file: PKI/server.pem
   key-file: PKI/server-key.pem
   trusted-ca-file: PKI/ca.pem
+  client-cert-auth: true
   auto-tls: false
 """
 MANIFEST = """\
@@ -186,6 +188,18 @@ class SettingsTests(SynchronousTestCase):
         self.assert_rejected(f"{YAML_FILE}  allowed-cn: [app]", "allowed-cn: has no equivalent")
         self.assert_rejected(YAML_FILE.replace("/server", "/ca"), "is the key of a CA")
 
+    def test_certificates_name_no_user_if_they_named_none_in_etcd(self) -> None:
+        for text in (YAML_FILE.replace("auth: true", "auth: false"), MANIFEST.replace("-auth]", "-auth=false]")):
+            self.assert_rejected(text, "client-cert-auth: is off")
+            self.assertTrue(self.read(text, admit_certificates=True).port.settings.admit_certificates)
+
+    def test_plaintext_is_not_admitted_if_etcd_required_a_certificate_of_a_system_ca(self) -> None:
+        mixed = YAML_FILE.replace("https://127.0.0.1:2379", "http://127.0.0.1:2379").replace("PKI/ca.pem", "")
+        self.assert_rejected(mixed, "requires a certificate at https://192.0.2.1:2379", admit_plaintext=True)
+
+    def test_warning_says_that_a_password_needs_no_certificate(self) -> None:
+        self.assertIn("a password works without a certificate", self.read(YAML_FILE).warnings[0])
+
     def test_bad_input_is_explained(self) -> None:
         for text, expected in (
             ("", "has no settings"),
@@ -255,6 +269,11 @@ class RestoreTests(SynchronousTestCase):
     def test_dry_run_rejects_the_file_of_another_host(self) -> None:
         self.etcd.write(YAML_FILE.replace("127.0.0.1", "192.0.2.2"))
         self.assertIn("this host's etcd", self.assertRaises(CommandError, self.restore, "--dry-run").message)
+
+    def test_dry_run_rejects_a_host_with_another_ca(self) -> None:
+        self.host.make_directories()
+        self.host.certs.ca.write_bytes((self.etcd.pki / "ca.pem").read_bytes())
+        self.assertIn("holds another CA", self.assertRaises(CommandError, self.restore, "--dry-run").message)
 
     def test_admitting_everyone_is_rejected_if_etcd_had_authentication(self) -> None:
         self.snapshot.write_bytes(sealed(database({buckets.AUTH: [(b"authEnabled", b"\1")], buckets.KEYS: []})))

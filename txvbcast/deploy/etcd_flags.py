@@ -1,7 +1,7 @@
 """Read the flags of an etcd member from its YAML file, its environment file or its static pod manifest.
 
-As in etcd, a flag takes precedence over its environment variable, an empty variable counts as unset, and a
-configuration file replaces all flags and variables.
+As in etcd, an empty variable counts as unset, and a configuration file replaces all flags and variables. A flag takes
+precedence over its variable, although etcd refuses to start with both.
 """
 
 from __future__ import annotations
@@ -70,6 +70,10 @@ class EtcdFlags:
         if re.search(r"\$[\w({]", value):
             raise self.error(name, f"cannot expand {short_repr(value)}; write the value out in a copy of the file")
         return value
+
+    def is_on(self, name: str) -> bool:
+        """Return whether a Boolean flag is true, in any spelling that etcd accepts."""
+        return self.text(name).lower() in ("1", "t", "true")
 
     def path(self, name: str) -> Path | None:
         """Return the host's path of the file that a flag names, or None if the flag is not set.

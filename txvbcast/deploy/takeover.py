@@ -87,13 +87,21 @@ class Takeover:
         has_ca = certificates is not None and bool(certificates.authorities)
         if admit_certificates and not has_ca:
             raise ConfigError(f"{flags.file}: has no https address with a trusted-ca-file; omit --admit-certificates")
-        if admit_plaintext and has_ca:
+        has_cert_auth = certificates is not None and flags.is_on("client-cert-auth")
+        if admit_plaintext and (has_ca or has_cert_auth):
             raise ConfigError(
                 f"{flags.file}: etcd requires a certificate at {tls[0]}, which --admit-plaintext would open to "
                 "everyone; omit the option, and move any plaintext clients to TLS"
             )
         if admit_plaintext and not plain:
             raise ConfigError(f"{flags.file}: has no http address; omit --admit-plaintext")
+        if has_ca and not has_cert_auth and not admit_certificates:
+            raise flags.error(
+                "client-cert-auth",
+                "is off, so etcd's users need their passwords, but the node accepts a certificate with the user's name "
+                "instead; to accept that, turn it on in a copy of the file, or add --admit-certificates if etcd ran "
+                "without 'auth enable'",
+            )
 
         advertised, metrics = _urls(flags, "advertise-client-urls"), _urls(flags, "listen-metrics-urls")
         advertise = next((url for url in advertised if url.address and not is_wildcard(url.address.host)), None)
@@ -175,8 +183,8 @@ def _client_warnings(settings: EtcdConfig, tls: list[str], plain: list[str]) -> 
         yield "etcd had no trusted-ca-file, so TLS clients need a password, or a certificate of the new cluster"
     if settings.client_ca and not settings.admit_certificates:
         yield (
-            "a client certificate works only if a user has its common name; if etcd ran without 'auth enable', "
-            "--admit-certificates (etcd.admit_certificates) admits them all"
+            "a certificate alone works only if a user has its common name, and a password works without a certificate; "
+            "if etcd ran without 'auth enable', --admit-certificates (etcd.admit_certificates) admits all certificates"
         )
 
 

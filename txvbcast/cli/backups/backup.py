@@ -20,7 +20,14 @@ from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapsh
 from txvbcast.cli.atomic_file import data_file
 from txvbcast.cli.backups.backup_from_etcd import EtcdImport
 from txvbcast.cli.backups.backup_source import choose_source
-from txvbcast.cli.hosts.create import INVITE_OTHERS, create_from_backup, first_node, keep_the_ca, port_option
+from txvbcast.cli.hosts.create import (
+    INVITE_OTHERS,
+    create_from_backup,
+    first_node,
+    keep_the_ca,
+    port_option,
+    restored_cluster,
+)
 from txvbcast.cli.hosts.host import (
     Host,
     hand_over,
@@ -172,7 +179,8 @@ def restore(
             option = "--admit-certificates" if admit_certificates else "--admit-plaintext"
             raise StoreError(f"etcd had authentication enabled, which {option} would bypass; omit the option")
         if dry_run:
-            config, header = defaults, _check(chunks)
+            header = _check(chunks)
+            config = host.plan(node, restored_cluster(header, host, node, kept, takeover))
         else:
             config, header = create_from_backup(chunks, host, node, kept, small_jump, takeover)
     warn_if_loopback(node)

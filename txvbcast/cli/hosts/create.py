@@ -120,6 +120,20 @@ def create_from_backup(
         cluster gets a new id and a new CA.
     """
     header, chunks = _peek(iter(chunks))
+    cluster = restored_cluster(header, host, node, kept, takeover)
+    restore(chunks, host.plan(node, cluster), small_jump)
+    if takeover is not None and takeover.certificates is not None:
+        host.copy_certificates(takeover.certificates)
+    return _install(host, node, cluster, kept), header
+
+
+def restored_cluster(
+    header: BackupHeader, host: Host, node: NodeSpec, kept: CertDirectory | None, takeover: Takeover | None
+) -> ClusterSpec:
+    """Describe the cluster that :func:`create_from_backup` would set up, and change nothing.
+
+    :raises ConfigError: if the kept CA is unusable, or the host has another one.
+    """
     cluster = ClusterSpec(header.cluster_name, secrets.token_hex(16), [node.member], "tls")
     if takeover is not None:
         cluster = takeover.with_limits(cluster)
@@ -134,10 +148,7 @@ def create_from_backup(
         cluster = attrs.evolve(cluster, cluster_id=cluster_id, generation=new_generation(header.generation))
     if host.certs.ca.exists() and (kept is None or read_authorities(host.certs.ca) != read_authorities(kept.ca)):
         raise ConfigError(f"{host.certs.path} holds another CA, or one without its key; move that directory away")
-    restore(chunks, host.plan(node, cluster), small_jump)
-    if takeover is not None and takeover.certificates is not None:
-        host.copy_certificates(takeover.certificates)
-    return _install(host, node, cluster, kept), header
+    return cluster
 
 
 def _peek(chunks: Iterator[bytes]) -> tuple[BackupHeader, Iterator[bytes]]:
