@@ -64,6 +64,7 @@ class KubeadmHost:
             "initial-cluster": ",".join(f"{host.name}={host.peer_url}" for host in hosts),
             "listen-metrics-urls": f"http://127.0.0.1:{self.metrics_port}",
             "unsafe-no-fsync": "true",
+            "election-timeout": "5000",  # a leader change on a busy machine would fail the API server's requests
         }
         api = {
             "bind-address": "127.0.0.1",
@@ -98,12 +99,15 @@ class KubeadmHost:
         ]
 
     def supervise(self) -> None:
-        """Do the work of the kubelet and of systemd: run exactly the pods and the node whose files are in place."""
+        """Do the work of the kubelet and of systemd: run exactly the pods and the node whose files are in place.
+
+        A pod that has exited is started again. The API server exits if it cannot reach its store for 20 seconds.
+        """
         for program in self.programs:
             manifest = self.folder / "manifests" / f"{program}.yaml"
             if not manifest.exists():
                 self.stop(program)
-            elif program not in self._processes:
+            elif program not in self._processes or self._processes[program].poll() is not None:
                 (container,) = yaml.safe_load(manifest.read_text())["spec"]["containers"]
                 self._start(program, [tool(program), *container["command"][1:]])
         for config in self.home.glob("node*.yaml"):

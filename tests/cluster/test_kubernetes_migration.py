@@ -105,6 +105,8 @@ class KubernetesMigrationTests(SynchronousTestCase):
                 if condition():
                     return
             time.sleep(0.2)
+            for host in self.hosts:
+                host.supervise()
         self.assertTrue(condition(), "".join(host.logs() for host in self.hosts))
 
     def on(self, host: KubeadmHost, command: str) -> str:
@@ -117,6 +119,8 @@ class KubernetesMigrationTests(SynchronousTestCase):
             command = command.replace(f"https://192.0.2.{k}:2380", each.peer_url).replace(f"192.0.2.{k}", each.address)
         if command.startswith(("vbcast restore", "vbcast join")):
             command += f" --port {self.port}"
+        if command.startswith("vbcast join"):
+            command += " --wait 100s"  # also retries a signer that is slow to answer
         if command.startswith("kubeadm"):
             command += " --kubeconfig none"
         if command.startswith("vbcast members"):
@@ -212,6 +216,8 @@ class KubernetesMigrationTests(SynchronousTestCase):
         rehearsal = self.follow_page()
         self.assertEqual(rehearsal.count("etcd.progress_interval: 5s"), 3, rehearsal)
         self.assertEqual([host.name for host in self.hosts if host.home.exists()], [])
+        for path in self.hosts[0].folder.glob("*.db"):
+            self.assertNotIn(path.name, blocks(PAGE, "console")[2], "the takeover could restore the rehearsal's data")
         self.follow_page()  # stops the API server and etcd
         self.assertNotIn("Warning", rehearsal + self.follow_page())
         self.wait(lambda: self.members() == [("normal", True)] * 3)
@@ -222,7 +228,7 @@ class KubernetesMigrationTests(SynchronousTestCase):
             self.wait(lambda: all(self.is_ready(host) and self.serves_current_certificate(host) for host in self.hosts))
             self.assertEqual(self.files(), {path: data for path, data in files.items() if path.name != "etcd.yaml"})
 
-            self.follow_page()  # renews a server certificate
+            self.follow_page()  # renews one host's certificates
             self.wait(lambda: self.serves_current_certificate(self.hosts[1]))
             kube.call("POST", f"{NAMESPACE}/configmaps", {"metadata": {"name": "renewed"}})
 
@@ -232,4 +238,6 @@ class KubernetesMigrationTests(SynchronousTestCase):
             get(kube, f"{NAMESPACE}/configmaps/renewed")
         self.assertEqual(self.on(self.hosts[0], "etcdctl member list").count("started"), 3)
         changed = {path.name for path, data in self.files().items() if data != files[path]}
-        self.assertEqual((changed, list(self.steps)), ({"server.crt", "server.key"}, []))
+        names = ("server", "healthcheck-client", "apiserver-etcd-client")
+        self.assertEqual(changed, {f"{name}.{suffix}" for name in names for suffix in ("crt", "key")})
+        self.assertEqual(list(self.steps), [])
