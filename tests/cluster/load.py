@@ -27,6 +27,9 @@ ANSWER_S = TIMEOUT_S + 10.0
 #: The number of connections to a node that are opened concurrently. Without a limit, a slow node would be slowed down
 #: further by one TLS handshake for each new transaction.
 CONNECTING_MAX = 4
+#: The number of outstanding transactions at which a node misses its turn. Without a limit, a node on a busy machine
+#: would fall behind until its transactions time out.
+OUTSTANDING_MAX = 32
 
 COMMITTED = "committed"
 #: The transaction was not submitted, because the connection failed.
@@ -88,8 +91,8 @@ def put(node_id: int, name: str = "put") -> Submission:
 class Load:
     """A thread that submits transactions to nodes in round-robin order, at a fixed rate.
 
-    The load is open-loop: a slow transaction does not delay others. Use it as a context manager, which waits for all
-    outstanding transactions on exit.
+    The load is open-loop up to ``OUTSTANDING_MAX``: a slow transaction does not delay others. Use it as a context
+    manager, which waits for all outstanding transactions on exit.
 
     :param addresses: the HTTP address of each target node.
     :param per_s: the total number of transactions per second.
@@ -177,17 +180,20 @@ class Load:
     async def _generate(self) -> None:
         began_s = time.monotonic()
         targets = itertools.cycle(self._addresses)
-        in_progress: set[asyncio.Task[None]] = set()
+        in_progress: dict[int, set[asyncio.Task[None]]] = {node_id: set() for node_id in self._addresses}
         for number in itertools.count():
             await asyncio.sleep(max(0.0, began_s + number / self._per_s - time.monotonic()))
             if self._stopping:
                 break
-            submission = self._make(next(targets))
+            tasks = in_progress[node_id := next(targets)]
+            if len(tasks) >= OUTSTANDING_MAX:
+                continue
+            submission = self._make(node_id)
             self.submissions.append(submission)
             task = asyncio.create_task(self._submit(submission))
-            in_progress.add(task)
-            task.add_done_callback(in_progress.discard)
-        await asyncio.gather(*in_progress)
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
+        await asyncio.gather(*itertools.chain(*in_progress.values()))
         for connections in self._idle.values():
             for connection in connections:
                 connection.close()

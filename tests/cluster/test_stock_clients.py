@@ -100,12 +100,14 @@ class GrpcTests(StockClientCase):
         return load
 
     def wait_for_members(self, load: GrpcLoad, members: set[int]) -> None:
-        """Wait until exactly these members have responded to the last 30 calls, and no call is outstanding."""
-        least = len(load.outcomes) + 30
+        """Wait until exactly these members have answered 30 consecutive new calls, and all earlier ones are done."""
+        least = load.sent + 30
 
         def is_reached() -> bool:
             self.assertEqual([each.error for each in load.outcomes if each.error], [])
-            return load.sent == len(load.outcomes) >= least and {each.member for each in load.outcomes[-30:]} == members
+            in_order = sorted(load.outcomes[:], key=lambda each: each.number)
+            done = [each.member for number, each in enumerate(in_order) if each.number == number]
+            return len(done) >= least and set(done[-30:]) == members
 
         self.wait_until(f"all calls are answered by nodes {members}", is_reached, 60)
 

@@ -35,10 +35,12 @@ def open_channel(addresses: Sequence[str], files: CredentialFiles, more: Sequenc
 class Outcome:
     """The result of one call.
 
+    :ivar number: the number of calls that were sent before it.
     :ivar error: the status code and message of a failed call, or an empty string.
     :ivar member: the ID of the member that responded, or 0.
     """
 
+    number: int
     took_s: float
     error: str
     member: int
@@ -78,15 +80,15 @@ class GrpcLoad:
         for number in itertools.count():
             if self._stop.wait(max(0.0, begin_s + number / self._rate_per_s - time.monotonic())):
                 return
-            on_done = partial(self._record, time.monotonic())
+            on_done = partial(self._record, number, time.monotonic())
             self.sent += 1
             call = self._put.future(PutRequest(key=b"load", value=b"%d" % number), self._deadline_s)
             call.add_done_callback(on_done)
 
-    def _record(self, sent_s: float, call: Any) -> None:
+    def _record(self, number: int, sent_s: float, call: Any) -> None:
         took_s = time.monotonic() - sent_s
         if call.code() is grpc.StatusCode.OK:
-            self.outcomes.append(Outcome(took_s, "", call.result().header.member_id))
+            self.outcomes.append(Outcome(number, took_s, "", call.result().header.member_id))
         else:
-            self.outcomes.append(Outcome(took_s, f"{call.code().name}: {call.details()}", 0))
+            self.outcomes.append(Outcome(number, took_s, f"{call.code().name}: {call.details()}", 0))
         self._returned.release()
