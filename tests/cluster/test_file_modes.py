@@ -1,4 +1,4 @@
-"""Every file that holds values is private, whatever the umask."""
+"""Every file that holds values is private, whatever the umask, and belongs to the node's user."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import os
 import stat
 from pathlib import Path
 
+from twisted.trial.unittest import SkipTest
+
 from tests.cluster.embedded import EmbeddedClusterCase, settle, stop, until
 from tests.tiers import extended
+from txvbcast.cli.hosts.host import hand_over
 from txvbcast.config.file import load
 from txvbcast.wire.kv import put_payload
 
@@ -66,3 +69,15 @@ class FileModeTests(EmbeddedClusterCase):
         self.check_private(data_dir, "log.sqlite", "states/*")
         await settle(await self.start(path))
         self.check_private(data_dir, "log.sqlite", "log.sqlite-wal", "states/*")
+
+    async def test_files_that_root_writes_to_force_a_quorum_get_the_owner_of_the_data_directory(self) -> None:
+        path, data_dir = self.configure_open("old")
+        nodes = await self.start(path)
+        await settle(nodes)
+        await stop(nodes)
+        try:
+            hand_over(data_dir, 840, 841)
+        except OSError:
+            raise SkipTest("only root can give files away") from None
+        await self.vbcast("members", "force-quorum", path, "--yes")
+        self.assertEqual({(each.stat().st_uid, each.stat().st_gid) for each in data_dir.rglob("*")}, {(840, 841)})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -30,8 +29,8 @@ from txvbcast.cli.hosts.create import (
 )
 from txvbcast.cli.hosts.host import (
     Host,
-    hand_over,
     home_option,
+    keeping_owner,
     listen_option,
     refusing,
     start_option,
@@ -211,18 +210,14 @@ def _restoring(file: str) -> Iterator[None]:
 def _restore_into(
     directory: Path, node_id: int | None, file: str, checks_hash: bool, small_jump: bool | None, as_json: bool
 ) -> None:
-    """Restore to a node that ``vbcast init`` has configured.
-
-    Files that root restores get the owner of the data directory or, if that is new, of its parent.
-    """
+    """Restore to a node that ``vbcast init`` has configured."""
     config = _config(directory, node_id)
-    owner = next(path for path in (config.data_dir, *config.data_dir.parents) if path.exists()).stat()
-    with _restoring(file), _read_backup(file, config, checks_hash) as (chunks, from_etcd):
-        try:
-            header = restore_to(chunks, config, small_jump)
-        finally:
-            if os.geteuid() == 0 != owner.st_uid and config.data_dir.exists():
-                hand_over(config.data_dir.resolve(), owner.st_uid, owner.st_gid)
+    with (
+        _restoring(file),
+        _read_backup(file, config, checks_hash) as (chunks, from_etcd),
+        keeping_owner(config.data_dir),
+    ):
+        header = restore_to(chunks, config, small_jump)
     details, text = _describe(header, from_etcd, end=".")
     if as_json:
         click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **details}))

@@ -10,6 +10,7 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.hosts.generation import begin_generation
+from txvbcast.cli.hosts.host import keeping_owner
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
@@ -49,7 +50,8 @@ def force_quorum(config: Path, yes: bool, small_jump: bool | None, as_json: bool
             node = begin_generation(config)
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         reason = f"{when}: an operator has begun this cluster with node {node.node_id} alone, as of seq {found.seq}"
-        force(node, reason, small_jump)
+        with keeping_owner(node.data_dir):
+            force(node, reason, small_jump)
     except (ConfigError, StoreError) as error:
         raise _refused(str(error)) from error
     cluster_id = node.qualified_cluster_id

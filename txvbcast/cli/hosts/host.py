@@ -357,6 +357,17 @@ def hand_over(data_dir: Path, uid: int, gid: int) -> None:
     os.chown(data_dir, uid, gid, follow_symlinks=False)
 
 
+@contextlib.contextmanager
+def keeping_owner(data_dir: Path) -> Iterator[None]:
+    """Give files that root writes in the block the owner of the data directory or, if that is new, of its parent."""
+    owner = next(path for path in (data_dir, *data_dir.parents) if path.exists()).stat()
+    try:
+        yield
+    finally:
+        if os.geteuid() == 0 != owner.st_uid and data_dir.exists():
+            hand_over(data_dir.resolve(), owner.st_uid, owner.st_gid)
+
+
 def _share_key(key: Path) -> None:
     """Let the service read a key, but not change it."""
     os.chown(key, 0, pwd.getpwnam(PACKAGE_USER).pw_gid)
