@@ -17,7 +17,7 @@ from twisted.trial import unittest
 from tests.cli.test_platform import SCRIPT, make_qemu_guest, put
 from tests.cluster.running import ClusterCase, set_heartbeat
 from tests.cluster.test_pauses import frozen
-from tests.tiers import THOROUGH, extended, thorough
+from tests.tiers import THOROUGH, extended
 from txvbcast.cli.absences import freeze_hook
 from txvbcast.cli.main import main
 from txvbcast.cli.platform.machine import ROOT_VARIABLE, Machine
@@ -112,7 +112,7 @@ class HookTests(GuestCase):
         self.assertEqual(adapters(), ["pause"])
 
 
-@thorough
+@extended
 class SimultaneousBackupTests(GuestCase):
     timeout = 900
 
