@@ -23,7 +23,7 @@ from txvbcast.conformance.target import DEFAULT_COMMAND, Target
 
 VBCAST = (sys.executable, "-m", "txvbcast.cli.main", "conformance")
 TIMEOUT_S = 120
-WRONG = wrong_nodes("REPL")[0]
+(WRONG,) = (each for each in wrong_nodes("REPL") if each.name == "commits_before_a_quorum_has_stored")
 FOLLOWER_CASE = "test_entry_is_acknowledged_and_applied_only_once_it_is_committed"
 
 
