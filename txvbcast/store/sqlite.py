@@ -2,6 +2,8 @@
 
 All writes that are queued when the thread becomes idle form one transaction with one fsync (group commit). The first
 error stops all writing: after a failed fsync the contents of the disk are unknown, and a retry may falsely succeed.
+
+Linux's ``io_submit`` would be slightly faster than a thread, but can block the reactor on a frozen file system.
 """
 
 from __future__ import annotations
