@@ -20,6 +20,7 @@ from typing import Any
 from unittest import mock
 
 import apsw
+import msgspec
 from twisted.internet import reactor as _reactor
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import LogLevel, formatEvent, globalLogPublisher
@@ -32,7 +33,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
-from txvbcast.node.absence.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED
 from txvbcast.store import base, checkpoints, database, database_open, directory, sqlite
 from txvbcast.store.base import BaseStore
 from txvbcast.store.memory import Disk, MemoryStore
@@ -414,6 +415,18 @@ class StoreContract:
         await self.closed(store)
         wanted = [*range(5, ABSENCES_KEPT + 3), 10**6, 10**6 + 1]
         self.assertEqual([int(record.began_unix_s) for record in await self.absences()], wanted)
+
+    async def test_unannounced_pauses_displace_only_each_other(self) -> None:
+        store, _ = self.open()
+        absences = [absence(number) for number in range(ABSENCES_KEPT)]
+        pauses = [msgspec.structs.replace(absence(number), outcome=UNANNOUNCED) for number in range(PAUSES_KEPT + 1)]
+        for record in absences:
+            store.remember(record)
+        await self.written(store, 1)
+        for record in pauses:
+            store.remember(record)
+        await self.closed(store)
+        self.assertTrue(await self.absences() == (*absences, *pauses[1:]), "other records are kept")
 
     async def test_absence_records_are_not_saved_after_failure(self) -> None:
         store, _ = self.open()

@@ -20,8 +20,8 @@ from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
 from txvbcast.core.view import ReplicaView
-from txvbcast.node.absence.absence_records import ABSENCES_KEPT, past_absence_to_json
-from txvbcast.node.absence.pause_history import UNANNOUNCED, PauseHistory
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT, UNANNOUNCED, past_absence_to_json
+from txvbcast.node.absence.pause_history import PauseHistory
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.snapshots.snapshotter import Snapshotter
 from txvbcast.wire.messages import (

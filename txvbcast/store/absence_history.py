@@ -13,7 +13,7 @@ import apsw
 import msgspec
 
 from txvbcast.core.inputs import PastAbsence
-from txvbcast.node.absence.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED
 
 #: This table does not affect the database's format number, because older versions ignore it.
 SCHEMA = "CREATE TABLE IF NOT EXISTS absences (number INTEGER PRIMARY KEY, record TEXT NOT NULL)"
@@ -21,9 +21,12 @@ SCHEMA = "CREATE TABLE IF NOT EXISTS absences (number INTEGER PRIMARY KEY, recor
 #: These errors roll back only their own statement. The transaction, including its log writes, continues.
 _STATEMENT_ERRORS = (apsw.SQLError, apsw.ConstraintError)
 
+#: The condition for the rows of unannounced pauses. ``outcome`` is the last field of a record.
+_IS_PAUSE = f"""record GLOB '*"outcome": "{UNANNOUNCED}"}}'"""
+
 
 def append(connection: apsw.Connection, records: Iterable[PastAbsence]) -> str:
-    """Append ``records`` within the open transaction, and delete all but the latest ABSENCES_KEPT records.
+    """Append ``records`` within the open transaction, and delete all but the latest absences and pauses.
 
     :returns: the error message if this failed, otherwise an empty string.
     :raises apsw.Error: the disk has failed, which also affects the log.
@@ -32,8 +35,9 @@ def append(connection: apsw.Connection, records: Iterable[PastAbsence]) -> str:
     rows = [(json.dumps(msgspec.structs.asdict(record)),) for record in records]
     try:
         connection.executemany("INSERT INTO absences (record) VALUES (?)", rows)
-        oldest = "SELECT max(number) - ? FROM absences"
-        connection.execute(f"DELETE FROM absences WHERE number <= ({oldest})", (ABSENCES_KEPT,))
+        for condition, kept in ((f"NOT {_IS_PAUSE}", ABSENCES_KEPT), (_IS_PAUSE, PAUSES_KEPT)):
+            older = f"SELECT number FROM absences WHERE {condition} ORDER BY number DESC LIMIT -1 OFFSET ?"
+            connection.execute(f"DELETE FROM absences WHERE number IN ({older})", (kept,))
     except _STATEMENT_ERRORS as error:
         return str(error)
     return ""
@@ -46,7 +50,7 @@ def read(connection: apsw.Connection) -> tuple[tuple[PastAbsence, ...], str]:
         corrupt page cannot commit, and would lose its log writes too.
     """
     query = "SELECT CAST(record AS BLOB) FROM absences ORDER BY number DESC LIMIT ?"
-    rows = connection.execute(query, (ABSENCES_KEPT,)).fetchall()
+    rows = connection.execute(query, (ABSENCES_KEPT + PAUSES_KEPT,)).fetchall()
     records: list[PastAbsence] = []
     problem = ""
     for (row,) in reversed(rows):

@@ -162,7 +162,7 @@ class BaseStore(abc.ABC):
             self._queue(QueuedRead(first, last, bytes_max, done, on_corrupt))
 
     def remember(self, record: PastAbsence) -> None:
-        """Add ``record`` to the absence history, which keeps the last ABSENCES_KEPT records across restarts.
+        """Add ``record`` to the absence history, which keeps the latest absences and pauses across restarts.
 
         The record is saved with the next write or when the store closes, so a crash before then loses it. A failure to
         save records is logged once, and does not fail the store.

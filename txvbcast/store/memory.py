@@ -15,7 +15,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.core.membership_table import renamed
 from txvbcast.errors import StoreError
-from txvbcast.node.absence.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT, PAUSES_KEPT, UNANNOUNCED
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.store.base import KEPT, BaseStore, Completion, Operation, QueuedAbsence, QueuedRead, QueuedWrite
 from txvbcast.wire.codec import encode_entry
@@ -108,9 +108,12 @@ class Disk:
                 setattr(self, name, value)
 
     def remember(self, record: PastAbsence) -> None:
-        """Add ``record`` to the absence history, and keep only the last ABSENCES_KEPT records."""
+        """Add ``record`` to the absence history, which keeps only the latest absences and pauses."""
         self.absences.append(record)
-        del self.absences[:-ABSENCES_KEPT]
+        is_pause = record.outcome == UNANNOUNCED
+        alike = [index for index, each in enumerate(self.absences) if (each.outcome == UNANNOUNCED) == is_pause]
+        if len(alike) > (PAUSES_KEPT if is_pause else ABSENCES_KEPT):
+            del self.absences[alike[0]]
 
     def append_torn(self, write: Persist, part: float) -> None:
         """Simulate a torn write: append the fraction ``part`` of the entries, or nothing if ``write`` is atomic."""

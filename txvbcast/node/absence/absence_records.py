@@ -11,6 +11,10 @@ from txvbcast.runtime.clock import Timer
 #: Number of absence records kept for operators and the estimator. An absence writes one at its start and one at its
 #: end.
 ABSENCES_KEPT = 2000
+#: The ``outcome`` of a stored record that stands for an unannounced pause.
+UNANNOUNCED = "unannounced"
+#: Number of such records that are kept besides those of absences.
+PAUSES_KEPT = 1000
 
 
 @attrs.frozen

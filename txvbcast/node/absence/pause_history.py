@@ -9,10 +9,9 @@ from itertools import accumulate
 from typing import Any, Final
 
 from txvbcast.core.inputs import PastAbsence
+from txvbcast.node.absence.absence_records import PAUSES_KEPT, UNANNOUNCED
 from txvbcast.node.event_log import Event
 
-#: The ``outcome`` of a stored record that stands for an unannounced pause.
-UNANNOUNCED: Final = "unannounced"
 #: The source of the absence that a node announces once its disk has stalled, which is a pause without notice.
 STALLED_DISK: Final = "disk"
 
@@ -22,8 +21,7 @@ RECENT_DAYS: Final = 30
 SAME_PAUSE_S: Final = 60.0
 #: Signs of a pause that appear this soon after an announced absence belong to that absence.
 AFTERMATH_S: Final = 10.0
-PAUSES_KEPT: Final = 1000
-#: Further pauses of one day are not stored, because they would displace the absences that the estimator learns from.
+#: Further pauses of one day are not stored, because they would displace those of earlier days.
 STORED_PER_DAY_MAX: Final = 12
 
 
