@@ -101,7 +101,7 @@ class EtcdFiles:
         self.renew()
 
     def renew(self) -> None:
-        """Replace the server's certificate and key. Everybody can read the key, as is common."""
+        """Replace the server's certificate and key. All users can read the key, as is common."""
         self._certs.renew("node1", now(), None, (), True)
         for suffix in (".pem", "-key.pem"):
             (self.pki / f"server{suffix}").write_bytes((self.pki / f"node1{suffix}").read_bytes())

@@ -35,7 +35,7 @@ class KubeadmHost:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def provision(self, hosts: list[KubeadmHost]) -> None:
-        """Have kubeadm write the certificates, with the first host's etcd CA, and the manifests."""
+        """Run kubeadm to write the certificates, with the first host's etcd CA, and the manifests."""
         for name in ("pki/etcd", "manifests"):
             (self.folder / name).mkdir(parents=True)
         if self is not hosts[0]:

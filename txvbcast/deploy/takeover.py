@@ -45,7 +45,7 @@ _DURATION_PART: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]*)?|\.[0-9]+)({'|'
 
 @attrs.frozen
 class _Url:
-    """One of etcd's URLs. A Unix socket has no address."""
+    """A URL from etcd's settings. A Unix socket has no address."""
 
     text: str
     is_tls: bool
