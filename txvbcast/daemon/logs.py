@@ -18,6 +18,7 @@ from twisted.logger import (
     LogEvent,
     LogLevel,
     LogLevelFilterPredicate,
+    formatEvent,
 )
 from zope.interface import implementer, provider
 
@@ -150,7 +151,7 @@ def _demote_routine(event: LogEvent) -> LogEvent:
     if event.get("log_level") is not LogLevel.info:
         return event
     if event.get("log_namespace") == "log_legacy":
-        is_routine = _ROUTINE_TEXT.fullmatch(str(event.get("log_text"))) is not None
+        is_routine = _ROUTINE_TEXT.fullmatch(formatEvent(event)) is not None
     else:
         log_format = event.get("log_format")
         is_routine = isinstance(log_format, str) and log_format in _ROUTINE_FORMATS
