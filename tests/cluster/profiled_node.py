@@ -1,7 +1,7 @@
 """A node under cProfile: ``profiled_node.py FILE WORDS...`` runs ``twist WORDS...``.
 
-Python function calls on the reactor thread are counted between SIGUSR1 and SIGUSR2. The counts are then written to FILE
-as a JSON object, without timings.
+Python function calls on the reactor thread are counted between the signals `BEGIN` and `END`. The counts are then
+written to FILE as a JSON object, without timings.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ from cProfile import Profile
 from pathlib import Path
 
 from twisted.application.twist._twist import Twist
+
+#: Real-time signals, because the node handles SIGUSR1 itself.
+BEGIN, END = signal.SIGRTMIN, signal.SIGRTMIN + 1
 
 
 def main(path: Path, words: list[str]) -> None:
@@ -32,8 +35,8 @@ def main(path: Path, words: list[str]) -> None:
         unfinished.write_text(json.dumps(calls))
         unfinished.rename(path)
 
-    signal.signal(signal.SIGUSR1, begin)
-    signal.signal(signal.SIGUSR2, end)
+    signal.signal(BEGIN, begin)
+    signal.signal(END, end)
     Twist.main(["twist", *words])
 
 

@@ -7,15 +7,14 @@ was done once per batch is done once per transaction.
 from __future__ import annotations
 
 import json
-import signal
 from collections import Counter
 from pathlib import Path
 
+from tests.cluster import profiled_node
 from tests.cluster.closed_loop import ClosedLoopCase
 from tests.tiers import exclusive, extended, thorough
 from txvbcast.deploy.local_cluster import LocalNode
 
-PROFILED = Path(__file__).parent / "profiled_node.py"
 OUTSTANDING = 1024
 COUNT = 50_000
 #: The limit on calls per transaction, counting only functions that run for at least every second transaction.
@@ -38,9 +37,9 @@ class CallsTests(ClosedLoopCase):
         self.run_cluster()
         client = self.client(1, OUTSTANDING, mode)
         client.run(f"count {4 * OUTSTANDING}")  # warm up, to exclude one-time work per connection and key
-        self.cluster[1].signal(signal.SIGUSR1)
+        self.cluster[1].signal(profiled_node.BEGIN)
         self.assertEqual(client.run(f"count {COUNT}"), COUNT)
-        self.cluster[1].signal(signal.SIGUSR2)
+        self.cluster[1].signal(profiled_node.END)
         self.wait_until("the calls are counted", found.exists)
         self.check(mode, Counter(json.loads(found.read_text())))
 
@@ -54,7 +53,7 @@ class CallsTests(ClosedLoopCase):
 
     def words(self, node: LocalNode, found: Path) -> tuple[str, ...]:
         """Return a node's command line. Only node 1 is profiled."""
-        program = (str(PROFILED), str(found)) if node.node_id == 1 else ("-m", "twisted")
+        program = (profiled_node.__file__, str(found)) if node.node_id == 1 else ("-m", "twisted")
         return (*program, "--log-format=text", "vbcast", "--config", str(node.config))
 
     def test_calls_per_broadcast_transaction_are_within_the_limit(self) -> None:
