@@ -173,6 +173,12 @@ class SettingsTests(SynchronousTestCase):
         self.assertEqual(takeover.dropped, ("auto-compaction-retention", "cert-file (misplaced)", *urls))
         self.assertEqual((takeover.port.listen, takeover.port.metrics), ((Address("::1", 2379),), None))
 
+    def test_warning_says_that_ipv6_clients_of_the_ipv4_wildcard_are_lost(self) -> None:
+        for url in ("http://0.0.0.0:2379", "http://:2379"):
+            (warning,) = self.read(f"listen-client-urls: {url}", admit_plaintext=True).warnings
+            self.assertIn("IPv6 clients, change it to [::]:2379", warning)
+        self.assertEqual(self.read("listen-client-urls: http://[::]:2379", admit_plaintext=True).warnings, ())
+
     def test_clients_are_admitted_only_with_an_option(self) -> None:
         for text, option in ((YAML_FILE, "admit_certificates"), ("name: one", "admit_plaintext")):
             closed, opened = self.read(text), self.read(text, **{option: True})

@@ -121,6 +121,11 @@ class Takeover:
             admit_plaintext=admit_plaintext,
         )
         warnings = list(_client_warnings(settings, tls, plain))
+        warnings += [
+            f"listen.etcd: {each} is IPv4 only, unlike in etcd; for IPv6 clients, change it to [::]:{each.port}"
+            for each in listen
+            if each.host == "0.0.0.0"
+        ]
         request_bytes = _size(flags, "max-request-bytes")
         if request_bytes > FLIGHT_BYTES_MAX:
             warnings.append(f"writes of more than {format_size(FLIGHT_BYTES_MAX)} are rejected, which etcd accepted")
