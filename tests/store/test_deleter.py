@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 from queue import SimpleQueue
 
 from twisted.trial import unittest
 
-from txvbcast.store.deleter import CHUNK_BYTES, Deleter
+from txvbcast.store.deleter import CHUNK_BYTES, WAITING_MAX, Deleter
 
 
 class DeleterTests(unittest.SynchronousTestCase):
@@ -27,3 +28,33 @@ class DeleterTests(unittest.SynchronousTestCase):
         self.assertEqual(os.listdir(folder), ["copy"])
         self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * CHUNK_BYTES, CHUNK_BYTES])
         self.assertEqual((folder / "copy").stat().st_size, 5 * CHUNK_BYTES)
+
+    def test_backlog_is_deleted_at_once_and_does_not_keep_a_large_file_from_shrinking(self) -> None:
+        folder = Path(self.mktemp())
+        folder.mkdir()
+        backlog = [folder / str(k) for k in range(3 * WAITING_MAX)]
+        for path, chunks in {folder / "first": 2, **dict.fromkeys(backlog, 2), folder / "large": 4}.items():
+            path.touch()
+            os.truncate(path, chunks * CHUNK_BYTES)
+        sizes, queued = SimpleQueue(), threading.Event()
+        self.patch(os, "ftruncate", lambda descriptor, size: (sizes.put(size), queued.wait(60)))
+        deleter = Deleter(sizes.put)
+        self.addCleanup(deleter.stop)
+        self.addCleanup(queued.set)
+        deleter.delete_later(folder / "first")
+        self.assertEqual(sizes.get(timeout=60), CHUNK_BYTES)
+        for path in backlog:
+            deleter.delete_later(path)
+        deleter.delete(folder / "large")
+        queued.set()
+        expected = [CHUNK_BYTES] * (WAITING_MAX - 1) + [3 * CHUNK_BYTES, 2 * CHUNK_BYTES, CHUNK_BYTES]
+        self.assertEqual([sizes.get(timeout=60) for _ in expected], expected)
+        self.assertEqual(os.listdir(folder), [])
+
+    def test_failure_of_a_deferred_deletion_is_reported(self) -> None:
+        folder, errors = Path(self.mktemp()), []
+        folder.mkdir()
+        deleter = Deleter(errors.append)
+        deleter.delete_later(folder)
+        deleter.stop()
+        self.assertEqual([type(error) for error in errors], [IsADirectoryError])

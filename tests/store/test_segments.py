@@ -213,6 +213,22 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertLessEqual(len(os.listdir(self.data_dir / segments.DIRECTORY_NAME)), 3)
         self.assertEqual((await self.log(), copy.read_bytes()), (entries(14, 14), copied))
 
+    async def test_compacted_segments_are_not_deleted_by_the_thread_that_writes(self) -> None:
+        """Deleting the segments of a large compaction takes seconds, during which the node could not commit."""
+        self.patch(segments, "SEGMENT_BYTES", 100)
+        self.patch(mutator, "SPARES_MAX", 0)
+        store, _ = self.open()
+        for seq in range(1, 41):
+            await self.written(store, seq, entries=entries(seq, seq))
+        writers, deleters = set(), set()
+        unlink, pwritev = os.unlink, os.pwritev
+        self.patch(os, "unlink", lambda *args: (deleters.add(threading.current_thread()), unlink(*args))[1])
+        self.patch(os, "pwritev", lambda *args: (writers.add(threading.current_thread()), pwritev(*args))[1])
+        await self.written(store, 41, entries=entries(41, 41), begin=40)
+        await store.close()
+        self.assertEqual(list((self.data_dir / segments.DIRECTORY_NAME).iterdir()), self.files())
+        self.assertEqual((len(writers), len(deleters), writers & deleters), (1, 1, set()))
+
     async def test_concurrent_reader_sees_valid_entries_while_segments_are_recycled(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 5000)
         store, _ = self.open()

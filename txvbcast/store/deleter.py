@@ -19,7 +19,7 @@ from txvbcast.runtime.threads import start_thread
 #: The number of bytes freed per step, and the pause between steps.
 CHUNK_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.008
-#: The maximum number of queued files. Further files are deleted in one step.
+#: The maximum number of files that wait to be freed gradually. Further files are freed in one step.
 WAITING_MAX: Final = 16
 
 
@@ -31,7 +31,8 @@ class Deleter:
 
     def __init__(self, fail: Callable[[Exception], object]) -> None:
         self._fail = fail
-        self._waiting: SimpleQueue[int | None] = SimpleQueue()
+        self._waiting: SimpleQueue[Path | int | None] = SimpleQueue()
+        self._unlinked: set[int] = set()  # the descriptors in the queue
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="txvbcast-deleting", daemon=True)
         start_thread(self._thread)
@@ -41,33 +42,54 @@ class Deleter:
 
         :raises OSError: the file cannot be deleted.
         """
-        with contextlib.ExitStack() as afterwards:
-            if self._waiting.qsize() < WAITING_MAX:
-                with contextlib.suppress(OSError):  # unlinking then frees all of the space at once
-                    afterwards.callback(self._waiting.put, os.open(path, os.O_WRONLY | os.O_NOFOLLOW))
-            path.unlink(missing_ok=True)
+        descriptor = _unlink(path, keep_open=len(self._unlinked) < WAITING_MAX)
+        if descriptor is not None:
+            self._unlinked.add(descriptor)
+            self._waiting.put(descriptor)
+
+    def delete_later(self, path: Path) -> None:
+        """Delete ``path`` in the deleter's thread, so that the caller does not wait. The name must not be reused."""
+        self._waiting.put(path)
 
     def stop(self) -> None:
-        """Free the remaining space at once, and stop the thread."""
+        """Delete the remaining files and free their space at once, and stop the thread."""
         self._stopping.set()
         self._waiting.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        while (descriptor := self._waiting.get()) is not None:
+        while (file := self._waiting.get()) is not None:
             try:
-                self._shorten(descriptor)
+                self._free(file)
             except OSError as error:
                 self._fail(error)
-            finally:
-                os.close(descriptor)
 
-    def _shorten(self, descriptor: int) -> None:
-        found = os.fstat(descriptor)
-        size = 0 if found.st_nlink else found.st_size  # do not truncate a file that has another hard link
-        while size > CHUNK_BYTES and not self._stopping.wait(PAUSE_S):
-            size -= CHUNK_BYTES
-            os.ftruncate(descriptor, size)
+    def _free(self, file: Path | int) -> None:
+        descriptor = _unlink(file, keep_open=self._waiting.qsize() < WAITING_MAX) if isinstance(file, Path) else file
+        if descriptor is None:
+            return
+        self._unlinked.discard(descriptor)
+        try:
+            found = os.fstat(descriptor)
+            size = 0 if found.st_nlink else found.st_size  # do not truncate a file that has another hard link
+            while size > CHUNK_BYTES and not self._stopping.wait(PAUSE_S):
+                size -= CHUNK_BYTES
+                os.ftruncate(descriptor, size)
+        finally:
+            os.close(descriptor)
+
+
+def _unlink(path: Path, keep_open: bool) -> int | None:
+    """Unlink ``path``, and return a descriptor that keeps its space allocated, or None if the space is freed."""
+    descriptor = None
+    with contextlib.ExitStack() as on_error:
+        if keep_open:
+            with contextlib.suppress(OSError):
+                descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
+                on_error.callback(os.close, descriptor)
+        path.unlink(missing_ok=True)
+        on_error.pop_all()
+    return descriptor
 
 
 def files_except(directory: Path, names: Collection[str]) -> list[Path]:

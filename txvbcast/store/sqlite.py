@@ -282,7 +282,7 @@ class _Writer:
         self._reader = Reader(path, connections.reading, deliver, self._break)
         self._deleter = Deleter(self._break)
         self.snapshots = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, notify, self._break)
-        self.mutator = StoreMutator(connections.writing, path, self._deleter.delete, on_history_error)
+        self.mutator = StoreMutator(connections.writing, path, self._deleter.delete_later, on_history_error)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._deliver = deliver
         self._fail = fail
