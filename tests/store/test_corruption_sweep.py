@@ -21,6 +21,7 @@ from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.errors import CorruptStore
 from txvbcast.store import checkpoints, database, mutator, progress, segments
 from txvbcast.store.database import DATABASE_NAME
+from txvbcast.store.deleter import Deleter
 from txvbcast.store.verify import verify
 from txvbcast.wire.messages import INTEGRITY_LEVEL, USERS_LEVEL
 
@@ -69,6 +70,7 @@ class SweepCase(unittest.TestCase):
     def setUp(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 16 << 10)
         self.patch(mutator, "SPARES_MAX", 2)
+        self.patch(Deleter, "delete_later", Deleter.delete)  # the seed alone decides which files an image has
         self.patch(checkpoints, "COPIED_PAGES", 9)
         self.patch(checkpoints, "LOG_PAGES", 18)
         self.patch(progress, "IDLE_S", 3600)  # the workload decides when the store has been idle

@@ -29,11 +29,11 @@ class DeleterTests(unittest.SynchronousTestCase):
         self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * CHUNK_BYTES, CHUNK_BYTES])
         self.assertEqual((folder / "copy").stat().st_size, 5 * CHUNK_BYTES)
 
-    def test_backlog_is_deleted_at_once_and_does_not_keep_a_large_file_from_shrinking(self) -> None:
+    def test_backlog_is_deleted_at_once_and_only_its_last_files_shrink_in_steps(self) -> None:
         folder = Path(self.mktemp())
         folder.mkdir()
         backlog = [folder / str(k) for k in range(3 * WAITING_MAX)]
-        for path, chunks in {folder / "first": 2, **dict.fromkeys(backlog, 2), folder / "large": 4}.items():
+        for path, chunks in {folder / "first": 2, **dict.fromkeys(backlog, 2), folder / "last": 3}.items():
             path.touch()
             os.truncate(path, chunks * CHUNK_BYTES)
         sizes, queued = SimpleQueue(), threading.Event()
@@ -45,9 +45,9 @@ class DeleterTests(unittest.SynchronousTestCase):
         self.assertEqual(sizes.get(timeout=60), CHUNK_BYTES)
         for path in backlog:
             deleter.delete_later(path)
-        deleter.delete(folder / "large")
+        deleter.delete_later(folder / "last")
         queued.set()
-        expected = [CHUNK_BYTES] * (WAITING_MAX - 1) + [3 * CHUNK_BYTES, 2 * CHUNK_BYTES, CHUNK_BYTES]
+        expected = [CHUNK_BYTES] * (WAITING_MAX - 1) + [2 * CHUNK_BYTES, CHUNK_BYTES]
         self.assertEqual([sizes.get(timeout=60) for _ in expected], expected)
         self.assertEqual(os.listdir(folder), [])
 

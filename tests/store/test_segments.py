@@ -19,7 +19,7 @@ from tests.store import test_store as stores
 from tests.store.samples import entries, entry, make_format_1
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
-from txvbcast.store import database, direct_io, mutator, segments
+from txvbcast.store import database, deleter, direct_io, mutator, segments
 from txvbcast.store.base import BaseStore
 from txvbcast.store.entries import read_log, read_pinned
 from txvbcast.store.sqlite import dump, inspect
@@ -228,6 +228,21 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         await store.close()
         self.assertEqual(list((self.data_dir / segments.DIRECTORY_NAME).iterdir()), self.files())
         self.assertEqual((len(writers), len(deleters), writers & deleters), (1, 1, set()))
+
+    async def test_compacted_segments_are_deleted_while_a_snapshot_file_is_still_being_freed(self) -> None:
+        self.patch(segments, "SEGMENT_BYTES", 100)
+        self.patch(mutator, "SPARES_MAX", 0)
+        self.patch(deleter, "PAUSE_S", 3600)
+        store, _ = self.open()
+        self.addCleanup(store.close)
+        read: list[bytes] = []
+        store.snapshots.write("large", 0, bytes(2 * deleter.CHUNK_BYTES), lambda: None)
+        store.snapshots.discard("large")
+        store.snapshots.read("large", 0, 1, read.append)
+        await self.until(lambda: read)
+        for seq in range(1, 4):
+            await self.written(store, seq, entries=entries(seq, seq), begin=seq - 1)
+        await self.until(lambda: list((self.data_dir / segments.DIRECTORY_NAME).iterdir()) == self.files())
 
     async def test_concurrent_reader_sees_valid_entries_while_segments_are_recycled(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 5000)

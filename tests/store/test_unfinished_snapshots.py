@@ -1,16 +1,19 @@
-"""A store gives back the space of unfinished snapshot files when it fails, closes or opens."""
+"""A store gives back the space of unfinished and obsolete files when it fails, closes or opens."""
 
 from __future__ import annotations
 
 import os
 
+from tests.store.samples import entries
 from tests.store.test_store import SqliteCase
 from txvbcast.core.effects import Persist
 from txvbcast.errors import DiskFull, StoreError
-from txvbcast.store import database_open
-from txvbcast.store.snapshot_files import DIRECTORY_NAME, delete_unlisted
+from txvbcast.store import database_open, segments
+from txvbcast.store.snapshot_files import DIRECTORY_NAME
 from txvbcast.store.sqlite import SqliteStore
+from txvbcast.store.unlisted_files import delete_unlisted
 from txvbcast.store.verify import check_store
+from txvbcast.wire.messages import SEGMENTS_LEVEL
 
 
 class UnfinishedSnapshotTests(SqliteCase):
@@ -57,6 +60,17 @@ class UnfinishedSnapshotTests(SqliteCase):
         self.execute("CREATE TRIGGER full BEFORE INSERT ON meta BEGIN SELECT RAISE(FAIL, 'no space'); END")
         self.assertIn("no space", str(self.assertRaises(StoreError, self.open)))
         self.assertEqual(os.listdir(self.directory), ["listed"])
+
+    async def test_obsolete_segments_are_deleted_even_if_the_database_cannot_be_written(self) -> None:
+        store, _ = self.open()
+        store.persist(Persist(1, entries=entries(1, 2), level=SEGMENTS_LEVEL), lambda token: None)
+        await store.close()
+        directory = self.data_dir / segments.DIRECTORY_NAME
+        (listed,) = os.listdir(directory)
+        (directory / "1-0123456789abcdef").write_bytes(b"some")
+        self.execute("CREATE TRIGGER full BEFORE INSERT ON meta BEGIN SELECT RAISE(FAIL, 'no space'); END")
+        self.assertIn("no space", str(self.assertRaises(StoreError, self.open)))
+        self.assertEqual(os.listdir(directory), [listed])
 
     async def test_nearly_full_disk_is_checked_and_cleaned_without_a_shared_memory_file(self) -> None:
         await (await self.open_with_snapshot()).close()

@@ -32,7 +32,6 @@ class Deleter:
     def __init__(self, fail: Callable[[Exception], object]) -> None:
         self._fail = fail
         self._waiting: SimpleQueue[Path | int | None] = SimpleQueue()
-        self._unlinked: set[int] = set()  # the descriptors in the queue
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="txvbcast-deleting", daemon=True)
         start_thread(self._thread)
@@ -42,9 +41,8 @@ class Deleter:
 
         :raises OSError: the file cannot be deleted.
         """
-        descriptor = _unlink(path, keep_open=len(self._unlinked) < WAITING_MAX)
+        descriptor = self._unlink(path)
         if descriptor is not None:
-            self._unlinked.add(descriptor)
             self._waiting.put(descriptor)
 
     def delete_later(self, path: Path) -> None:
@@ -65,10 +63,9 @@ class Deleter:
                 self._fail(error)
 
     def _free(self, file: Path | int) -> None:
-        descriptor = _unlink(file, keep_open=self._waiting.qsize() < WAITING_MAX) if isinstance(file, Path) else file
+        descriptor = self._unlink(file) if isinstance(file, Path) else file
         if descriptor is None:
             return
-        self._unlinked.discard(descriptor)
         try:
             found = os.fstat(descriptor)
             size = 0 if found.st_nlink else found.st_size  # do not truncate a file that has another hard link
@@ -78,18 +75,17 @@ class Deleter:
         finally:
             os.close(descriptor)
 
-
-def _unlink(path: Path, keep_open: bool) -> int | None:
-    """Unlink ``path``, and return a descriptor that keeps its space allocated, or None if the space is freed."""
-    descriptor = None
-    with contextlib.ExitStack() as on_error:
-        if keep_open:
-            with contextlib.suppress(OSError):
-                descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
-                on_error.callback(os.close, descriptor)
-        path.unlink(missing_ok=True)
-        on_error.pop_all()
-    return descriptor
+    def _unlink(self, path: Path) -> int | None:
+        """Unlink ``path``, and return a descriptor that keeps its space allocated, or None if the space is freed."""
+        descriptor = None
+        with contextlib.ExitStack() as on_error:
+            if self._waiting.qsize() < WAITING_MAX:
+                with contextlib.suppress(OSError):
+                    descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
+                    on_error.callback(os.close, descriptor)
+            path.unlink(missing_ok=True)
+            on_error.pop_all()
+        return descriptor
 
 
 def files_except(directory: Path, names: Collection[str]) -> list[Path]:

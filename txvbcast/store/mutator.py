@@ -23,7 +23,6 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.store import absence_history, database, segments
 from txvbcast.store.base import KEPT
-from txvbcast.store.deleter import files_except
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.store.segments import OpenSegment, Segment
 from txvbcast.wire.messages import Entry
@@ -93,15 +92,8 @@ class StoreMutator:
         self._log_end = database.last_seq(connection, self._meta)
         self._durable = Progress(0, 0)  # replaced as a whole, because another thread reads it
 
-    def clean_up(self) -> None:
-        """Recycle or delete the segment files that the database does not list. Call this before the first batch."""
-        for path in files_except(
-            self._path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in self._closed]
-        ):
-            self._recycle(path)
-        self._open_progress_file()
-
-    def _open_progress_file(self) -> None:
+    def open_progress_file(self) -> None:
+        """Open the progress file, if the store's format has one and it is not open yet."""
         if self.progress_file is None and self._meta.format >= database.FORMAT_WITH_INTEGRITY_CHECKS:
             self.progress_file = ProgressFile(self._path.parent)
 
@@ -138,7 +130,7 @@ class StoreMutator:
         :raises OSError: a segment or the progress file cannot be written.
         :raises LocalProtocolError: an entry cannot be encoded.
         """
-        self._open_progress_file()
+        self.open_progress_file()
         if batch.truncate_from is not None:
             self._log_end = min(self._log_end, batch.truncate_from - 1)
         self._log_end = batch.entries[-1].seq if batch.entries else max(self._log_end, self._meta.begin)

@@ -17,12 +17,11 @@ from pathlib import Path
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshots.snapshot_storage import StoredSnapshot
-from txvbcast.runtime.files import sync_directory, sync_file
+from txvbcast.runtime.files import sync_directory
 from txvbcast.runtime.threads import start_thread
-from txvbcast.store import database, direct_io
+from txvbcast.store import direct_io
 from txvbcast.store.base import Completion
 from txvbcast.store.database import explain, store_errors
-from txvbcast.store.database_open import has_tables, inspecting
 from txvbcast.store.deleter import files_except
 
 #: The subdirectory of the data directory that holds the snapshot files.
@@ -175,25 +174,6 @@ class SnapshotFiles:
 
     def _read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         self._deliver([partial(done, _read_part(self._directory / name, offset, count))])
-
-
-def delete_unlisted(data_dir: Path) -> None:
-    """Delete the snapshot files that a verified, locked store does not list. This does not write to the database.
-
-    :raises StoreError: the database cannot be read, or a file cannot be deleted.
-    """
-    path, names = data_dir / database.DATABASE_NAME, list[str]()
-    with store_errors(path):
-        if path.exists():
-            with inspecting(path) as connection:
-                if has_tables(connection, path):
-                    names = database.read_meta(connection, path).state.split()
-        unlisted = files_except(data_dir / DIRECTORY_NAME, names)
-        if unlisted:
-            with suppress(FileNotFoundError):
-                sync_file(path.with_name(f"{path.name}-wal"))  # after a crash, the list may not be durable yet
-        for file in unlisted:
-            file.unlink()
 
 
 def _write_cached(descriptor: int, data: bytes | bytearray, offset: int) -> None:

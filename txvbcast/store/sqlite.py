@@ -36,7 +36,8 @@ from txvbcast.store.mutator import StoreMutator, WriteBatch
 from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
-from txvbcast.store.snapshot_files import DIRECTORY_NAME, SnapshotFiles, delete_unlisted, read_all
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, SnapshotFiles, read_all
+from txvbcast.store.unlisted_files import delete_unlisted
 from txvbcast.store.verify import check_store
 from txvbcast.store.write_timer import WriteTimer
 from txvbcast.wire.messages import Entry
@@ -280,9 +281,10 @@ class _Writer:
         self._connections = connections
         self._writing = connections.writing
         self._reader = Reader(path, connections.reading, deliver, self._break)
-        self._deleter = Deleter(self._break)
-        self.snapshots = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, notify, self._break)
-        self.mutator = StoreMutator(connections.writing, path, self._deleter.delete_later, on_history_error)
+        # Each kind of file has its own deleter, because segments would pile up behind a large snapshot file.
+        self._snapshot_deleter, self._segment_deleter = Deleter(self._break), Deleter(self._break)
+        self.snapshots = SnapshotFiles(path.parent / DIRECTORY_NAME, self._snapshot_deleter.delete, notify, self._break)
+        self.mutator = StoreMutator(connections.writing, path, self._segment_deleter.delete_later, on_history_error)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._deliver = deliver
         self._fail = fail
@@ -294,7 +296,7 @@ class _Writer:
 
     def run(self) -> None:
         """Write queued batches until the store closes."""
-        self._unless_broken(self.mutator.clean_up)
+        self._unless_broken(self.mutator.open_progress_file)
         while not self._stopping:
             self._unless_broken(self._execute, self._take_waiting())
         self._recorder.stop()
@@ -372,7 +374,8 @@ class _Writer:
         self._reader.stop()
         self.snapshots.discard_unlisted()
         self.snapshots.stop()
-        self._deleter.stop()
+        self._snapshot_deleter.stop()
+        self._segment_deleter.stop()
         self._checkpoints.stop()
         # The last connection to close checkpoints the write-ahead log, with an fsync. After a disk failure, a repeated
         # fsync may falsely succeed, so the read-only connection, which cannot checkpoint, is closed last.
