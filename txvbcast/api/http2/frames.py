@@ -9,6 +9,8 @@ from typing import Final
 
 #: The client connection preface.
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+#: A connection error's message is logged and sent in GOAWAY. It is truncated, because it may quote the client's data.
+_MESSAGE_CHARS_MAX: Final = 300
 
 # Frame types.
 DATA: Final = 0
@@ -75,7 +77,7 @@ class H2ConnectionError(Exception):
     """A connection error: a protocol violation by the client that requires closing the connection."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
-        super().__init__(message)
+        super().__init__(message[:_MESSAGE_CHARS_MAX])
         self.code = code
 
 
