@@ -35,8 +35,6 @@ SECONDS = 60 if THOROUGH else 10
 #: one long one, because the fuzzer sometimes gets stuck in one area.
 MUTANT_RUNS = 5_000
 MUTANT_SEEDS = (1, 2, 3, 4)
-#: Other seeds for the mutants that those miss with the current corpus. About half of all seeds find this one.
-OTHER_SEEDS = {"client frame leaks": (8, 6, 5, 9)}
 MUTANT_SECONDS = 240
 
 #: Minimum number of executions per target.
@@ -175,7 +173,7 @@ class MutantTests(FuzzCase):
     """The fuzzer detects each mutant. A test method for each entry of ``MUTANTS`` is added below."""
 
     def check(self, name: str, mutant: Mutant) -> None:
-        for seed in OTHER_SEEDS.get(name, MUTANT_SEEDS):
+        for seed in MUTANT_SEEDS:
             outcome = runner.fuzz(mutant.target, MUTANT_SECONDS, seed, MUTANT_RUNS, name, found=self.folder)
             if outcome.found is not None:
                 break
