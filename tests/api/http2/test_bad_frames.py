@@ -378,7 +378,7 @@ class ResourceExhaustionTests(TestCase):
     def test_error_quotes_only_the_start_of_an_invalid_header_block(self) -> None:
         """hpack's message contains the whole block, which would exceed the frame size and fill the log."""
         self.side.feed(CLIENT_PREFACE)
-        [end] = parse_frames(self.side.feed(frame(HEADERS, END_HEADERS, 1, b"\x3f" + b"\xff" * 16_000)))
+        [end] = parse_frames(self.side.feed(frame(HEADERS, END_HEADERS, 1, b"\0\1x" + b"\xff" * 16_000)))
         self.assertEqual(end.error_code, ErrorCode.COMPRESSION_ERROR)
         self.assertLess(len(end.additional_data), 1000)
 
