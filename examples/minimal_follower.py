@@ -23,9 +23,9 @@ import signal
 import socket
 import sqlite3
 import struct
+import subprocess
 import sys
 import zlib
-from asyncio.subprocess import PIPE
 from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic
@@ -354,7 +354,7 @@ class Change:
     expected: float
     since: float
     hold: float = 0
-    child: asyncio.StreamWriter | None = None
+    child: asyncio.WriteTransport | None = None
 
 
 class Follower:
@@ -892,7 +892,7 @@ class Follower:
         if child := change.child:
             change.child, change.since = None, monotonic()
             line = {"event": "go", "id": name, "confirmed": confirmed, "unsafe": unsafe}
-            if not child.is_closing() and child.transport.get_write_buffer_size() < MIB:  # it may never read
+            if not child.is_closing() and child.get_write_buffer_size() < MIB:  # it may never read
                 child.write(json.dumps(line).encode() + b"\n")
 
     def end_change(self, name: str) -> None:
@@ -904,7 +904,7 @@ class Follower:
             self.unconfirmed = None
             self.become("returning")  # ABS-13
 
-    def handle_line(self, text: bytes, child: asyncio.StreamWriter | None) -> None:
+    def handle_line(self, text: bytes, child: asyncio.WriteTransport | None) -> None:
         """Handle one JSON line about a VM change. An invalid line raises ValueError or msgspec.DecodeError."""
         line = msgspec.json.decode(text, type=LINE)
         name, expected = line["id"], line.get("facts", {}).get("expected_s")
@@ -927,22 +927,32 @@ class Follower:
     async def watch_changes(self, argv: list[str]) -> None:
         """Run the program that reports VM changes, and restart it when it exits."""
         while True:
-            try:
-                child = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, limit=64 * 1024)
-            except OSError as error:
-                raise Stop(f"cannot run the adapter command {argv[0]}: {error.strerror}") from None
-            try:
-                while child.stdout and not child.stdout.at_eof():
-                    try:
-                        if text := (await child.stdout.readline()).strip():
-                            self.handle_line(text, child.stdin)
-                    except (ValueError, msgspec.DecodeError) as error:
-                        logger.warning("skipped a line from %s: %s", argv[0], error)
-            finally:
-                with contextlib.suppress(ProcessLookupError):
-                    child.kill()
-            logger.warning("%s exited with status %d; restarting it", argv[0], await child.wait())
+            logger.warning("%s exited with status %d; restarting it", argv[0], await self.run_command(argv))
             await asyncio.sleep(1)
+
+    async def run_command(self, argv: list[str]) -> int:
+        """Handle the lines of the program until its output ends, then kill it and return its exit status."""
+        # An asyncio subprocess is closed only after its pipes are, and the program's own children can keep them open.
+        try:
+            child = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        except OSError as error:
+            raise Stop(f"cannot run the adapter command {argv[0]}: {error.strerror}") from None
+        loop, lines = asyncio.get_running_loop(), asyncio.StreamReader(limit=64 * 1024)
+        try:
+            stdout, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), child.stdout)
+            with contextlib.closing(stdout):
+                stdin, _ = await loop.connect_write_pipe(asyncio.Protocol, child.stdin)
+                with contextlib.closing(stdin):
+                    while not lines.at_eof():
+                        try:
+                            if text := (await lines.readline()).strip():
+                                self.handle_line(text, stdin)
+                        except (ValueError, msgspec.DecodeError) as error:
+                            logger.warning("skipped a line from %s: %s", argv[0], error)
+        finally:
+            child.kill()
+            child.wait()
+        return child.returncode
 
     async def run_timers(self) -> None:
         """Once per heartbeat interval, repeat the requests without a response and end what has timed out."""

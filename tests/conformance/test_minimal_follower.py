@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import json
+import re
 import shlex
 import shutil
 import sqlite3
@@ -48,6 +49,16 @@ sys.stdin.read()
 """
 
 
+def use_example(cluster: ForkedCluster, argv: list[str]) -> ProgramNode:
+    """Replace node 3 with the example, which runs ``argv`` as its adapter command."""
+    node = cluster[3]
+    with node.config.open("a") as config:
+        config.write(f"adapters: {json.dumps([{'plugin': 'command', 'options': {'argv': argv}}])}\n")
+    words = (str(EXAMPLE), "--config", str(node.config))
+    cluster.nodes[3] = ProgramNode(3, node.config, node.data_dir, node.log, node.api, words=words)
+    return cluster[3]
+
+
 class ProgramTests(unittest.SynchronousTestCase):
     """The example's imports, and its errors for a configuration that it cannot use."""
 
@@ -82,6 +93,36 @@ class ProgramTests(unittest.SynchronousTestCase):
             self.assertIn(expected, done.stderr)
 
 
+class AdapterCommandTests(unittest.SynchronousTestCase):
+    """The example starts, restarts and stops its adapter command. Its peers are not running."""
+
+    def start(self, script: str) -> None:
+        """Start the example with a shell script as its adapter command."""
+        self.cluster = ForkedCluster(Path(self.mktemp()).absolute())
+        self.addCleanup(self.cluster.stop)
+        self.follower = use_example(self.cluster, ["sh", "-c", script])
+        self.follower.start()
+
+    def assert_clean_shutdown(self) -> None:
+        process = self.follower.process
+        self.follower.stop()
+        self.assertEqual(process.returncode, 0)
+        self.assertNotIn("Traceback", self.follower.log.read_text())
+
+    @extended
+    def test_shutdown_is_clean_while_a_child_of_the_command_holds_its_pipes(self) -> None:
+        self.start("""echo '{"event": "begin", "id": "a"}'; read go; (touch started; cat); true""")
+        self.cluster.wait("the command has a child", self.follower.config.with_name("started").exists)
+        self.assert_clean_shutdown()
+
+    @extended
+    def test_command_that_exits_is_restarted_and_its_status_is_logged(self) -> None:
+        self.start("exit 3")
+        self.cluster.wait("the command exited twice", lambda: self.follower.log.read_text().count("exited with") > 1)
+        self.assert_clean_shutdown()
+        self.assertEqual(set(re.findall(r"sh exited with status (\S+);", self.follower.log.read_text())), {"3"})
+
+
 class ProfileTests(unittest.SynchronousTestCase):
     """The conformance suite, with the example as the program under test."""
 
@@ -102,13 +143,7 @@ class ThirdMemberTests(unittest.SynchronousTestCase):
         self.cluster = ForkedCluster(Path(self.mktemp()).absolute())
         self.addCleanup(self.cluster.stop)
         tolerate_stalls(self.cluster)
-        node = self.cluster[3]
-        adapter = {"plugin": "command", "options": {"argv": [sys.executable, "-c", REPORTER]}}
-        with node.config.open("a") as config:
-            config.write(f"adapters: {json.dumps([adapter])}\n")
-        words = (str(EXAMPLE), "--config", str(node.config))
-        self.follower = ProgramNode(3, node.config, node.data_dir, node.log, node.api, words=words)
-        self.cluster.nodes[3] = self.follower
+        self.follower = use_example(self.cluster, [sys.executable, "-c", REPORTER])
         self.count = 0
         for each in self.cluster.nodes.values():
             each.start()
