@@ -928,10 +928,9 @@ class Follower:
         """Run the program that reports VM changes, and restart it when it exits."""
         while True:
             logger.warning("%s exited with status %d; restarting it", argv[0], await self.run_command(argv))
-            await asyncio.sleep(1)
 
     async def run_command(self, argv: list[str]) -> int:
-        """Handle the lines of the program until its output ends, then kill it and return its exit status."""
+        """Handle the lines of the program until its output ends, and return its exit status. Kill it if it remains."""
         # An asyncio subprocess is closed only after its pipes are, and the program's own children can keep them open.
         try:
             child = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -949,6 +948,8 @@ class Follower:
                                 self.handle_line(text, stdin)
                         except (ValueError, msgspec.DecodeError) as error:
                             logger.warning("skipped a line from %s: %s", argv[0], error)
+                        await asyncio.sleep(0)  # a flood must not starve the links
+            await asyncio.sleep(1)  # lets the program exit by itself, and limits the rate of restarts
         finally:
             child.kill()
             child.wait()
