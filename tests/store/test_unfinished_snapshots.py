@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
+from pathlib import Path
+from unittest import mock
 
 from tests.store.samples import entries
 from tests.store.test_store import SqliteCase
@@ -71,6 +74,36 @@ class UnfinishedSnapshotTests(SqliteCase):
         self.execute("CREATE TRIGGER full BEFORE INSERT ON meta BEGIN SELECT RAISE(FAIL, 'no space'); END")
         self.assertIn("no space", str(self.assertRaises(StoreError, self.open)))
         self.assertEqual(os.listdir(directory), [listed])
+
+    async def crash_with_unlisted_file(self) -> tuple[Path, Path]:
+        """Leave the files of a crash in the data directory, and return the WAL and an unlisted file."""
+        store = await self.open_with_snapshot()
+        image = shutil.copytree(self.data_dir, self.data_dir.with_name("image"))
+        await store.close()
+        self.data_dir, unlisted = image, image / DIRECTORY_NAME / "unlisted"
+        unlisted.write_bytes(b"some")
+        return image / f"{self.path.name}-wal", unlisted
+
+    async def test_wal_is_written_again_and_synced_before_a_file_is_deleted(self) -> None:
+        """After a failed sync, the list of files is only in the page cache, and a second sync does not write it."""
+        wal, unlisted = await self.crash_with_unlisted_file()
+        content, syncs = wal.read_bytes(), []
+        os.utime(wal, (0, 0))
+
+        def sync(descriptor: int) -> None:
+            found = os.fstat(descriptor)
+            syncs.append({"inode": found.st_ino, "written": found.st_mtime > 0, "deleted": not unlisted.exists()})
+
+        with mock.patch.object(os, "fsync", sync):
+            delete_unlisted(self.data_dir)
+        self.assertEqual(syncs, [{"inode": wal.stat().st_ino, "written": True, "deleted": False}])
+        self.assertEqual((wal.read_bytes(), unlisted.exists()), (content, False))
+
+    async def test_no_file_is_deleted_if_the_wal_cannot_be_synced(self) -> None:
+        _, unlisted = await self.crash_with_unlisted_file()
+        with mock.patch.object(os, "fsync", side_effect=OSError(5, "Input/output error")):
+            self.assertIn("Input/output error", str(self.assertRaises(StoreError, self.open)))
+        self.assertTrue(unlisted.exists())
 
     async def test_nearly_full_disk_is_checked_and_cleaned_without_a_shared_memory_file(self) -> None:
         await (await self.open_with_snapshot()).close()

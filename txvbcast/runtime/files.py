@@ -7,7 +7,9 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
+
+_REWRITE_CHUNK_BYTES: Final = 1 << 20
 
 
 def unique_draft(path: Path) -> Path:
@@ -68,6 +70,25 @@ def sync_file(path: Path) -> None:
     :raises OSError: the sync failed.
     """
     _sync(path, 0)
+
+
+def rewrite_and_sync(path: Path, start: int = 0, end: int | None = None) -> None:
+    """Make a part of a file durable, even if an earlier sync of it failed. By default, the part is the whole file.
+
+    After a failed sync, Linux keeps the data readable in the page cache but marks it as clean. Another sync would
+    succeed without writing it, so the same bytes are written again first.
+
+    :raises OSError: the file cannot be written or synced.
+    """
+    with path.open("r+b") as file:
+        end = path.stat().st_size if end is None else end
+        for offset in range(start, end, _REWRITE_CHUNK_BYTES):
+            file.seek(offset)
+            data = file.read(min(_REWRITE_CHUNK_BYTES, end - offset))
+            file.seek(offset)
+            file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _sync(path: Path, flags: int) -> None:

@@ -8,7 +8,6 @@ transaction, which gives about 20 % more throughput than rows in SQLite. Everyth
 from __future__ import annotations
 
 import contextlib
-import os
 import secrets
 import struct
 from collections import deque
@@ -22,7 +21,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore
-from txvbcast.runtime.files import sync_directory
+from txvbcast.runtime.files import rewrite_and_sync, sync_directory
 from txvbcast.store import direct_io
 from txvbcast.store.directory import REPAIR_HINT, OpenFiles
 from txvbcast.wire.codec import encode_entry, is_intact_entry
@@ -203,14 +202,7 @@ def recover(data_dir: Path, segment: Segment) -> RecordHeader:
     :raises CorruptStore: the segment is corrupt.
     """
     first, last = _last_write(data_dir, segment)
-    # The previous incarnation may have ended with a failed write, whose data is readable but only in a cache.
-    with segment.path(data_dir).open("r+b") as file:
-        file.seek(first.offset)
-        data = file.read(last.end - first.offset)
-        file.seek(first.offset)
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
+    rewrite_and_sync(segment.path(data_dir), first.offset, last.end)
     return last
 
 
