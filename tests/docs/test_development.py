@@ -81,7 +81,8 @@ class OpeningExampleTests(unittest.TestCase):
         cluster = self.start()
         addresses = [load(node.config).listen.etcd for node in cluster.nodes.values()]
         script = lines.replace("127.0.0.1:8413", str(addresses[0])) + "etcdctl member list --write-out=json\n"
-        output = self.run_command(cluster, "env", f"PATH={path}", "bash", "-ec", script)
+        timeouts = ("ETCDCTL_DIAL_TIMEOUT=60s", "ETCDCTL_COMMAND_TIMEOUT=60s")  # by default, a login may take only 2 s
+        output = self.run_command(cluster, "env", f"PATH={path}", *timeouts, "bash", "-ec", script)
         self.assertTrue(output.startswith("OK\ngreeting\nhello\n"), output)
         members = json.loads(output.splitlines()[-1])["members"]
         self.assertEqual([member["clientURLs"] for member in members], [[f"https://{each}"] for each in addresses])

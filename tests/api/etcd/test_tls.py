@@ -87,8 +87,9 @@ class EtcdctlTests(TlsCase):
         self.etcdctl = tool("etcdctl")
         super().setUp()
 
-    async def put(self, endpoint: str, *args: str) -> tuple[int, str]:
-        return await self.run_program(self.etcdctl, f"--endpoints={endpoint}", *args, "put", "k", "v")
+    async def put(self, endpoint: str, *args: str, timeout_s: float = TIMEOUT_S) -> tuple[int, str]:
+        timeouts = (f"--dial-timeout={timeout_s}s", f"--command-timeout={timeout_s}s")
+        return await self.run_program(self.etcdctl, f"--endpoints={endpoint}", *timeouts, *args, "put", "k", "v")
 
     async def test_caller_is_identified_by_certificate_or_is_anonymous(self) -> None:
         ca, certificate, key = self.files
@@ -98,7 +99,7 @@ class EtcdctlTests(TlsCase):
         self.assertEqual([each.auth for each in self.services.callers], [AuthContext(Trust.NAMED, "admin"), NOBODY])
 
     async def test_plaintext_is_rejected_with_a_hint_unless_the_port_is_insecure(self) -> None:
-        code, output = await self.put(self.address)
+        code, output = await self.put(self.address, timeout_s=5)  # etcdctl retries until then
         self.assertNotEqual(code, 0)
         self.assertIn("this port is TLS-only; use https://", output)
         self.assertEqual(await self.put(self.listen(is_open=True)), (0, "OK\n"))
