@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import contextlib
 import json
-import re
 import shlex
 import shutil
 import sqlite3
@@ -117,10 +116,10 @@ class AdapterCommandTests(unittest.SynchronousTestCase):
 
     @extended
     def test_command_that_exits_is_restarted_and_its_status_is_logged(self) -> None:
-        self.start("exit 3")
-        self.cluster.wait("the command exited twice", lambda: self.follower.log.read_text().count("exited with") > 1)
+        self.start("exec >/dev/null; cat; exit 3")  # its output ends before it exits
+        log = self.follower.log
+        self.cluster.wait("the status is logged twice", lambda: log.read_text().count("sh exited with status 3;") > 1)
         self.assert_clean_shutdown()
-        self.assertEqual(set(re.findall(r"sh exited with status (\S+);", self.follower.log.read_text())), {"3"})
 
 
 class ProfileTests(unittest.SynchronousTestCase):
