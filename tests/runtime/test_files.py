@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import random
 import stat
 from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.runtime.files import fixed_draft, replace_file, replacing, unique_draft
+from txvbcast.runtime.files import fixed_draft, replace_file, replacing, rewrite_and_sync, unique_draft
 
 
 class ReplacementTests(unittest.TestCase):
@@ -31,3 +33,22 @@ class ReplacementTests(unittest.TestCase):
         replace_file(self.path, b"new")
         self.assertEqual(self.contents(), {"file": b"new"})
         self.assertEqual(stat.S_IMODE(self.path.stat().st_mode), 0o600)
+
+
+class RewriteTests(unittest.TestCase):
+    def test_exactly_the_given_part_is_written_before_the_sync_despite_short_writes(self) -> None:
+        path, content, pwrite = Path(self.mktemp()), random.Random(0).randbytes(3 << 20), os.pwrite
+        path.write_bytes(content)
+        written, synced = bytearray(), []
+
+        def write_some(descriptor: int, data: bytes, offset: int) -> int:
+            written.extend(data[:700_000])
+            return pwrite(descriptor, data[:700_000], offset)
+
+        self.patch(os, "pwrite", write_some)
+        self.patch(os, "fsync", lambda descriptor: synced.append(bytes(written)))
+        for start, end in ((0, None), (5, (2 << 20) + 7)):
+            written.clear()
+            rewrite_and_sync(path, start, end)
+            self.assertTrue(synced.pop() == content[start:end], (start, end))
+            self.assertTrue(path.read_bytes() == content, (start, end))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
@@ -104,6 +106,22 @@ class UnfinishedSnapshotTests(SqliteCase):
         with mock.patch.object(os, "fsync", side_effect=OSError(5, "Input/output error")):
             self.assertIn("Input/output error", str(self.assertRaises(StoreError, self.open)))
         self.assertTrue(unlisted.exists())
+
+    async def test_files_stay_until_a_start_at_which_no_reader_has_the_database_open(self) -> None:
+        """A reader keeps SQLite's index of the WAL alive, and that index lacks a transaction whose sync failed."""
+        _, unlisted = await self.crash_with_unlisted_file()
+        reader, _ = database_open.open_for_reading(self.data_dir)
+        with closing(reader):
+            await self.open()[0].close()
+        self.assertTrue(unlisted.exists())
+        await self.open()[0].close()
+        self.assertFalse(unlisted.exists())
+
+    async def test_read_only_wal_is_made_writable_before_it_is_written_again(self) -> None:
+        wal, _ = await self.crash_with_unlisted_file()
+        wal.chmod(0o400)
+        delete_unlisted(self.data_dir)
+        self.assertEqual(stat.S_IMODE(wal.stat().st_mode), 0o600)
 
     async def test_nearly_full_disk_is_checked_and_cleaned_without_a_shared_memory_file(self) -> None:
         await (await self.open_with_snapshot()).close()

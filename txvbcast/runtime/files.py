@@ -80,14 +80,10 @@ def rewrite_and_sync(path: Path, start: int = 0, end: int | None = None) -> None
 
     :raises OSError: the file cannot be written or synced.
     """
-    with path.open("r+b") as file:
+    with path.open("r+b", buffering=0) as file:
         end = path.stat().st_size if end is None else end
-        for offset in range(start, end, _REWRITE_CHUNK_BYTES):
-            file.seek(offset)
-            data = file.read(min(_REWRITE_CHUNK_BYTES, end - offset))
-            file.seek(offset)
-            file.write(data)
-        file.flush()
+        while data := os.pread(file.fileno(), min(_REWRITE_CHUNK_BYTES, end - start), start):
+            start += os.pwrite(file.fileno(), data, start)
         os.fsync(file.fileno())
 
 

@@ -39,7 +39,7 @@ def open_for_writing(
     path = directory / DATABASE_NAME
     with database.store_errors(path), contextlib.ExitStack() as undo:
         reject_incomplete(path)  # a new database would hide the loss
-        _make_private(path)
+        make_private(path)
         connection = database.connect(path, "rw")
         undo.callback(connection.close)
         file = file_fingerprint(path)
@@ -54,7 +54,7 @@ def open_for_writing(
     return connection, state
 
 
-def _make_private(path: Path) -> None:
+def make_private(path: Path) -> None:
     """Create the database file if necessary, and restrict it to its owner.  SQLite copies its mode to new files."""
     with contextlib.suppress(FileExistsError):
         path.touch(mode=0o600, exist_ok=False)
@@ -110,12 +110,16 @@ def open_for_reading(directory: Path) -> tuple[apsw.Connection, Path]:
 
 
 @contextlib.contextmanager
-def inspecting(path: Path) -> Iterator[apsw.Connection]:
-    """Connect to the database of a locked directory in order to read it, even if the disk is full."""
+def inspecting(path: Path, exclusive: bool = False) -> Iterator[apsw.Connection]:
+    """Connect to the database of a locked directory in order to read it, even if the disk is full.
+
+    :param exclusive: read the WAL itself instead of its shared index. Queries then raise :class:`apsw.BusyError` if
+        another connection is open.
+    """
     # Not read-only, because a crash during creation can leave a journal that SQLite must roll back.
     with contextlib.closing(database.connect(path, "rw")) as connection:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a checkpoint would delete the WAL
-        if Space.at(path).free < _SHARED_MEMORY_BYTES:
+        if exclusive or Space.at(path).free < _SHARED_MEMORY_BYTES:
             connection.pragma("locking_mode", "exclusive")  # keeps the WAL index in memory, but locks out other readers
         yield connection
 

@@ -5,30 +5,45 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+import apsw
+
 from txvbcast.runtime.files import rewrite_and_sync
 from txvbcast.store import database, segments, snapshot_files
-from txvbcast.store.database_open import has_tables, inspecting
+from txvbcast.store.database_open import has_tables, inspecting, make_private
 from txvbcast.store.deleter import files_except
 
 
 def delete_unlisted(data_dir: Path) -> None:
     """Delete the files that a verified, locked store does not list. This does not change the database.
 
+    Nothing is deleted while another process has the database open.
+
     :raises StoreError: the database cannot be read or synced, or a file cannot be deleted.
     """
-    path, snapshot_names, segment_names = data_dir / database.DATABASE_NAME, list[str](), list[str]()
-    with database.store_errors(path):
-        # The last transaction may not be durable yet, and losing it would bring back a list that needs the deleted
-        # files. A checkpoint would also make it durable, but can need the space that these files take.
-        with suppress(FileNotFoundError):
-            rewrite_and_sync(path.with_name(f"{path.name}-wal"))
-        if path.exists():
-            with inspecting(path) as connection:
-                if has_tables(connection, path):
-                    meta = database.read_meta(connection, path)
-                    snapshot_names = meta.state.split()
-                    segment_names = [segment.name for segment in segments.named(meta.segments)]
+    path = data_dir / database.DATABASE_NAME
+    with database.store_errors(path), suppress(apsw.BusyError):
+        snapshot_names, segment_names = _read_durable_lists(path) if path.exists() else ([], [])
         unlisted = files_except(data_dir / snapshot_files.DIRECTORY_NAME, snapshot_names)
         unlisted += files_except(data_dir / segments.DIRECTORY_NAME, segment_names)
         for file in unlisted:
             file.unlink()
+
+
+def _read_durable_lists(path: Path) -> tuple[list[str], list[str]]:
+    """Return the names of the snapshot files and of the segments that the database will list after any crash.
+
+    A transaction whose sync failed is only in the page cache, so the WAL is written again. A checkpoint would also make
+    it durable, but can need the space that the unlisted files take. That transaction is also missing from the WAL's
+    shared index, so the connection is exclusive.
+
+    :raises apsw.BusyError: another connection to the database is open.
+    """
+    make_private(path)
+    with suppress(FileNotFoundError):
+        rewrite_and_sync(path.with_name(f"{path.name}-wal"))
+    with inspecting(path, exclusive=True) as connection:
+        connection.set_busy_timeout(0)
+        if not has_tables(connection, path):
+            return [], []
+        meta = database.read_meta(connection, path)
+    return meta.state.split(), [segment.name for segment in segments.named(meta.segments)]
