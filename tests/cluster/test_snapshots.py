@@ -118,9 +118,14 @@ class ChecksumTests(SnapshotCase):
         for number in range(60):
             cluster[1].api.send("PUT", f"/v1/kv/{number}", body=b"right")
         self.assertIsNotNone(defective.status())
-        cluster[1].api.send("PUT", "/v1/kv/spoilt", body=b"right")
-        for number in range(60):
-            cluster[1].api.send("PUT", f"/v1/kv/{number}", body=b"right")
+
+        def has_exited() -> bool:
+            """Write the wrong value into every delta, because not every snapshot is compared."""
+            for _ in range(10):
+                cluster[1].api.send("PUT", "/v1/kv/spoilt", body=b"right")
+            return defective.process.poll() is not None
+
+        cluster.wait("the defective node has exited", has_exited, timeout_s=60)
         self.assertEqual(self.wait_exit(defective), 1)
         self.assertIn("differs from the majority's", defective.log.read_text())
         defective.words = right
