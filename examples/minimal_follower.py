@@ -930,7 +930,7 @@ class Follower:
             logger.warning("%s exited with status %d; restarting it", argv[0], await self.run_command(argv))
 
     async def run_command(self, argv: list[str]) -> int:
-        """Handle the lines of the program until its output ends, and return its exit status. Kill it if it remains."""
+        """Run the program until its output ends, kill it unless it exits within 1 s, and return its exit status."""
         # An asyncio subprocess is closed only after its pipes are, and the program's own children can keep them open.
         try:
             child = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -112,7 +112,7 @@ class ChecksumTests(SnapshotCase):
         cluster = self.cluster(3, state_bytes=60_000)
         defective = cluster[3]
         self.assertIsInstance(defective, ProgramNode)
-        right, defective.words = defective.words, (*defective.words, "spoilt")
+        right, defective.words = defective.words, (*defective.words, "corrupt")
         cluster.start()
         cluster.wait_settled()
         for number in range(60):
@@ -122,7 +122,7 @@ class ChecksumTests(SnapshotCase):
         def has_exited() -> bool:
             """Write the wrong value into every delta, because not every snapshot is compared."""
             for _ in range(10):
-                cluster[1].api.send("PUT", "/v1/kv/spoilt", body=b"right")
+                cluster[1].api.send("PUT", "/v1/kv/corrupt", body=b"right")
             return defective.process.poll() is not None
 
         cluster.wait("the defective node has exited", has_exited, timeout_s=60)
