@@ -24,6 +24,8 @@ from txvbcast.wire.messages import LEVEL
 LEVEL_7 = "af7ca40"
 #: The last commit with feature level 10.
 LEVEL_10 = "c62ac7f"
+#: The last commit with feature level 11.
+LEVEL_11 = "fa85c8e"
 
 
 def run_earlier(code: Path, *words: object) -> subprocess.CompletedProcess[str]:
@@ -41,7 +43,7 @@ class ReleasedCommandTests(RoundTripCase):
 
     async def check(self, with_snapshot: bool) -> None:
         nodes = await self.run_workload(2, with_snapshot)
-        for commit in (LEVEL_7, LEVEL_10):
+        for commit in (LEVEL_7, LEVEL_10, LEVEL_11):
             code, backup, new = (self.folder / f"{name}-{commit}" for name in ("code", "backup", "new"))
             unpack_earlier(code, commit)
             for words in (("backup", backup), ("verify", backup), ("init", new, "--nodes", 1, "--insecure")):
@@ -49,7 +51,7 @@ class ReleasedCommandTests(RoundTripCase):
                 self.assertEqual(result.returncode, 0, (commit, result.stderr))
             result = await deferToThread(run_earlier, code, "restore", backup, new)
             self.assertEqual((result.returncode, list(new.rglob("log.sqlite"))), (1, []))
-            self.assertIn("OverflowError", result.stderr)
+            self.assertIn("use a newer release" if commit == LEVEL_11 else "OverflowError", result.stderr)
             paths = self.configure(commit, 2)
             await self.vbcast("restore", backup, paths[0].parent)
             (restored,) = await self.start(paths[0])

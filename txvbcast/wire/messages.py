@@ -23,7 +23,7 @@ SELF = "self"
 #: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
-LEVEL = 11
+LEVEL = 12
 #: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
 #: From this feature level on, the log defines the members, and membership can change.
@@ -46,6 +46,8 @@ OPERATIONS_LEVEL = 10
 SAFEGUARDS_LEVEL = 11
 #: From this feature level on, a node streams its log and its snapshots to a peer that asks for it.
 STREAMS_LEVEL = 11
+#: From this feature level on, nodes probe quiet links, and the log deduplicates all forwarded transactions.
+PROGRESS_LEVEL = 12
 
 
 class Mode(enum.Enum):
