@@ -15,6 +15,10 @@ T = TypeVar("T")
 REQUIRED: Final[Any] = object()
 
 
+class Unconfigured(float):
+    """The default of a setting for which it matters whether a configuration states it, even with the same value."""
+
+
 @attrs.frozen
 class Setting:
     """The declaration of one key of the configuration file.

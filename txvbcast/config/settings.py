@@ -15,7 +15,7 @@ import attrs
 
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, HOOK_TIMEOUT_S_MIN, ActionConfig
 from txvbcast.config.addresses import is_loopback
-from txvbcast.config.declaration import REQUIRED, Section, Setting, declared, section, setting
+from txvbcast.config.declaration import REQUIRED, Section, Setting, Unconfigured, declared, section, setting
 from txvbcast.config.etcd import DRAIN_MODES as DRAIN_MODES
 from txvbcast.config.etcd import EtcdConfig as EtcdConfig
 from txvbcast.config.value_types import (
@@ -260,11 +260,17 @@ class MasterConfig:
     handback_delay_s: float = setting(
         "handback_delay",
         DURATION,
-        1.0,
-        "Delay before mastership is returned to that voter.",
+        Unconfigured(1.0),
+        "Delay before mastership is returned to that voter. Unless it is set, the delay "
+        "[grows](../design/elections.md#handback) for a voter that is paused repeatedly without an announcement.",
         reloadable=True,
         cluster_wide=True,
     )
+
+    @property
+    def has_handback_delay(self) -> bool:
+        """Whether the handback delay is configured, and so applies after repeated pauses too."""
+        return not isinstance(self.handback_delay_s, Unconfigured)
 
 
 @attrs.frozen

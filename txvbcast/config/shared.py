@@ -47,6 +47,8 @@ def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
     """
     values = cluster_wide_values(attrs.asdict(config) if isinstance(config, Config) else config)
     changed = {key.partition(".")[0] for key, value in values.items() if value != _DEFAULTS.get(key)}
+    if isinstance(config, Config) and config.protocol.master.has_handback_delay:
+        changed.add("master")  # stating the default has an effect too
     settings: dict[str, Any] = {}
     for key, value in values.items():
         section, _, name = key.partition(".")

@@ -22,6 +22,9 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.mastership import Candidacy, Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
+from txvbcast.core.pause_backoff import PauseBackoff
+from txvbcast.core.reads import QuorumChecks
+from txvbcast.core.roll_call import RollCall
 from txvbcast.core.signals import TermContinues
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import MastershipRole, OwnState
@@ -37,6 +40,7 @@ from txvbcast.wire.messages import (
     Refuse,
     Role,
     Standing,
+    StandingEntry,
 )
 
 #: How long an empty, lone node waits before it bootstraps a cluster. Existing members dial at least once a second.
@@ -47,11 +51,15 @@ HANDBACK_PAUSE_S_MAX = 600.0
 
 @attrs.define(eq=False)
 class HandoverPlan:
-    """A planned leadership transfer to node ``to``, which waits until that node has stored the whole log."""
+    """A planned leadership transfer to node ``to``, which waits until that node has stored the whole log.
+
+    :ivar roll_call: the check that the successor is running, before a master that must leave stops waiting for that.
+    """
 
     to: int
     why: HandoverWhy
     until_s: float
+    roll_call: RollCall | None = None
 
 
 @attrs.define(eq=False)
@@ -63,6 +71,7 @@ class Election:
     :ivar blocked_reasons: each peer's reported reason why no master can be elected.
     :ivar pauses_s: by peer, the extra delay before the next handback if the last one did not make it master. Each
         failed attempt stalls the cluster for up to a heartbeat timeout.
+    :ivar backoffs: the unannounced pauses of each member with a lower ID.
     """
 
     context: ReplicaContext
@@ -73,12 +82,14 @@ class Election:
     disks: DiskRegistry
     follower: Follower
     mastership: Mastership
+    checks: QuorumChecks
     master_heard_s: float = -inf
     refused_s: float = -inf
     plan: HandoverPlan | None = None
     all_back_since_s: float | None = None
     blocked_reasons: dict[int, str] = attrs.field(factory=dict)
     pauses_s: dict[int, float] = attrs.field(factory=dict)
+    backoffs: dict[int, PauseBackoff] = attrs.field(factory=dict)
     _asked: dict[int, int] = attrs.field(factory=dict)
 
     # --- is there a master? --------------------------------------------------------
@@ -90,7 +101,7 @@ class Election:
         epoch, master = self.follower.epoch, self.follower.master
         if epoch == 0 or epoch < self.journal.promised or master == self.context.me:
             return False  # no master, a deposed one, or this node's own ended term
-        if self._must_be_replaced(master):
+        if self._must_be_replaced(master) or self.liveness.is_cut_off(master, self.context.now_s):
             return False
         return self.context.now_s - self.master_heard_s <= self.liveness.timeout_of(master)
 
@@ -209,7 +220,8 @@ class Election:
                 self.context.reach(CoverageProbe.PROBED_FOR_MASTERS_INACTIVE)
                 self._suspect(f"the master, node {master}, announced an absence")
             return
-        is_silent = now_s - max(self.master_heard_s, core.quiet_since_s) > self.liveness.timeout_of(master) + stagger_s
+        heard_s = min(self.master_heard_s, self.liveness.cut_off_s(master) - self.liveness.timeout_of(master))
+        is_silent = now_s - max(heard_s, core.quiet_since_s) > self.liveness.timeout_of(master) + stagger_s
         if is_silent and now_s - self.refused_s >= stagger_s:
             if self.own.is_away:
                 self.context.reach(CoverageProbe.PROBED_WHILE_INACTIVE)
@@ -246,6 +258,8 @@ class Election:
         if self.follower.master == self.context.me:
             self.context.reach(CoverageProbe.NO_MASTER_AFTER_OWN_TERM)
             return "this node is no longer master and has not heard from a new one"
+        if self.liveness.has_link_fault(self.follower.master, self.context.now_s):
+            return f"no working link to the master, node {self.follower.master}"
         return f"no heartbeat from the master, node {self.follower.master}"
 
     # --- others' claims ------------------------------------------------------------
@@ -394,7 +408,8 @@ class Election:
 
     def can_take_over(self, node_id: int) -> bool:
         """Return whether mastership can be handed over to ``node_id`` now."""
-        return self._is_eligible(node_id) and node_id in self.context.links and self.disks.is_registered(node_id)
+        is_reachable = self.liveness.is_reachable(node_id, self.context.now_s)
+        return self._is_eligible(node_id) and is_reachable and self.disks.is_registered(node_id)
 
     def plan_handover(self, to: int, why: HandoverWhy) -> None:
         """Plan a leadership transfer: stop appending entries, and hand over once node ``to`` has the whole log."""
@@ -431,12 +446,16 @@ class Election:
             return
         if self.context.now_s < plan.until_s and is_fit:
             return
-        if plan.why is HandoverWhy.ABSENCE and plan.to in self.context.links:
-            self.context.reach(CoverageProbe.HANDED_OVER_WITHOUT_WHOLE_LOG)
-            self.mastership.machine.hand_over(plan.to, plan.why)  # the successor will try to fetch the rest
-        else:
-            self.context.reach(CoverageProbe.SUCCESSOR_LACKS_LOG_IN_TIME)
-            self.cancel_plan("the successor did not catch up in time" if is_fit else "it can no longer take over")
+        if plan.why is HandoverWhy.ABSENCE and self.liveness.is_reachable(plan.to, self.context.now_s):
+            plan.roll_call = plan.roll_call or RollCall.begin(self.checks, term)
+            if plan.to in plan.roll_call.present:
+                self.context.reach(CoverageProbe.HANDED_OVER_WITHOUT_WHOLE_LOG)
+                self.mastership.machine.hand_over(plan.to, plan.why)  # the successor will try to fetch the rest
+                return
+            if self.context.now_s < plan.roll_call.until_s:
+                return
+        self.context.reach(CoverageProbe.SUCCESSOR_LACKS_LOG_IN_TIME)
+        self.cancel_plan("the successor did not catch up in time" if is_fit else "it can no longer take over")
 
     def _on_term_tick(self) -> None:
         term = self.mastership.term
@@ -446,11 +465,11 @@ class Election:
         heard = {self.context.me} | {
             peer
             for peer in self.context.others
-            if not self.liveness.is_silent(peer, self.context.now_s) and self.disks.is_registered(peer)
+            if not self.liveness.is_lost(peer, self.context.now_s) and self.disks.is_registered(peer)
         }
         if not is_quorum(self.journal.table.voters, heard):
             self.context.reach(CoverageProbe.MASTER_HEARS_NO_QUORUM)
-            self.mastership.machine.stand_down("no contact with a quorum within the heartbeat timeout")
+            self.mastership.machine.stand_down(self._why_no_quorum())
             return
         for peer in term.missing_bootstrap_members & self.context.links.keys():
             if not self.disks.is_registered(peer):
@@ -458,6 +477,24 @@ class Election:
                 return
         self.advance()
         self._maybe_hand_back()
+
+    def _why_no_quorum(self) -> str:
+        cut_off = [f"node {k}" for k in self.context.others if self.liveness.has_link_fault(k, self.context.now_s)]
+        if cut_off:
+            return f"no quorum without a working link to {' or '.join(cut_off)}"
+        return "no contact with a quorum within the heartbeat timeout"
+
+    # --- handback ------------------------------------------------------------------
+
+    def on_standing(self, entry: StandingEntry) -> None:
+        """Count a member's unannounced pauses, after an entry about it has been applied."""
+        if entry.node_id < self.context.me and not self.context.config.master.has_handback_delay:
+            is_recent = self.mastership.term is not None or not self.own.is_returning
+            self.backoffs.setdefault(entry.node_id, PauseBackoff()).on_entry(entry, self.context.now_s, is_recent)
+
+    def _keeps_pausing(self, node_id: int) -> bool:
+        backoff = None if self.context.config.master.has_handback_delay else self.backoffs.get(node_id)
+        return backoff is not None and backoff.delays_handback(self.context.now_s)
 
     def _maybe_hand_back(self) -> None:
         term = self.mastership.term
@@ -469,6 +506,8 @@ class Election:
             return
         if self.all_back_since_s is None:
             self.all_back_since_s = self.context.now_s
+        if self._keeps_pausing(lower):
+            return
         pause_s = self.pauses_s.get(lower, 0.0)
         if self.context.now_s - self.all_back_since_s >= self.context.config.master.handback_delay_s + pause_s:
             self.all_back_since_s = None

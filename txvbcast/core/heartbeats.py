@@ -25,6 +25,7 @@ from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.wire.messages import (
     OPERATIONS_LEVEL,
+    PROGRESS_LEVEL,
     Heartbeat,
     HeartbeatReply,
     Lag,
@@ -133,7 +134,10 @@ class Heartbeats:
 
     def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
         """Handle a heartbeat, which carries the master's watermarks and its view of this node, and reply to it."""
-        if self._is_unchecked(peer, message.epoch) or not self.watch.is_master(peer, message.epoch):
+        if self._is_unchecked(peer, message.epoch) or self.liveness.is_cut_off(peer, self.context.now_s):
+            self._reply_without_link(peer, message)
+            return
+        if not self.watch.is_master(peer, message.epoch):
             return
         if self.follower.adopted:
             self.journal.check_hash(peer, message.committed, message.chain)
@@ -163,6 +167,16 @@ class Heartbeats:
         peer.
         """
         return peer not in self.context.links and epoch != self.follower.epoch and bool(self.journal.chain.last)
+
+    def _reply_without_link(self, peer: int, message: Heartbeat) -> None:
+        """Show a master that this node runs, so that it keeps its vote, but neither follow nor acknowledge anything.
+
+        A new master of a lower feature level gets no reply, because it would keep waiting for this node.
+        """
+        is_expected = message.epoch == self.follower.epoch or self.journal.table.level >= PROGRESS_LEVEL
+        if is_expected and message.epoch >= self.journal.promised:
+            reply = msgspec.structs.replace(self._reply(peer, message), log_epoch=0, state_sum=UNSET, check_sum=UNSET)
+            self.context.out.append(SendDatagram(peer, reply))
 
     def _reply(self, peer: int, message: Heartbeat) -> HeartbeatReply:
         durable = self.journal.stored >= 0

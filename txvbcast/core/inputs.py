@@ -89,6 +89,18 @@ class PeerDown(msgspec.Struct, frozen=True):
     reason: str
 
 
+class LinkStalled(msgspec.Struct, frozen=True):
+    """The link to a peer has made no progress. No link to that peer counts as working until :class:`LinkRecovered`."""
+
+    peer: int
+
+
+class LinkRecovered(msgspec.Struct, frozen=True):
+    """The link that replaced a stalled one has carried a full-size packet."""
+
+    peer: int
+
+
 class PeerDiverged(msgspec.Struct, frozen=True):
     """This node or the peer has rejected their link, because their logs have diverged."""
 
@@ -335,7 +347,7 @@ Input = Union[
     SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, SnapshotImpossible, EntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
-    MemberChangesEnded,
+    MemberChangesEnded, LinkStalled, LinkRecovered,
     WasBusy, MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Liveness tracking: when each peer was last heard from, its timeout, and this node's own scheduling delay.
+"""Liveness tracking: when each peer was last heard from, whether its link works, and this node's scheduling delay.
 
 If the periodic timer (the tick) fires very late, this node was paused or starved of CPU. The node then restarts every
 peer's timeout before it suspects any of them. Smaller delays only extend those timeouts. Safety does not depend on this
@@ -20,6 +20,8 @@ TICKS_PER_HEARTBEAT = 2
 STOPPED_AFTER_TIMEOUTS = 0.5
 #: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist.
 LATENESS_DECAY = 0.998
+#: The time for one reopening of a link, in heartbeat timeouts. A peer that lacks a working link for longer is cut off.
+REOPEN_TIMEOUTS = 1.5
 
 
 @attrs.define(eq=False)
@@ -27,6 +29,9 @@ class Liveness:
     """One node's record of its peers' liveness and its own tick delays.
 
     :ivar heard_s: when each peer was last heard from.
+    :ivar stalled: the peers whose link has stalled, until a new one has carried a full-size packet.
+    :ivar working: the peers that have a link and are not in ``stalled``.
+    :ivar unlinked_s: for each other peer, when the time for reopening its link began.
     :ivar theirs_s: each peer's configured heartbeat timeout, if it has sent one.
     :ivar leeway_s: the time added to every peer's timeout to allow for this node's own scheduling delay.
     :ivar stopped_after_s: if no tick occurs by this time, the node was paused.
@@ -35,6 +40,9 @@ class Liveness:
     heartbeat: HeartbeatConfig
     heard_s: dict[int, float] = attrs.field(factory=dict)
     theirs_s: dict[int, float] = attrs.field(factory=dict)
+    stalled: set[int] = attrs.field(factory=set)
+    working: set[int] = attrs.field(factory=set)
+    unlinked_s: dict[int, float] = attrs.field(factory=dict)
     leeway_s: float = 0.0
     stopped_after_s: float = inf
     _expected_s: float = inf
@@ -47,6 +55,7 @@ class Liveness:
     def begin(self, now_s: float, peers: tuple[int, ...]) -> None:
         """Restart the failure timeouts of ``peers``, as if each had just been heard from."""
         self.heard_s = dict.fromkeys(peers, now_s)
+        self.unlinked_s = {peer: now_s for peer in peers if peer not in self.working}
 
     def on_tick(self, now_s: float) -> float:
         """Record that the periodic timer fired.
@@ -64,7 +73,18 @@ class Liveness:
 
     def on_heard(self, peer: int, now_s: float) -> None:
         """Record a frame or datagram from ``peer``."""
+        if peer not in self.working and (peer not in self.unlinked_s or self.is_silent(peer, now_s)):
+            self.unlinked_s[peer] = now_s  # a paused peer could not reopen its link
         self.heard_s[peer] = now_s
+
+    def on_link_changed(self, peer: int, is_linked: bool, now_s: float) -> None:
+        """Record whether there is a link to ``peer``, after that or ``stalled`` has changed."""
+        if is_linked and peer not in self.stalled:
+            self.working.add(peer)
+            self.unlinked_s.pop(peer, None)
+        else:
+            self.working.discard(peer)
+            self.unlinked_s.setdefault(peer, now_s)
 
     def silence_s(self, peer: int, now_s: float) -> float:
         """Return the time since ``peer`` was last heard from."""
@@ -86,3 +106,23 @@ class Liveness:
     def is_silent(self, peer: int, now_s: float) -> bool:
         """Return whether ``peer`` has not been heard from within its timeout."""
         return self.silence_s(peer, now_s) > self.timeout_of(peer)
+
+    def cut_off_s(self, peer: int) -> float:
+        """Return when the time for reopening the link to ``peer`` ends, which is never if the link works."""
+        return self.unlinked_s.get(peer, inf) + REOPEN_TIMEOUTS * self.timeout_of(peer)
+
+    def is_cut_off(self, peer: int, now_s: float) -> bool:
+        """Return whether ``peer`` has had no working link for longer than it takes to reopen one."""
+        return peer in self.unlinked_s and now_s > self.cut_off_s(peer)
+
+    def has_link_fault(self, peer: int, now_s: float) -> bool:
+        """Return whether ``peer`` is cut off although it is heard from."""
+        return self.is_cut_off(peer, now_s) and not self.is_silent(peer, now_s)
+
+    def is_lost(self, peer: int, now_s: float) -> bool:
+        """Return whether ``peer`` is silent or cut off."""
+        return self.is_silent(peer, now_s) or self.is_cut_off(peer, now_s)
+
+    def is_reachable(self, peer: int, now_s: float) -> bool:
+        """Return whether ``peer`` has a working link now, and is not silent."""
+        return peer in self.working and not self.is_silent(peer, now_s)

@@ -118,6 +118,7 @@ class MemberEvents:
             return  # the node was a member when the entry was written, but is no longer configured
         deadline_s = self.context.now_s + silence_timeout_s(self.context.config, standing.expected_ms / 1000)
         self.peers[standing.node_id].on_entry(standing, deadline_s, seq)
+        self.absence.election.on_standing(standing)
         self.participant.on_standing(standing.node_id, seq)
         if standing.node_id == self.context.me:
             self.coordinator.on_own_standing(seq)
@@ -126,7 +127,7 @@ class MemberEvents:
         # A leaving master does not confirm its own absence; its successor does.
         leaves = standing.standing is Standing.INACTIVE and standing.node_id != self.context.me
         if leaves and self.mastership.core.term is not None:
-            self.monitor.answer(standing.node_id, (standing.incarnation, standing.change_id))
+            self.monitor.answer(self.mastership.core.term, standing.node_id, (standing.incarnation, standing.change_id))
 
     def on_inactive(self, peer: int, message: Inactive) -> None:
         """Handle an absence announcement, sent by the member itself or by another node on its behalf."""
@@ -142,7 +143,7 @@ class MemberEvents:
         if self.mastership.core.term is not None:
             self.reconcile()
             if not proxy:
-                self.monitor.answer(peer, key)
+                self.monitor.answer(self.mastership.core.term, peer, key)
 
     def on_absence_over(self, message: AbsenceOver) -> None:
         """Handle the end or withdrawal of an absence that was announced on a member's behalf by another node."""

@@ -19,7 +19,9 @@ from txvbcast.core.journal import Journal, members_of
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.member_entries import next_members_entry
-from txvbcast.core.membership_table import Member, leave_step, unsafe_now
+from txvbcast.core.membership_table import LeaveStep, Member, is_quorum, leave_step, unsafe_now
+from txvbcast.core.reads import QuorumChecks
+from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
 from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingEntry, Unsafe
@@ -42,6 +44,8 @@ class MemberMonitor:
 
     :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
     :ivar departing: the master's own absence, once it is about to leave.
+    :ivar roll_calls: for each member whose absence needs a smaller quorum, that absence and the check of the others.
+    :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have stored them, by member.
     :ivar tail_before: the last seq as of the previous tick. A member that has stored it counts as caught up.
     """
 
@@ -51,14 +55,19 @@ class MemberMonitor:
     peers: Mapping[int, Peer]
     own: OwnStanding
     disks: DiskRegistry
+    checks: QuorumChecks
     resumed: dict[int, Resumed] = attrs.field(factory=dict)
     departing: Departure | None = None
+    roll_calls: dict[int, tuple[tuple[int, int], RollCall]] = attrs.field(factory=dict)
+    unconfirmed: dict[int, tuple[int, int]] = attrs.field(factory=dict)
     tail_before: int = 0
     tail_now: int = 0
 
     def reset(self) -> None:
         """Discard the failure detector's observations when this node becomes or stops being the master."""
         self.resumed.clear()
+        self.roll_calls.clear()
+        self.unconfirmed.clear()
         self.departing = None
         self.tail_before = self.tail_now = self.journal.tail
 
@@ -102,23 +111,23 @@ class MemberMonitor:
 
     def _wanted(self, member: Member, term: MasterTerm) -> StandingEntry | None:
         if member.node_id == self.context.me:
-            return self._wanted_self(member)
-        absent = self._wanted_absent(member)
+            return self._wanted_self(member, term)
+        absent = self._wanted_absent(member, term)
         if absent is not None:
             return absent
         if self._is_back(member):
             return self._entry(member, Standing.CATCHING_UP, "resumed and is catching up", self._back_key(member))
         caught_up = term.stored.get(member.node_id, -1) >= self.tail_before
-        if member.standing is Standing.CATCHING_UP and caught_up and not self._is_silent(member):
+        if member.standing is Standing.CATCHING_UP and caught_up and self._may_return(member):
             if not member.voter and member.role is not Role.LEARNER:
                 self.context.reach(CoverageProbe.VOTE_RESTORED)
             return self._entry(member, Standing.NORMAL, "caught up with the log", voter=member.role is not Role.LEARNER)
         return self._wanted_failed(member)
 
-    def _wanted_self(self, member: Member) -> StandingEntry | None:
+    def _wanted_self(self, member: Member, term: MasterTerm) -> StandingEntry | None:
         key = (self.context.incarnation, self.own.core.announced_number)
         if self.departing is not None and not self.has_departed:
-            return self._leave(member, key, self.departing)
+            return self._leave(member, key, self.departing, term)
         settled = member.standing is Standing.NORMAL and member.absence >= key
         if self.own.is_returning and not settled:
             # An elected master has the most up-to-date log, so it does not need to catch up.
@@ -133,7 +142,7 @@ class MemberMonitor:
         key = (self.context.incarnation, self.own.core.announced_number)
         return member.standing is Standing.INACTIVE and member.absence >= key
 
-    def _wanted_absent(self, member: Member) -> StandingEntry | None:
+    def _wanted_absent(self, member: Member, term: MasterTerm) -> StandingEntry | None:
         peer = self.peers[member.node_id].core
         if peer.standing is not Standing.INACTIVE or peer.deadline_s is None or self.context.now_s >= peer.deadline_s:
             return None
@@ -143,10 +152,14 @@ class MemberMonitor:
             return None
         if member.absence >= peer.absence:
             return None  # the log already records this absence
-        return self._leave(member, peer.absence, Departure(peer.kind, peer.expected_ms, peer.source))
+        return self._leave(member, peer.absence, Departure(peer.kind, peer.expected_ms, peer.source), term)
 
-    def _leave(self, member: Member, key: tuple[int, int], departure: Departure) -> StandingEntry:
-        step = leave_step(self.journal.table, member.node_id, self.context.config.quorum.planned_floor)
+    def _leave(
+        self, member: Member, key: tuple[int, int], departure: Departure, term: MasterTerm
+    ) -> StandingEntry | None:
+        step = self._leave_step(member, key, term)
+        if step is None:
+            return None
         if step.node_id != member.node_id:
             self.context.reach(CoverageProbe.VOTE_TAKEN_FROM_LONGER_ABSENT)
             other = self.journal.table[step.node_id]
@@ -163,10 +176,36 @@ class MemberMonitor:
             entry, kind=departure.kind, expected_ms=departure.expected_ms, source=departure.source
         )
 
+    def _leave_step(self, member: Member, key: tuple[int, int], term: MasterTerm) -> LeaveStep | None:
+        """Return the next step towards a member's absence, or None while the remaining voters have yet to respond.
+
+        A voter flag that was cleared in favour of a frozen voter would stop a running majority. Two members have no
+        majority without each other anyway, and their master may be paused before a response could arrive.
+        """
+        table = self.journal.table
+        step = leave_step(table, member.node_id, self.context.config.quorum.planned_floor)
+        is_pair = sum(each.role is not Role.LEARNER for each in table.members) <= 2
+        staying = [each for each in table.voters_of(Standing.NORMAL) if each not in (member.node_id, self.context.me)]
+        if step.voter == table[step.node_id].voter or is_pair or not staying:
+            return step
+        absence, roll_call = self.roll_calls.get(member.node_id, (None, None))
+        if roll_call is None or absence != key:
+            roll_call = RollCall.begin(self.checks, term)
+            self.roll_calls[member.node_id] = (key, roll_call)
+        missing = roll_call.missing(staying)
+        if not missing:
+            return step
+        if self.context.now_s < roll_call.until_s:
+            return None
+        return LeaveStep(member.node_id, member.voter, f"node {missing[0]} has not responded since the announcement")
+
+    def _may_return(self, member: Member) -> bool:
+        return member.node_id in self.liveness.working and not self._is_silent(member)
+
     def _is_back(self, member: Member) -> bool:
         back = self.resumed.get(member.node_id)
         # The RESUMED may have been forwarded. A member that this node cannot hear would be marked failed again at once.
-        if back is None or self._is_silent(member):
+        if back is None or not self._may_return(member):
             return False
         key = (back.incarnation, back.change_id)
         if member.standing is Standing.FAILED:
@@ -180,22 +219,28 @@ class MemberMonitor:
         return max((back.incarnation, back.change_id), member.absence)
 
     def _wanted_failed(self, member: Member) -> StandingEntry | None:
-        if member.standing is Standing.FAILED or not self._is_silent(member):
+        if self._is_excused(member) or not self.liveness.is_lost(member.node_id, self.context.now_s):
             return None
+        is_silent = self._is_silent(member)
+        last_man = self.context.config.quorum.last_man_standing and member.voter and is_silent
+        if member.standing is Standing.FAILED and not last_man:
+            return None
+        if not is_silent:
+            return self._entry(member, Standing.FAILED, f"has no working link to the master, node {self.context.me}")
         overdue = member.standing is Standing.INACTIVE and self.peers[member.node_id].core.deadline_s is not None
         reason = "the announced absence is overdue" if overdue else "missed the heartbeat timeout"
         if overdue:
             self.context.reach(CoverageProbe.ABSENCE_OVERDUE)
-        last_man = self.context.config.quorum.last_man_standing and member.voter
         if last_man:
             self.context.reach(CoverageProbe.VOTE_TAKEN_FOR_LAST_MAN)
         return self._entry(member, Standing.FAILED, reason, voter=member.voter and not last_man)
 
     def _is_silent(self, member: Member) -> bool:
+        return not self._is_excused(member) and self.liveness.is_silent(member.node_id, self.context.now_s)
+
+    def _is_excused(self, member: Member) -> bool:
         peer = self.peers[member.node_id].core
-        if peer.deadline_s is not None and self.context.now_s < peer.deadline_s:
-            return False
-        return self.liveness.is_silent(member.node_id, self.context.now_s)
+        return peer.deadline_s is not None and self.context.now_s < peer.deadline_s
 
     def _entry(
         self,
@@ -220,11 +265,27 @@ class MemberMonitor:
 
     # --- the answer to an announcement ---------------------------------------------
 
-    def answer(self, node_id: int, key: tuple[int, int]) -> None:
+    def answer_unconfirmed(self, term: MasterTerm) -> None:
+        """Answer the announcements that were waiting for the remaining voters, if possible."""
+        for node_id, key in tuple(self.unconfirmed.items()):
+            self.answer(term, node_id, key)
+
+    def _can_commit_without(self, term: MasterTerm, absent: Member) -> bool:
+        """Return whether a quorum of the normal voters has received the entry of an absence, and is still reachable."""
+        table, me, now_s = self.journal.committed_table, self.context.me, self.context.now_s
+        able = [
+            each
+            for each in table.voters_of(Standing.NORMAL)
+            if each == me or (term.stored.get(each, 0) >= absent.since and self.liveness.is_reachable(each, now_s))
+        ]
+        return is_quorum(table.voters, able)
+
+    def answer(self, term: MasterTerm, node_id: int, key: tuple[int, int]) -> None:
         """Tell a member whether its announced absence is CONFIRMED or UNSAFE, once the entry for it is committed.
 
         A master that is absent itself leaves the confirmation to its successor.
         """
+        self.unconfirmed.pop(node_id, None)
         table = self.journal.committed_table
         member = table.get(node_id)
         if member is None or member.standing is not Standing.INACTIVE or member.absence < key:
@@ -234,6 +295,9 @@ class MemberMonitor:
             if self.departing is not None or node_id == self.context.me:
                 return
             unsafe = f"the master, node {self.context.me}, is absent too, and no member can take over"
+        if not unsafe and not self._can_commit_without(term, member):
+            self.unconfirmed[node_id] = key  # a voter that stays unreachable is marked failed, which decides it too
+            return
         if not unsafe:
             self.context.send(node_id, Confirmed(*member.absence))
             return

@@ -7,7 +7,7 @@ and its own announcements take precedence from then on. See ``docs/design/absenc
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import attrs
 
@@ -27,6 +27,10 @@ REVISION = 0
 #: The maximum number of requests to end VM changes that are kept for repetition, per member.
 END_REQUESTS_MAX = 16
 
+#: A confirmation waits at most this many heartbeat timeouts for all normal members to store the absence. By then the
+#: master has marked those without a working link failed, and the rest are only slow.
+STORED_TIMEOUTS = 6
+
 
 @attrs.define(eq=False)
 class ProxyAnnouncement:
@@ -34,6 +38,7 @@ class ProxyAnnouncement:
 
     :ivar key: the (incarnation, change_id) of the absence.
     :ivar overdue_s: when the announcement expires if it is not ended first.
+    :ivar stored_by_s: when the confirmation stops waiting for all normal members.
     :ivar is_logged: whether this node has applied the entry that records the absence.
     """
 
@@ -41,6 +46,7 @@ class ProxyAnnouncement:
     member: int
     key: tuple[int, int]
     overdue_s: float
+    stored_by_s: float = 0.0
     is_logged: bool = False
     answered: bool = False
 
@@ -49,6 +55,7 @@ class ProxyAnnouncement:
 class ProxyAnnouncements:
     """The proxy announcements that this node has made.
 
+    :ivar everywhere: returns the fully replicated watermark.
     :ivar announcements: those still in effect, by the driver's change id.
     :ivar master: the node that orders transactions, or 0 if there is none.
     :ivar ended: for each member, the key of the last absence that this node has ended.
@@ -58,6 +65,7 @@ class ProxyAnnouncements:
     context: ReplicaContext
     journal: Journal
     peers: Mapping[int, Peer]
+    everywhere: Callable[[], int]
     announcements: dict[int, ProxyAnnouncement] = attrs.field(factory=dict)
     master: int = 0
     ended: dict[int, tuple[int, int]] = attrs.field(factory=dict)
@@ -158,6 +166,8 @@ class ProxyAnnouncements:
                 continue
             announcement.is_logged = entry.standing is Standing.INACTIVE
             if announcement.is_logged:
+                timeout_s = self.context.config.heartbeat.timeout_s
+                announcement.stored_by_s = self.context.now_s + STORED_TIMEOUTS * timeout_s
                 self._answer(announcement)
             elif entry.standing is not Standing.FAILED:
                 self.context.reach(CoverageProbe.PROXY_ENDED_BY_MEMBER)
@@ -169,6 +179,9 @@ class ProxyAnnouncements:
         unsafe = unsafe_now(self.journal.committed_table)
         if not unsafe and (not self.master or self.peers[self.master].core.standing is Standing.INACTIVE):
             return  # the member may be needed for the handover
+        is_stored = self.everywhere() >= self.journal.committed_table[announcement.member].since
+        if not unsafe and not is_stored and self.context.now_s < announcement.stored_by_s:
+            return
         announcement.answered = True
         self.context.out.append(ChangeAnswered(announcement.change_id, not unsafe, unsafe))
 

@@ -50,6 +50,7 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.proxy_announcements import ProxyAnnouncements
 from txvbcast.core.reads import QuorumChecks, Reads
 from txvbcast.core.reconfiguration import Reconfiguration
+from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peers
 from txvbcast.core.states import MastershipRole, OwnState
 from txvbcast.core.vm_changes import VmChanges
@@ -79,9 +80,18 @@ class Replica:
         self.coordinator = Coordinator(context, journal)
         self.follower = Follower(context, journal, self.participant)
         self.mastership = Mastership.make(context, journal, self.disks)
-        self.monitor = MemberMonitor(context, journal, self.liveness, self.peers, self.own, self.disks)
+        self.checks = QuorumChecks(context, journal)
+        self.monitor = MemberMonitor(context, journal, self.liveness, self.peers, self.own, self.disks, self.checks)
         self.election = Election(
-            context, journal, self.liveness, self.peers, self.own, self.disks, self.follower, self.mastership
+            context,
+            journal,
+            self.liveness,
+            self.peers,
+            self.own,
+            self.disks,
+            self.follower,
+            self.mastership,
+            self.checks,
         )
         self.absence = AbsenceProtocol(
             context,
@@ -103,10 +113,9 @@ class Replica:
             context, journal, self.follower, self.mastership, self.server, self.witness_snapshots
         )
         self.recovery = LogRecovery(context, journal, self.server, self.compaction)
-        self.proxy = ProxyAnnouncements(context, journal, self.peers)
+        self.proxy = ProxyAnnouncements(context, journal, self.peers, self._everywhere)
         self.operator_requests = OperatorRequests(context, self.coordinator, self.election)
         self.membership = Reconfiguration(context, journal, self.disks, self.election)
-        self.checks = QuorumChecks(context, journal)
         self.checksums = SnapshotChecksums(context, journal)
         self.reads = Reads(context, journal)
         self.watch = MasterWatch(
@@ -165,6 +174,8 @@ class Replica:
             inputs.Received: self._on_received,
             inputs.PeerUp: self._on_peer_up,
             inputs.PeerDown: self._on_peer_down,
+            inputs.LinkStalled: self._on_link_health,
+            inputs.LinkRecovered: self._on_link_health,
             inputs.PeerDiverged: self._on_peer_diverged,
             inputs.PeerRefused: lambda event: self.election.on_refused(event.peer),
             inputs.TimerFired: self._on_timer,
@@ -241,7 +252,7 @@ class Replica:
             messages.Heartbeat: self.heartbeats.on_heartbeat,
             messages.HeartbeatReply: self.heartbeats.on_reply,
             messages.QuorumCheck: self.heartbeats.on_quorum_check,
-            messages.QuorumCheckReply: self.heartbeats.on_quorum_check_reply,
+            messages.QuorumCheckReply: self._on_quorum_check_reply,
             messages.Read: self.heartbeats.on_read,
             messages.ReadAt: lambda peer, message: self.reads.on_read_at(message),
         }
@@ -430,6 +441,7 @@ class Replica:
         self.vms[event.peer] = event.vms
         self.liveness.theirs_s[event.peer] = identity.heartbeat_timeout_ms / 1000
         self.liveness.on_heard(event.peer, self.context.now_s)
+        self.liveness.on_link_changed(event.peer, True, self.context.now_s)
         self.coordinator.on_link(event.peer)
         self.reads.on_link(event.peer)
         self.proxy.on_link(event.peer)
@@ -441,10 +453,20 @@ class Replica:
             self.context.send(event.peer, messages.Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
         if self.term is not None:
             self.context.send(event.peer, self.term.start_message())
+            for roll_call in self._roll_calls():
+                roll_call.on_link(self.context, event.peer)
+
+    def _on_link_health(self, event: inputs.LinkStalled | inputs.LinkRecovered) -> None:
+        if isinstance(event, inputs.LinkStalled):
+            self.liveness.stalled.add(event.peer)
+        else:
+            self.liveness.stalled.discard(event.peer)
+        self.liveness.on_link_changed(event.peer, event.peer in self.context.links, self.context.now_s)
 
     def _on_peer_down(self, event: inputs.PeerDown) -> None:
         self.context.links.pop(event.peer, None)
         self.context.update_muted()
+        self.liveness.on_link_changed(event.peer, False, self.context.now_s)
         self.server.end_stream(event.peer)
         self.coordinator.on_link_lost(event.peer)
         self.election.blocked_reasons.pop(event.peer, None)
@@ -584,11 +606,25 @@ class Replica:
 
     def _on_term_opened(self, signal: signals.TermOpened) -> None:
         self.absence.continue_leaving()
+        term = self.term
+        if term is None:
+            return
         for peer in self.context.others:  # answer announcements from before this term, such as the last master's
-            self.monitor.answer(peer, self.journal.committed_table[peer].absence)
+            self.monitor.answer(term, peer, self.journal.committed_table[peer].absence)
         self._reconcile()
-        if self.term is not None:
-            self.checks.begin(self.term)  # serve reads that arrived before the term opened
+        self.checks.begin(term)  # serve reads that arrived before the term opened
+
+    def _roll_calls(self) -> list[RollCall]:
+        plan = self.election.plan
+        of_handover = [] if plan is None or plan.roll_call is None else [plan.roll_call]
+        return [roll_call for _, roll_call in self.monitor.roll_calls.values()] + of_handover
+
+    def _on_quorum_check_reply(self, peer: int, message: messages.QuorumCheckReply) -> None:
+        self.heartbeats.on_quorum_check_reply(peer, message)
+        if any(roll_call.on_reply(peer, message) for roll_call in self._roll_calls()):
+            self._reconcile()
+            self.absence.continue_leaving()
+            self.election.advance()
 
     def _on_term_ended(self, signal: signals.TermEnded) -> None:
         self.election.plan = None
@@ -761,8 +797,14 @@ class Replica:
             self.mastership.machine.opened()
         if self.election.plan is not None:
             self.election.advance()
+        if self.monitor.unconfirmed:
+            self.monitor.answer_unconfirmed(term)
         if term.opened and self.journal.table[node_id].standing is Standing.CATCHING_UP:
             self._reconcile()
+
+    def _everywhere(self) -> int:
+        term = self.term
+        return term.everywhere if term is not None else self.follower.everywhere
 
     def _apply(self) -> None:
         """Apply the committed entries, and resume the proposals and reads that were waiting for them."""
@@ -786,8 +828,7 @@ class Replica:
                 self.membership.on_applied()
         term = self.term
         if self.coordinator.in_progress:
-            everywhere = term.everywhere if term is not None else self.follower.everywhere
-            self.coordinator.on_everywhere(min(everywhere, self.journal.applied))
+            self.coordinator.on_everywhere(min(self._everywhere(), self.journal.applied))
         if self.reads.batches:
             self.reads.on_applied()
         if self.participant.held and self._votes:

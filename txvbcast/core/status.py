@@ -95,7 +95,8 @@ def _member(replica: Replica, line: MemberLine, addresses: Addresses) -> MemberS
         "response_timeout_ms": round((response.normal_s if waited else response.inactive_s) * 1000),
         "has_joined": member.has_joined,
         "has_named_disk": replica.journal.tail == 0 or replica.disks.is_registered(node_id),
-        "linked": node_id == replica.context.me or node_id in replica.context.links,
+        "linked": node_id == replica.context.me or node_id in replica.liveness.working,
+        "link_fault": replica.liveness.has_link_fault(node_id, now_s),
         "vms": list(replica.vms.get(node_id, ())),
         **_queue(replica, node_id),
     }

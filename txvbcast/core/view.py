@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.addresses import member_addresses
@@ -204,6 +204,15 @@ class ReplicaView:
     def links(self) -> Mapping[int, Identity]:
         """The identity of the peer on each open link."""
         return self._replica.context.links
+
+    @property
+    def stalled_links(self) -> Set[int]:
+        """The peers whose link has stalled, and has not been replaced by one that carries full-size packets."""
+        return self._replica.liveness.stalled
+
+    def timeout_of(self, peer: int) -> float:
+        """Return the heartbeat timeout for ``peer``."""
+        return self._replica.liveness.timeout_of(peer)
 
     def addresses(self) -> dict[int, Addresses]:
         """Return the addresses at which each member is reached, by node ID. An unknown address is empty."""

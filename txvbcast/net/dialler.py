@@ -89,6 +89,14 @@ class Dialler:
         if self._attempt is not None:
             self._attempt.cancel()
 
+    def retry(self) -> None:
+        """Dial now in place of a pending attempt or delay, and reset the backoff. A connection is not affected."""
+        self._failures = 0
+        if not self._stopped and (self._attempt is not None or self._pause is not None):
+            self.stop()
+            self._stopped = False
+            self.start()
+
     def lost(self, up_s: float) -> None:
         """Schedule a new attempt after a connection was lost.
 

@@ -9,22 +9,23 @@ handshake follows the first Hello, and Hello is exchanged again (:mod:`txvbcast.
 queued here. If more than ``link_bytes_max`` are queued, the connection is aborted, and the peer fetches what it missed
 after reconnecting.
 
-**Liveness checks.** A peer may ask whether this process is still running, because another one has connected with the
-same node ID. The link responds automatically.
+**Liveness checks.** A peer may ask whether this process is still running, because the link is quiet or another process
+has connected with the same node ID. The link responds automatically.
 """
 
 from __future__ import annotations
 
 import enum
 import re
+import socket
 from collections import deque
-from collections.abc import Iterable, Iterator
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 from OpenSSL import SSL
 from twisted.internet.error import ConnectionDone
-from twisted.internet.interfaces import IDelayedCall, IPushProducer
+from twisted.internet.interfaces import IDelayedCall, IPushProducer, ISystemHandle
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -33,7 +34,9 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.address_book import usable
+from txvbcast.net.tcp_info import tcp_info
 from txvbcast.net.tls import Encryption, Securable
+from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
@@ -69,6 +72,9 @@ CLOSE_TIMEOUT_S: Final = 1.0
 
 #: How long a peer may take to respond to a liveness check. Its machine may have died without closing the connection.
 ANSWER_TIMEOUT_S: Final = 1.0
+
+#: The most padding in a liveness check. It fills a jumbo frame.
+PADDING_BYTES_MAX: Final = 9000
 
 #: The error for a peer that disconnects after this node has demanded TLS, usually because its version lacks TLS.
 _LEFT_WITHOUT_TLS: Final = (
@@ -195,6 +201,7 @@ class Link(Securable):
     :ivar dialled: the ID of the node that was dialled; None for an accepted connection.
     :ivar peer: the ID of the node at the other end; 0 until its Hello is accepted.
     :ivar claimed_id: the node ID that the other end claims, whether accepted or not; 0 if it has sent none.
+    :ivar opened_s: the reactor time at which the connection was established.
     :ivar up_since_s: the reactor time at which the link came up; None before then.
     :ivar was_lost: whether the connection ended without this side closing it.
     :ivar was_ended: whether the peer closed the connection cleanly. Without TLS, that cannot be told from a crash.
@@ -206,6 +213,7 @@ class Link(Securable):
         self.dialled = dialled
         self.peer = 0
         self.claimed_id = 0
+        self.opened_s: float = owner.reactor.seconds()
         self.up_since_s: float | None = None
         self.was_lost = False
         self.was_ended = False
@@ -218,6 +226,10 @@ class Link(Securable):
         self._full = False
         self._in_transport_bytes = 0
         self._deadline: IDelayedCall | None = None
+        self._socket: socket.socket | None = None
+        self._reads = self._writes = 0
+        self._probes = self._answers = 0
+        self._on_answer: dict[int, Callable[[], None]] = {}  # by the number of the probe
 
     @property
     def host(self) -> str:
@@ -250,6 +262,8 @@ class Link(Securable):
     def connectionMade(self) -> None:
         """Start the Hello timeout and, on an accepted connection, send the opening message."""
         prepare(self.transport)
+        if ISystemHandle.providedBy(self.transport):
+            self._socket = cast(socket.socket, self.transport.getHandle())  # TLS replaces the transport
         self._deadline = self._owner.timeouts.callLater(self._owner.hello_timeout_s, self._on_hello_timeout)
         if self.dialled is None:
             self.transport.write(encode_frame(self._encryption.opening(self._owner.hello())))
@@ -327,6 +341,7 @@ class Link(Securable):
         An exception from the receiver propagates, so that Twisted logs it and closes the connection.
         """
         if self._state is _State.UP:
+            self._reads += 1
             self._owner.traffic.peers[self.peer].received_bytes += len(data)
         for message in self._messages(data):
             if isinstance(message, RemoteProtocolError):
@@ -415,11 +430,12 @@ class Link(Securable):
             self._owner.duplicate_reported(why, message.rival_ms / 1000)
 
     def _on_still_there(self, message: StillThere) -> None:
-        if message.answer:
-            self.answered_s = self._owner.reactor.seconds()
-            self._drop_deadline()
-        else:
-            self._send_now(StillThere(answer=True))
+        if not message.answer:
+            self._send_now(StillThere(True, message.padding and message.padding[:PADDING_BYTES_MAX]))
+        elif self._answers < self._probes:
+            self._answers += 1
+            if answered := self._on_answer.pop(self._answers, None):
+                answered()
 
     # --- sending -----------------------------------------------------------------------
 
@@ -430,13 +446,35 @@ class Link(Securable):
         self.send(encode_frame(message))
         self.flush()
 
+    def sample(self) -> LinkSample:
+        """Return the link's counters. The kernel's also show parts of a TLS record, and data after a lost packet."""
+        info = tcp_info(self._socket)
+        if info is None:
+            return LinkSample(self._reads, self._writes, awaits_ack=None)
+        return LinkSample(info.data_segs_in, self._writes, info.bytes_acked, info.awaits_ack, info.round_trip_s)
+
+    def probe(self, answered: Callable[[], None] | None = None, full_size: bool = False) -> None:
+        """Send STILL_THERE, and call ``answered`` when the response to that very message arrives."""
+        self._probes += 1
+        if answered is not None:
+            self._on_answer[self._probes] = answered
+        self._send_now(StillThere(False, self._padding() if full_size else msgspec.UNSET))
+
+    def _padding(self) -> bytes:
+        info = tcp_info(self._socket)
+        return bytes(PADDING_BYTES_MAX if info is None else min(info.snd_mss, PADDING_BYTES_MAX))
+
     def check_alive(self) -> None:
         """Send a liveness check, unless one is outstanding. The link is aborted if there is no response."""
         if self._deadline is not None and self._deadline.active():
             return
         self.answered_s = None
         self._deadline = self._owner.timeouts.callLater(ANSWER_TIMEOUT_S, self._on_liveness_timeout)
-        self._send_now(StillThere(answer=False))
+        self.probe(self._on_alive)
+
+    def _on_alive(self) -> None:
+        self.answered_s = self._owner.reactor.seconds()
+        self._drop_deadline()
 
     def _on_liveness_timeout(self) -> None:
         self.abort(f"another process has connected as this peer, and the old one was silent for {ANSWER_TIMEOUT_S:g} s")
@@ -459,6 +497,7 @@ class Link(Securable):
         while self._frames and not self._full:
             batch = self._next_batch()
             self._owner.traffic.peers[self.peer].sent_bytes += len(batch)
+            self._writes += 1
             send(self.transport, batch)
             self._in_transport_bytes = len(batch) if self._full else 0
 

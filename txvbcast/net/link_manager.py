@@ -24,7 +24,7 @@ from txvbcast.core.addresses import own_addresses
 from txvbcast.core.inputs import Identity
 from txvbcast.net.address_book import AddressBook
 from txvbcast.net.connect_probe import ConnectProber
-from txvbcast.net.dialler import Dialler
+from txvbcast.net.dialler import CONNECT_TIMEOUT_S, Dialler
 from txvbcast.net.duplicate_nodes import ALWAYS_MS, DuplicateNodeDetector
 from txvbcast.net.link import COPIED_FIELDS, HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
 from txvbcast.net.peer_settings import SettingsComparison
@@ -69,6 +69,8 @@ WITHOUT_TLS_S: Final = 2.0
 
 #: The maximum number of distinct link problems that are remembered to avoid repeated warnings.
 PROBLEMS_MAX: Final = 256
+
+_TEST_FAILED: Final = "a reopened link carried no full-size packet; check the MTU and the firewall between the nodes"
 
 
 def configured(config: Config) -> tuple[MemberLine, ...]:
@@ -193,6 +195,7 @@ class LinkManager:
         self._reset_in_absence: set[Link] = set()
         self._left_without_tls: dict[str, float] = {}  # by host: when it first did so since its last link
         self._refused: set[int] = set()  # peers whose link was rejected, until a later one has lasted
+        self._stalled: set[int] = set()  # peers whose stall was logged, until a later link has passed its test
         self._settling: dict[int, IDelayedCall] = {}
         self._removal_timers: dict[Link, IDelayedCall] = {}
         self._unflushed: dict[Link, None] = {}
@@ -230,6 +233,7 @@ class LinkManager:
             self.certificates.pop(peer, None)
             self.encryption.forget(peer)
             self._stopped.discard(peer)
+            self._stalled.discard(peer)
             self._greeted.pop(peer, None)
             self._page_keys.pop(peer, None)
             self.traffic.peers.pop(peer, None)
@@ -380,6 +384,31 @@ class LinkManager:
             if self.is_absent(self.node_id):  # the absence may have ended by the time that the link is gone
                 self._reset_in_absence.add(link)
             link.abort(reason)
+
+    def link_to(self, peer: int) -> Link | None:
+        """Return the link to ``peer``, or None if there is none or it is closing."""
+        link = self._up.get(peer)
+        return None if link is None or link.is_closing() else link
+
+    def test(self, link: Link, passed: Callable[[], None]) -> None:
+        """Test a link that replaces a stalled one. Further links are not logged until one has passed."""
+
+        def on_passed() -> None:
+            self._stalled.discard(link.peer)
+            self._forget_problems(link)
+            self.log.info("the link to node {peer} works again", peer=link.peer)
+            passed()
+
+        self._stalled.add(link.peer)
+        link.probe(on_passed, full_size=True)
+
+    def redial(self, peer: int) -> None:
+        """Dial ``peer`` anew, because the packets of a pending attempt may have been lost."""
+        if peer in self._diallers and self.is_running:
+            self._diallers[peer].retry()
+            for link in tuple(self._open):
+                if link.dialled == peer != link.peer and self.reactor.seconds() - link.opened_s > CONNECT_TIMEOUT_S:
+                    link.abort("the handshake has stalled")
 
     def _frame_of(self, message: Message) -> bytes:
         """Encode ``message``, reusing the frame if the same message is sent to several peers in a row."""
@@ -595,8 +624,12 @@ class LinkManager:
         self._settling.pop(link.peer, None)
         self._refused.discard(link.peer)
         self._rejections.settled(link.peer)
+        if link.peer not in self._stalled:
+            self._forget_problems(link)
+            self.log.info("the link to node {peer} is up, at {host}", peer=link.peer, host=link.host)
+
+    def _forget_problems(self, link: Link) -> None:
         self._problems = {problem: None for problem in self._problems if problem[0] != link.peer_name}
-        self.log.info("the link to node {peer} is up, at {host}", peer=link.peer, host=link.host)
 
     def refused(self, link: Link, reason: str) -> None:
         """Log and record that either side has rejected ``link``, and report it as down."""
@@ -672,7 +705,9 @@ class LinkManager:
         self.settings.forget(link.peer)
         if link.peer in self._settling:
             self._settling.pop(link.peer).cancel()
-        if link.peer not in self._refused:
+        if link.peer in self._stalled:
+            self._log_problem(link.peer_name, _TEST_FAILED, self._is_loss_expected(link.peer))
+        elif link.peer not in self._refused:
             is_expected = link in self._reset_in_absence or self._is_loss_expected(link.peer)
             self.log.emit(
                 _level(is_expected), "the link to node {peer} is down: {reason}", peer=link.peer, reason=reason

@@ -18,6 +18,7 @@ from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.net.resolver import is_ipv6
 from txvbcast.net.self_probe import SelfProbe
 from txvbcast.net.tls import Encryption
+from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.peer_traffic import PeerTraffic
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.credentials import Credentials
@@ -212,6 +213,30 @@ class Network:
     def reset_links(self, reason: str) -> None:
         """Abort every link. The dialling sides then reconnect at once."""
         self._links.reset(reason)
+
+    def sample_link(self, peer: int) -> LinkSample | None:
+        """Return the counters of the link to ``peer``, or None if there is no link."""
+        link = self._links.link_to(peer)
+        return None if link is None else link.sample()
+
+    def probe_link(self, peer: int) -> None:
+        """Send STILL_THERE to ``peer``."""
+        if link := self._links.link_to(peer):
+            link.probe()
+
+    def test_link(self, peer: int, passed: Callable[[], None]) -> None:
+        """Send a STILL_THERE that fills a packet, and call ``passed`` if its response arrives over the same link."""
+        if link := self._links.link_to(peer):
+            self._links.test(link, passed)
+
+    def reopen_link(self, peer: int, reason: str) -> None:
+        """Abort the link to ``peer``. The dialling side then reconnects."""
+        if link := self._links.link_to(peer):
+            link.abort(reason)
+
+    def redial(self, peer: int) -> None:
+        """Replace a pending attempt to connect to ``peer`` with a new one, if this node is the one that dials."""
+        self._links.redial(peer)
 
     def links(self) -> dict[int, bool]:
         """Return, for the ID of each other member, whether its link is up."""

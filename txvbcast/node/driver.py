@@ -28,6 +28,7 @@ from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.link_monitor import LinkMonitor, MonitoredLinks
 from txvbcast.node.log_reader import LogReader
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.metrics import NodeMetrics
@@ -86,7 +87,7 @@ class LogStore(Protocol):
         """Store the record of an absence."""
 
 
-class Transport(Protocol):
+class Transport(MonitoredLinks, Protocol):
     """The transport to the other nodes."""
 
     def send(self, to: int, message: Message) -> None:
@@ -169,6 +170,7 @@ class Driver:
         self._is_admitted = False
         self._timers: dict[str, Timer] = {}
         self._stopper: Deferred[None] | None = None
+        self._link_monitor = LinkMonitor(self.view, network, self._step)
         self._event_levels = EventLevels(lambda: self.view.master_heard_s)
         self.snapshotter = Snapshotter(
             config.node_id,
@@ -420,6 +422,7 @@ class Driver:
 
     def received(self, peer: int, message: Message) -> None:
         """Handle a message from a peer."""
+        self._link_monitor.heard.add(peer)
         if isinstance(message, (Draining, Clients)):  # not part of the consensus protocol
             self.on_drain_message(peer, message)
             return
@@ -453,11 +456,13 @@ class Driver:
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...] = ()) -> None:
         """Handle a newly established link."""
+        self._link_monitor.on_link(peer, identity.level)
         self._step(inputs.PeerUp(peer, identity, vms))
 
     def peer_down(self, peer: int, reason: str) -> None:
         """Handle the loss of a link."""
         self._step(inputs.PeerDown(peer, reason))
+        self._link_monitor.on_link_lost(peer)
 
     def peer_refused(self, peer: int) -> None:
         """Handle a refused connection to a peer's address."""
@@ -479,6 +484,7 @@ class Driver:
             self._turn.at_end(self._turn_over)
             return
         if effect.key == TICK:
+            self._link_monitor.on_tick(self._clock.seconds())
             self._work.expect(self._clock.seconds(), effect.delay_s)
         earlier = self._timers.get(effect.key)
         if earlier is not None and earlier.active():

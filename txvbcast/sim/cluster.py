@@ -201,9 +201,9 @@ class Cluster:
         node.driver.read_barrier(timeout_s).addCallbacks(answered, failed).addCallback(ended)
         return read
 
-    def freeze(self, node_id: int) -> None:
-        """Pause a node's process, like SIGSTOP."""
-        self.nodes[node_id].freeze()
+    def freeze(self, node_id: int, loses_packets: bool = False) -> None:
+        """Pause a node's process like SIGSTOP or, with ``loses_packets``, its whole machine like a hypervisor."""
+        self.nodes[node_id].freeze(loses_packets)
 
     def thaw(self, node_id: int, clock_stood: bool = False) -> None:
         """Resume a frozen node. If ``clock_stood`` is true, its clock was stopped too, as in a hypervisor pause."""

@@ -14,7 +14,7 @@ from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absence_records import ChangeReceipt
 from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
-from txvbcast.sim.network import SimNetwork
+from txvbcast.sim.network import PACKET_BYTES, SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
@@ -63,9 +63,13 @@ class AppliedWatermark(Watcher):
 
 
 class FaultInjector:
-    """Injects faults into a simulated cluster. Each fault ends automatically after a while."""
+    """Injects faults into a simulated cluster. Each fault ends automatically after a while.
 
-    def __init__(self, world: World, random: Random) -> None:
+    :param pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
+    """
+
+    def __init__(self, world: World, random: Random, pauses_lose_packets: bool = False) -> None:
+        self.pauses_lose_packets = pauses_lose_packets
         self.world = world
         self.random = random
         self.watermark = AppliedWatermark()
@@ -165,7 +169,7 @@ class FaultInjector:
         """Freeze a running node for ``seconds``. Then resume it and call ``then``, unless it has crashed meanwhile."""
         node = self.world.nodes[node_id]
         if node.able and not self.faults_stopped:
-            node.freeze()
+            node.freeze(self.pauses_lose_packets)
             self.later(seconds, self._thaw, node, then, clock_stands)
 
     def _thaw(self, node: SimNode, then: Callable[[], None] | None, clock_stood: bool) -> None:
@@ -251,6 +255,30 @@ class FaultInjector:
         cut = set(pairs)
         self.world.network.cut |= cut
         self.later(self.random.choice([0.3, 1.0, 3.0]), self.world.network.cut.difference_update, cut)
+
+    def drop_connections(self, node_id: int) -> None:
+        """Silently drop a node's established connections, in one direction or in both."""
+        directions = self.random.choice([(1,), (-1,), (1, -1), (1, -1)])
+        for other in self.others(node_id):
+            for direction in directions:
+                self.world.network.drop_flow(*(node_id, other)[::direction])
+
+    def block_tcp(self, node_id: int) -> None:
+        """Reset or drop a node's connections, and let it open no others until it leaves ``without_tcp``."""
+        self.world.network.without_tcp.add(node_id)
+        if self.random.random() < 0.5:
+            self.drop_connections(node_id)
+            return
+        for other in self.others(node_id):
+            self.world.network.break_link(node_id, other, "the connection was reset")
+
+    def drop_large_packets(self, node_id: int) -> None:
+        """Drop a node's large packets until it leaves ``small_mtu``, and submit a transaction that needs them."""
+        world = self.world
+        world.network.small_mtu.add(node_id)
+        asked = self.random.choice(list(world.serving))
+        if self.able(asked):
+            world.submit(asked, (b"large %d" % len(world.outcomes)).ljust(PACKET_BYTES))
 
     def part(self, ones: Iterable[int], others: Iterable[int]) -> None:
         """Partition two groups of nodes for a while, and break the links between them."""
@@ -738,6 +766,26 @@ def flapping(injector: FaultInjector, node_id: int) -> None:
     other = injector.random.choice(injector.others(node_id))
     for index in range(8):
         injector.later(0.15 * index, injector.world.network.break_link, node_id, other, "flapping")
+
+
+@_fault
+def connections_dropped(injector: FaultInjector, node_id: int) -> None:
+    """Silently drop a node's established connections, as the firewall of its new host may after a migration."""
+    injector.drop_connections(node_id)
+
+
+@_fault
+def tcp_blocked(injector: FaultInjector, node_id: int) -> None:
+    """Block a node's connections for a while, but let its datagrams pass."""
+    injector.block_tcp(node_id)
+    injector.later(injector.random.choice([0.3, 1.0, 4.0]), injector.world.network.without_tcp.discard, node_id)
+
+
+@_fault
+def small_mtu(injector: FaultInjector, node_id: int) -> None:
+    """Drop the large packets to and from a node for a while."""
+    injector.drop_large_packets(node_id)
+    injector.later(injector.random.choice([0.3, 1.0, 4.0]), injector.world.network.small_mtu.discard, node_id)
 
 
 @_fault

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any, Protocol
@@ -11,12 +12,22 @@ from typing import Any, Protocol
 import attrs
 
 from txvbcast.core.inputs import Identity
+from txvbcast.node.link_monitor import LinkSample
 from txvbcast.sim.clock import SimClock
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.datagram import decode_datagram, encode_datagram
 from txvbcast.wire.messages import Message
 
 CLUSTER_ID = "simulated"
+
+#: The size of a full packet, and the size above which a path with a wrong MTU drops one.
+PACKET_BYTES = 1500
+SMALL_PACKET_BYTES = 1200
+#: The size of a link probe.
+PROBE_BYTES = 20
+#: TCP's first retransmission timeout, which doubles with each attempt, and its limit.
+RETRANSMIT_S = 0.2
+RETRANSMIT_S_MAX = 120.0
 
 _DIGEST_HEADER = struct.Struct("<dHH?")
 
@@ -47,6 +58,7 @@ class Host(Protocol):
     node_id: int
     running: bool
     frozen: bool
+    loses_packets: bool
 
     def deliver(self, handle: Callable[..., None], *args: Any) -> None:
         """Call ``handle`` for incoming data now or, if the process is frozen, when it resumes."""
@@ -89,18 +101,41 @@ class Host(Protocol):
 
 
 @attrs.define(eq=False)
+class Flow:
+    """One direction of a connection.
+
+    :ivar sent: the number of bytes written.
+    :ivar arrived: the number of bytes that have reached the receiver's host, whether or not its process runs.
+    :ivar last_arrival_s: when the last message is due.
+    :ivar transmitted_s: when it will have passed the sender's bandwidth limit.
+    :ivar lost: the size, handler and arguments of a message that awaits retransmission, and of those after it.
+    :ivar is_dropped: whether a firewall has forgotten the connection, and drops these packets.
+    :ivar is_closed: whether the receiver has closed the connection, but its reset was lost.
+    """
+
+    sender: int
+    receiver: Host
+    decoder: FrameDecoder[Message] = attrs.field(factory=FrameDecoder)
+    sent: int = 0
+    arrived: int = 0
+    last_arrival_s: float = 0.0
+    transmitted_s: float = 0.0
+    lost: deque[tuple[int, Callable[..., None], tuple[Any, ...]]] = attrs.field(factory=deque)
+    is_dropped: bool = False
+    is_closed: bool = False
+
+
+@attrs.define(eq=False)
 class SimLink:
     """The connection between a pair of nodes.
 
-    :ivar number: a counter that distinguishes successive connections.
+    :ivar flows: the two directions of the latest connection, by the ID of their receiver.
     :ivar unaware: the number of sides that have not yet noticed a break. The link reopens only when this is 0.
     """
 
-    number: int = 0
     up: bool = False
     unaware: int = 0
-    last_arrival_s: dict[int, float] = attrs.field(factory=dict)
-    decoders: dict[int, FrameDecoder[Message]] = attrs.field(factory=dict)
+    flows: dict[int, Flow] = attrs.field(factory=dict)
 
 
 class SimNetwork:
@@ -112,6 +147,8 @@ class SimNetwork:
     :ivar slow_s: the extra delay of each slow pair.
     :ivar bytes_per_s: the bandwidth of each host that has a limit. All that it sends shares one queue.
     :ivar refused: the pairs between which a firewall refuses connections.
+    :ivar without_tcp: the hosts with which no connection can be opened, while their datagrams pass.
+    :ivar small_mtu: the hosts whose large packets are dropped, in both directions.
     """
 
     def __init__(
@@ -130,6 +167,8 @@ class SimNetwork:
         self.bytes_per_s: dict[int, float] = {}
         self._busy_until_s: dict[int, float] = {}
         self.refused: set[tuple[int, int]] = set()
+        self.without_tcp: set[int] = set()
+        self.small_mtu: set[int] = set()
         self.hosts: dict[int, Host] = {}
         self._links: dict[tuple[int, int], SimLink] = {}
         self._on_delivery = on_delivery
@@ -171,19 +210,20 @@ class SimNetwork:
 
     def _try(self, pair: tuple[int, int]) -> None:
         link = self._links[pair]
-        if link.up:
+        if link.up and not link.flows[pair[1]].is_closed:  # only the node with the higher ID dials
             return
         one, other = (self.hosts[node_id] for node_id in pair)
-        able = all(host.running and not host.frozen for host in (one, other))
+        able = all(host.running and not host.frozen for host in (one, other)) and self.without_tcp.isdisjoint(pair)
+        if link.up and able and not self._is_cut(pair):
+            self.break_link(*pair, "replaced by a newer connection")
+            return
         if not able or link.unaware or self._is_cut(pair) or self._is_unwanted(one, other):
             self.clock.post(self.conditions.reconnect_s, self._try, pair)
             return
-        link.number += 1
         link.up = True
-        link.decoders = {node_id: FrameDecoder() for node_id in pair}
-        link.last_arrival_s = {}
+        link.flows = {one.node_id: Flow(other.node_id, one), other.node_id: Flow(one.node_id, other)}
         for host, peer in ((one, other), (other, one)):
-            self._arrive(link, peer.node_id, host, host.on_link, peer.node_id, peer.identity())
+            self._transmit(link, link.flows[host.node_id], 0, host.on_link, peer.node_id, peer.identity())
 
     def _is_unwanted(self, one: Host, other: Host) -> bool:
         """Return whether either node rejects the link.
@@ -205,9 +245,8 @@ class SimNetwork:
     def _is_cut(self, pair: tuple[int, int]) -> bool:
         return pair in self.cut or (pair[1], pair[0]) in self.cut
 
-    def _transit_s(self, sender: int, to: int, size_bytes: int) -> float:
-        """Draw the delay of a message that is sent now."""
-        transit_s = self._delay()
+    def _transit_s(self, sender: int, to: int, size_bytes: int, transit_s: float) -> float:
+        """Return the delay of a message that is sent now, given its delay on an unimpaired network."""
         if sender in self.bytes_per_s:
             now_s = self.clock.seconds()
             sent_s = max(now_s, self._busy_until_s.get(sender, 0.0)) + size_bytes / self.bytes_per_s[sender]
@@ -219,51 +258,101 @@ class SimNetwork:
             transit_s = max(transit_s, self.clogged.get((sender, to), 0.0) - self.clock.seconds())
         return transit_s
 
-    def _arrive(
-        self, link: SimLink, sender: int, host: Host, handle: Callable[..., None], *args: Any, size_bytes: int = 0
+    def _open_link(self, node_id: int, peer: int) -> SimLink | None:
+        """Return the link between two nodes, unless it is down or ``node_id`` has closed it."""
+        link = self._links.get(self._pair(node_id, peer))
+        return link if link is not None and link.up and not link.flows[node_id].is_closed else None
+
+    def _transmit(
+        self, link: SimLink, flow: Flow, size_bytes: int, handle: Callable[..., None], *args: Any, jitter: bool = True
     ) -> None:
         """Schedule an in-order delivery on a link. The delivery is dropped if the link breaks first."""
-        now_s, transit_s = self.clock.seconds(), self._transit_s(sender, host.node_id, size_bytes)
-        at_s = max(now_s + transit_s, link.last_arrival_s.get(host.node_id, 0.0))
-        link.last_arrival_s[host.node_id] = at_s
-        self.clock.post(at_s - now_s, self._deliver, link, link.number, host, handle, args)
+        now_s, delay_s = self.clock.seconds(), self._delay() if jitter else self.conditions.delay_min_s
+        transit_s = self._transit_s(flow.sender, flow.receiver.node_id, size_bytes, delay_s)
+        flow.sent += size_bytes
+        flow.transmitted_s = self._busy_until_s.get(flow.sender, 0.0)
+        flow.last_arrival_s = max(now_s + transit_s, flow.last_arrival_s)
+        self.clock.post(flow.last_arrival_s - now_s, self._arrive, link, flow, size_bytes, handle, args)
 
-    def _deliver(
-        self, link: SimLink, number: int, host: Host, handle: Callable[..., None], args: tuple[Any, ...]
+    def _arrive(
+        self, link: SimLink, flow: Flow, size_bytes: int, handle: Callable[..., None], args: tuple[Any, ...]
     ) -> None:
-        if link.up and link.number == number and self.hosts[host.node_id] is host:
+        flow.lost.append((size_bytes, handle, args))
+        if len(flow.lost) == 1:
+            self._deliver(link, flow, RETRANSMIT_S)
+
+    def _deliver(self, link: SimLink, flow: Flow, retransmit_s: float) -> None:
+        """Deliver a flow's messages up to the first that is lost, which is retransmitted with a backoff."""
+        host = flow.receiver
+        while flow.lost and link.up and link.flows[host.node_id] is flow and self.hosts[host.node_id] is host:
+            size_bytes, handle, args = flow.lost[0]
+            if size_bytes and self._is_lost(flow, size_bytes):
+                self.clock.post(retransmit_s, self._deliver, link, flow, min(2 * retransmit_s, RETRANSMIT_S_MAX))
+                return
+            if flow.is_closed:
+                if not self._is_lost(link.flows[flow.sender], 0):
+                    self.break_link(flow.sender, host.node_id, "the connection was reset")
+                return
+            flow.lost.popleft()
+            flow.arrived += size_bytes
             host.deliver(handle, *args)
+
+    def _is_lost(self, flow: Flow, size_bytes: int) -> bool:
+        if size_bytes > SMALL_PACKET_BYTES and not self.small_mtu.isdisjoint((flow.sender, flow.receiver.node_id)):
+            return True
+        return flow.is_dropped or flow.receiver.loses_packets
 
     def send(self, sender: int, to: int, message: Message) -> None:
         """Send a message over the link. The message is lost if the link is down or breaks before delivery."""
-        link = self._links.get(self._pair(sender, to))
-        if link is None or not link.up:
+        link = self._open_link(sender, to)
+        if link is None:
             return
         conditions = self.conditions
         if (sender, to) in self.cut or (conditions.link_break and self.random.random() < conditions.link_break):
             self.break_link(sender, to, "the connection was reset")
             return
-        data = encode_frame(message)
+        data, flow = encode_frame(message), link.flows[to]
         self.note(sender, to, True, data)
-        self._arrive(
-            link,
-            sender,
-            self.hosts[to],
-            self._receive,
-            sender,
-            to,
-            link,
-            self.clock.seconds(),
-            data,
-            size_bytes=len(data),
-        )
+        self._transmit(link, flow, len(data), self._receive, flow, self.clock.seconds(), data)
 
-    def _receive(self, sender: int, to: int, link: SimLink, sent_s: float, data: bytes) -> None:
-        host = self.hosts[to]
-        for message in link.decoders[to].feed(data):
+    def _receive(self, flow: Flow, sent_s: float, data: bytes) -> None:
+        for message in flow.decoder.feed(data):
             for hook in self._on_delivery:
-                hook(sender, to, sent_s, message, True)
-            host.on_message(sender, message)
+                hook(flow.sender, flow.receiver.node_id, sent_s, message, True)
+            flow.receiver.on_message(flow.sender, message)
+
+    def probe_link(self, sender: int, to: int, size_bytes: int, answered: Callable[[], None]) -> None:
+        """Send a link probe, which the receiving process echoes. Watchers do not see it, and it draws no delay."""
+
+        def send_on(flow: Flow, handle: Callable[..., None], *args: Any) -> None:
+            pair = (flow.sender, flow.receiver.node_id)
+            link = self._open_link(*pair)
+            if link is None or flow not in link.flows.values():
+                return
+            if pair in self.cut:
+                self.break_link(*pair, "the connection was reset")
+            else:
+                self._transmit(link, flow, size_bytes, handle, *args, jitter=False)
+
+        if link := self._open_link(sender, to):
+            send_on(link.flows[to], send_on, link.flows[sender], answered)
+
+    def sample_link(self, node_id: int, peer: int) -> LinkSample | None:
+        """Return the counters of a link as the host of ``node_id`` sees them, or None if it has no link."""
+        link = self._open_link(node_id, peer)
+        if link is None:
+            return None
+        incoming, outgoing = link.flows[node_id], link.flows[peer]
+        acknowledged = 0 if incoming.is_dropped else self._progress(outgoing)
+        round_trip_s = self.slow_s.get((node_id, peer), 0.0) + self.slow_s.get((peer, node_id), 0.0)
+        awaits_ack = incoming.is_dropped or outgoing.arrived < outgoing.sent
+        return LinkSample(self._progress(incoming), outgoing.sent, acknowledged, awaits_ack, round_trip_s)
+
+    def _progress(self, flow: Flow) -> int:
+        """Return the bytes that have arrived, plus a number that rises while a message passes a bandwidth limit."""
+        if flow.sender not in self.bytes_per_s or flow.lost:
+            return flow.arrived
+        return flow.arrived + round(min(self.clock.seconds(), flow.transmitted_s) * self.bytes_per_s[flow.sender])
 
     def break_link(self, one: int, other: int, reason: str) -> None:
         """Break a link. Each side that is still running notices after its own random delay."""
@@ -272,10 +361,29 @@ class SimNetwork:
         if link is None or not link.up:
             return
         link.up = False
-        link.unaware = 2
         for node_id, peer in ((one, other), (other, one)):
-            self.clock.post(self._delay(), self._report_lost, link, self.hosts[node_id], peer, reason)
+            if not link.flows[node_id].is_closed:
+                link.unaware += 1
+                self.clock.post(self._delay(), self._report_lost, link, self.hosts[node_id], peer, reason)
         self.clock.post(self.conditions.reconnect_s, self._try, pair)
+
+    def close_link(self, node_id: int, peer: int, reason: str) -> None:
+        """Abort one side of a link. If the reset is lost, the peer still takes the link for open."""
+        link = self._open_link(node_id, peer)
+        if link is None:
+            return
+        if link.flows[peer].is_closed or not self._is_lost(link.flows[peer], 0):
+            self.break_link(node_id, peer, reason)
+            return
+        link.flows[node_id].is_closed = True
+        link.unaware += 1
+        self.clock.post(0.0, self._report_lost, link, self.hosts[node_id], peer, reason)
+        self.clock.post(self.conditions.reconnect_s, self._try, self._pair(node_id, peer))
+
+    def drop_flow(self, sender: int, to: int) -> None:
+        """Silently drop one direction of an established connection for good. A new connection is not affected."""
+        if link := self._open_link(sender, to):
+            link.flows[to].is_dropped = True
 
     def _report_lost(self, link: SimLink, host: Host, peer: int, reason: str) -> None:
         link.unaware -= 1
@@ -306,12 +414,12 @@ class SimNetwork:
         for _ in range(copies):
             late = conditions.datagram_late and random.random() < conditions.datagram_late
             late_s = random.random() * conditions.late_s if late else 0.0
-            transit_s = self._transit_s(sender, to, len(data))
+            transit_s = self._transit_s(sender, to, len(data), self._delay())
             self.clock.post(transit_s + late_s, self._datagram, self.clock.seconds(), to, data)
 
     def _datagram(self, sent_s: float, to: int, data: bytes) -> None:
         host = self.hosts.get(to)
-        if host is not None and host.running:
+        if host is not None and host.running and not host.loses_packets:
             host.deliver_datagram(self._read_datagram, sent_s, host, data)
 
     def _read_datagram(self, sent_s: float, host: Host, data: bytes) -> None:
@@ -353,5 +461,7 @@ class SimNetwork:
         """Remove all partitions and delays. Messages that are already held back keep their delivery time."""
         self.cut.clear()
         self.refused.clear()
+        self.without_tcp.clear()
+        self.small_mtu.clear()
         self.slow_s.clear()
         self.clogged.clear()

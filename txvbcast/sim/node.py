@@ -14,13 +14,14 @@ from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.link_monitor import LinkSample
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.managers.witness import Witness
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.steps import Steps
 from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.clock import NodeClock, SimClock
-from txvbcast.sim.network import SimNetwork
+from txvbcast.sim.network import PACKET_BYTES, PROBE_BYTES, SimNetwork
 from txvbcast.sim.recorder import Recorder
 from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk, MemoryStore
@@ -124,6 +125,7 @@ class SimNode:
     :ivar incarnation: the incarnation with which the process started.
     :ivar running: whether the process is alive, even if frozen.
     :ivar frozen: whether the process is paused.
+    :ivar loses_packets: whether its host is paused too, so that packets for it are lost instead of queued.
     :ivar deaf: whether network input is held back while timers keep running.
     :ivar sends_left: the number of messages that the process may send before it crashes, or None for no limit.
     """
@@ -133,6 +135,7 @@ class SimNode:
         self.node_id = node_id
         self.disk = disk
         self.frozen = False
+        self.loses_packets = False
         self.deaf = False
         self.running = True
         self.sends_left: int | None = None
@@ -245,7 +248,26 @@ class SimNode:
         """Close every link. The network reopens them."""
         for other in self.world.network.hosts:
             if other != self.node_id:
-                self.world.network.break_link(self.node_id, other, reason)
+                self.reopen_link(other, reason)
+
+    def reopen_link(self, peer: int, reason: str) -> None:
+        """Close one link. The network reopens it."""
+        self.world.network.close_link(self.node_id, peer, reason)
+
+    def sample_link(self, peer: int) -> LinkSample | None:
+        """Return the counters of the link to a peer."""
+        return self.world.network.sample_link(self.node_id, peer)
+
+    def probe_link(self, peer: int) -> None:
+        """Send a small probe over the link to a peer."""
+        self.world.network.probe_link(self.node_id, peer, PROBE_BYTES, lambda: None)
+
+    def test_link(self, peer: int, passed: Callable[[], None]) -> None:
+        """Send a full-size probe over the link to a peer, and call ``passed`` if it is answered."""
+        self.world.network.probe_link(self.node_id, peer, PACKET_BYTES, passed)
+
+    def redial(self, peer: int) -> None:
+        """Do nothing, because the simulated network dials without a backoff."""
 
     def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Update the member list. Links to removed members close after a delay, so that final messages arrive."""
@@ -304,15 +326,15 @@ class SimNode:
 
     # --- process control ---------------------------------------------------------------
 
-    def freeze(self) -> None:
-        """Pause the process, like SIGSTOP."""
-        self.frozen = True
+    def freeze(self, loses_packets: bool = False) -> None:
+        """Pause the process like SIGSTOP or, with ``loses_packets``, its whole machine like a hypervisor."""
+        self.frozen, self.loses_packets = True, loses_packets
         self.clock.freeze()
         self.world.notify_watchers("on_freeze", self)
 
     def thaw(self, clock_stood: bool = False) -> None:
         """Resume the process. Overdue timers run first, followed by queued network input."""
-        self.frozen = False
+        self.frozen = self.loses_packets = False
         self.world.notify_watchers("on_thaw", self)
         self.clock.thaw(clock_stood)
         self._read()

@@ -38,6 +38,11 @@ CONFIRMED_SHARE = 0.06
 #: The fault of the runs that check progress while inactive nodes keep running, and the fraction of such runs.
 EVACUATION_FAULT = "evacuated"
 EVACUATION_SHARE = 0.06
+#: The faults that affect links but not datagrams, and the fraction of runs that have some in addition to their others.
+LINK_FAULTS = ("connections_dropped", "small_mtu", "tcp_blocked")
+LINK_SHARE = 0.3
+#: The fraction of runs whose faults last until the cluster's progress has been checked.
+LASTING_SHARE = 0.15
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -63,6 +68,8 @@ class Options:
     :ivar queue_bytes: the amount of log that is retained for absent members.
     :ivar comings: whether members are added and removed, in addition to the other faults.
     :ivar witness: whether the last node is a witness.
+    :ivar pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
+    :ivar lasting: whether the faults of :mod:`~txvbcast.sim.lasting_faults` take the place of ``faults``.
     """
 
     nodes: int
@@ -93,6 +100,8 @@ class Options:
     queue_bytes: int = QueueConfig().max_bytes
     comings: bool = False
     witness: bool = False
+    pauses_lose_packets: bool = False
+    lasting: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -101,7 +110,7 @@ class Options:
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
-        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT})
+        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT, CONFIRMED_FAULT, EVACUATION_FAULT, *LINK_FAULTS})
         options = cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
@@ -133,6 +142,7 @@ class Options:
             witness=nodes > 2 and Random(f"witness {seed} {soak}").random() < 0.15,
             comings=Random(f"members {seed} {soak}").random() < 0.25,
             queue_bytes=Random(f"queue {seed} {soak}").choice([1000, 10_000, QueueConfig().max_bytes]),
+            pauses_lose_packets=Random(f"pauses {seed} {soak}").random() < 0.5,
         )
         if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
             return options.with_lossy_disks()
@@ -140,7 +150,15 @@ class Options:
             return options.with_confirmed_absences()
         if not soak and Random(f"evacuations {seed}").random() < EVACUATION_SHARE:
             return options.with_evacuations()
+        if not soak and Random(f"lasting faults {seed}").random() < LASTING_SHARE:
+            return options.with_lasting_faults()
+        if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
+            return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options
+
+    def with_lasting_faults(self) -> Options:
+        """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
+        return attrs.evolve(self.with_confirmed_absences(), faults=(), lasting=True, seconds=30.0, rate=5.0)
 
     @property
     def must_commit(self) -> bool:

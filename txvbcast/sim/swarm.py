@@ -16,6 +16,7 @@ from txvbcast.sim.checks.progress import WritesCommit
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
 from txvbcast.sim.faults import FaultInjector
+from txvbcast.sim.lasting_faults import LastingFaults
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.remote import RemoteClients, RemoteLoad
@@ -89,7 +90,7 @@ class Swarm:
             lossy=options.lossy,
         )
         self.world.refuse = self._refuse
-        self._injector = FaultInjector(self.world, Random(f"faults {seed}"))
+        self._injector = FaultInjector(self.world, Random(f"faults {seed}"), options.pauses_lose_packets)
         self._faults_stopped = False
 
     def run(self) -> World:
@@ -99,8 +100,11 @@ class Swarm:
         """
         world = self.world
         self._remote.begin()
-        world.clock.post(1.5, self._inject)
-        world.run(self.options.seconds)
+        if self.options.lasting:
+            LastingFaults(self._injector).run(self.options.seconds)
+        else:
+            world.clock.post(1.5, self._inject)
+            world.run(self.options.seconds)
         self._faults_stopped = True
         self._clients.stop()
         self._remote.stop()

@@ -484,12 +484,14 @@ class StartTls(msgspec.Struct, frozen=True):
 
 
 class StillThere(msgspec.Struct, frozen=True):
-    """A liveness check on a link, sent when another process connects with the receiver's node ID.
+    """A liveness check on a link, sent when it is quiet or another process connects with the receiver's node ID.
 
     :ivar answer: false in the request, true in the response.
+    :ivar padding: bytes that fill a packet, to test a reopened link. The response echoes them from feature level 12 on.
     """
 
     answer: bool
+    padding: bytes | UnsetType = UNSET
 
 
 class PeerAddresses(msgspec.Struct, frozen=True):

@@ -46,6 +46,7 @@ class MemberStatus(QueueStatus):
     has_joined: bool
     has_named_disk: bool
     linked: bool
+    link_fault: bool
     vms: list[str]
 
 

@@ -259,6 +259,9 @@ def _member(member: MemberStatus) -> Finding:
             "it is re-admitted automatically once all nodes are up and run the same version; until then it cannot vote"
         )
         return Finding(WARNING, about, f"{member['name']} is not running on its registered disk", advice)
+    if member["link_fault"]:
+        advice = f"check the firewall and the MTU for TCP between this node and {member['peer']}"
+        return Finding(WARNING, about, f"{detail}; it is running, but there is no working link to it", advice)
     if standing == "failed":
         return Finding(WARNING, about, detail, "start it, or check its machine and network")
     if not member["linked"] and standing != "inactive":

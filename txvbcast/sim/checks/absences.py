@@ -8,7 +8,7 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Install, Persist, Send
-from txvbcast.core.inputs import PeerUp, Received, SnapshotLoaded, TimerFired
+from txvbcast.core.inputs import LinkRecovered, LinkStalled, PeerDown, PeerUp, Received, SnapshotLoaded, TimerFired
 from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, StepHandler
 from txvbcast.sim.node import SimNode
@@ -57,11 +57,17 @@ class ObservedAnnouncements:
     The record covers one incarnation of the node, and uses the node's local clock.
 
     :ivar awake_s: the time since which the node has run without a long pause.
+    :ivar linked: the peers to which the node has a link.
+    :ivar stalled: the peers whose link has stalled and not recovered.
+    :ivar worked_s: when the link to each peer last stopped working.
     """
 
     awake_s: float
     tick_s: float
     heard_s: dict[int, float] = attrs.field(factory=dict)
+    linked: set[int] = attrs.field(factory=set)
+    stalled: set[int] = attrs.field(factory=set)
+    worked_s: dict[int, float] = attrs.field(factory=dict)
     announcements: dict[int, Announcement] = attrs.field(factory=dict)
 
     def announcement(self, member: int) -> Announcement:
@@ -84,6 +90,9 @@ class AbsenceCheck(Check):
         return {
             TimerFired: self._on_timer,
             PeerUp: self._on_peer_up,
+            PeerDown: self._on_link_fault,
+            LinkStalled: self._on_link_fault,
+            LinkRecovered: lambda node, event: self._observed[node.node_id].stalled.discard(event.peer),
             Inactive: self._on_inactive,
             Resumed: self._on_returned,
             Normal: self._on_returned,
@@ -132,6 +141,16 @@ class AbsenceCheck(Check):
 
     def _on_peer_up(self, node: SimNode, event: PeerUp) -> None:
         self._observed[node.node_id].heard_s[event.peer] = node.clock.seconds()
+        self._observed[node.node_id].linked.add(event.peer)
+
+    def _on_link_fault(self, node: SimNode, event: PeerDown | LinkStalled) -> None:
+        observed = self._observed[node.node_id]
+        if event.peer in observed.linked - observed.stalled:
+            observed.worked_s[event.peer] = node.clock.seconds()
+        if isinstance(event, PeerDown):
+            observed.linked.discard(event.peer)
+        else:
+            observed.stalled.add(event.peer)
 
     def _deadline_s(self, node: SimNode, expected_ms: int) -> float:
         config = self.world.config
@@ -226,7 +245,11 @@ class AbsenceCheck(Check):
                 f"invariant 11: node {standing.node_id} was marked as failed {deadline_s - now_s:.3f} s before its "
                 f"announced absence expired: {entry}"
             )
-        since_s = max(observed.awake_s, observed.heard_s.get(standing.node_id, 0.0))
+        heard_s = observed.heard_s.get(standing.node_id, 0.0)
+        loses_vote = standing.node_id in self.facts.views[node.node_id].members.voters and not standing.voter
+        if standing.node_id not in observed.linked - observed.stalled and not loses_vote:
+            heard_s = min(heard_s, observed.worked_s.get(standing.node_id, 0.0))
+        since_s = max(observed.awake_s, heard_s)
         if now_s - since_s <= self.world.config.heartbeat.timeout_s:
             raise Violation(
                 f"invariant 11: node {node.node_id} marked node {standing.node_id} as failed after only "

@@ -193,6 +193,21 @@ class ReplayNode:
     def reset_links(self, reason: str) -> None:
         """Ignore the request to reset peer connections. In a replay, only the trace opens and closes them."""
 
+    def sample_link(self, peer: int) -> None:
+        """Report no counters, so that the driver neither probes nor reopens a link."""
+
+    def probe_link(self, peer: int) -> None:
+        raise AssertionError("a link without counters is not probed")
+
+    def test_link(self, peer: int, passed: Callable[[], None]) -> None:
+        raise AssertionError("a link without counters does not stall")
+
+    def reopen_link(self, peer: int, reason: str) -> None:
+        raise AssertionError("a link without counters does not stall")
+
+    def redial(self, peer: int) -> None:
+        """Ignore the request to dial. In a replay, only the trace opens and closes peer connections."""
+
     def set_members(self, members: tuple[MemberLine, ...]) -> None:
         """Ignore the new member list. In a replay, only the trace opens and closes peer connections."""
 

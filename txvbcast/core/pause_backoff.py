@@ -1,0 +1,60 @@
+"""Keep mastership away from a member that is paused repeatedly without an announcement."""
+
+from __future__ import annotations
+
+from math import inf
+
+import attrs
+
+from txvbcast.wire.messages import Standing, StandingEntry
+
+#: A pause counts as repeated if it ends within this time of the previous one.
+REPEATED_WITHIN_S = 600.0
+#: The handback delay after the first repeated pause, and the limit up to which it doubles with each further one.
+DELAY_S_FIRST = 30.0
+DELAY_S_MAX = 600.0
+_PAUSES_MAX = 16
+
+
+@attrs.define(eq=False)
+class PauseBackoff:
+    """One member's recent unannounced pauses, according to the log.
+
+    A pause is a failure of a normal member that then returns with the same incarnation. The member itself may not know
+    of it, because its clock may have stopped too. Every node counts, since any of them may be the master afterwards.
+
+    :ivar standing: the member's standing in the latest entry about it.
+    :ivar incarnation: its incarnation in that entry.
+    :ivar has_failed: whether it has failed while it was normal, and has not returned yet.
+    :ivar pauses: the number of pauses in the current series.
+    :ivar returned_s: when the latest of them ended.
+    :ivar applies: whether the member has neither restarted nor announced an absence since then.
+    """
+
+    standing: Standing = Standing.NORMAL
+    incarnation: int = 0
+    has_failed: bool = False
+    pauses: int = 0
+    returned_s: float = -inf
+    applies: bool = False
+
+    def on_entry(self, entry: StandingEntry, now_s: float, is_recent: bool) -> None:
+        """Handle an applied entry about the member.
+
+        :param is_recent: False if this node is replaying or catching up, so that the entry may be of any age.
+        """
+        if entry.incarnation != self.incarnation or entry.standing is Standing.INACTIVE:
+            self.has_failed = self.applies = False
+        elif entry.standing is Standing.FAILED:
+            self.has_failed |= self.standing is Standing.NORMAL
+        elif self.has_failed:
+            self.has_failed = False
+            if is_recent:
+                earlier = self.pauses if now_s - self.returned_s <= REPEATED_WITHIN_S else 0
+                self.pauses, self.returned_s, self.applies = min(earlier + 1, _PAUSES_MAX), now_s, True
+        self.standing, self.incarnation = entry.standing, entry.incarnation
+
+    def delays_handback(self, now_s: float) -> bool:
+        """Return whether a handback to the member must still wait."""
+        delay_s = min(DELAY_S_FIRST * 2.0 ** (self.pauses - 2), DELAY_S_MAX)
+        return self.applies and self.pauses > 1 and now_s < self.returned_s + delay_s
