@@ -160,6 +160,11 @@ class NodeTests(DoctorCase):
         self.change_status(members=[here, away, {"node_id": 3, "name": "n3", "standing": "normal", "linked": False}])
         await self.expect(WARNING, "node 3", "n3 is normal, but there is no link to it")
 
+    async def test_running_member_without_a_working_link_is_named_with_its_address(self) -> None:
+        member = {"node_id": 3, "name": "n3", "peer": "n3:8410", "standing": "failed", "link_fault": True}
+        self.change_status(members=[member])
+        await self.expect(WARNING, "node 3", "it is running, but there is no working link to it", "n3:8410")
+
     async def test_non_voter_is_a_warning_unless_it_is_inactive(self) -> None:
         away = {"node_id": 2, "name": "n2", "standing": "inactive", "voter": False, "kind": "freeze"}
         self.change_status(members=[away, {"node_id": 3, "name": "n3", "standing": "catching_up", "voter": False}])

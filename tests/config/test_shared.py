@@ -33,3 +33,8 @@ class SharedSettingsTests(unittest.TestCase):
     def test_joining_node_reads_back_the_same_configuration(self) -> None:
         config = parse(LEAST + SHARED, "node1.yaml")
         self.assertEqual(parse(LEAST + yaml.safe_dump(shared_settings(config)), "node1.yaml"), config)
+
+    def test_handback_delay_is_copied_if_it_is_stated_with_its_default_value(self) -> None:
+        self.assertFalse(parse(LEAST + "master: {handback: true}", "node1.yaml").protocol.master.has_handback_delay)
+        shared = shared_settings(parse(LEAST + "master: {handback_delay: 1s}", "node1.yaml"))
+        self.assertTrue(parse(LEAST + yaml.safe_dump(shared), "node1.yaml").protocol.master.has_handback_delay)

@@ -209,9 +209,10 @@ class OnLinkTests(unittest.SynchronousTestCase):
         self.assert_diverged(3, self.replica.step(0.0, Persisted(promise.token)))
         self.assertEqual(mastership.role, MastershipRole.FOLLOWER)
 
-    def test_new_epoch_in_a_datagram_is_ignored_without_a_link(self):
+    def test_new_epoch_in_a_datagram_is_neither_followed_nor_acknowledged_without_a_link(self):
         unlinked = node(2, history(6))
-        self.assertEqual(unlinked.step(0.0, Received(3, self.heartbeat(E3_3))), [])
+        (reply,) = unlinked.step(0.0, Received(3, self.heartbeat(E3_3)))
+        self.assertEqual((type(reply), reply.message.log_epoch), (SendDatagram, 0))
         self.assertEqual(unlinked.follower.epoch, 0)
 
     def test_restored_node_stops_if_an_epoch_starts_without_its_log(self):

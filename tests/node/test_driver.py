@@ -678,7 +678,7 @@ class HaltTests(ChangesCase):
         self.assertNotIn(101.0, [call.getTime() for call in self.clock.getDelayedCalls()])
         self.clock.advance(100.0)
         self.driver.received(2, Read(1))
-        self.driver.peer_up(2, 1, "disk")
+        self.driver.peer_up(2, inputs.Identity(1, "disk"))
         self.driver.peer_down(2, "gone")
         self.driver.absences.end(1)
         self.assertEqual((self.take_inputs(), self.around.done, self.clock.getDelayedCalls()), ([], [], []))

@@ -51,12 +51,14 @@ from txvbcast.core.membership_table import Member, needed
 from txvbcast.core.participant import Participant
 from txvbcast.core.reconfiguration import Reconfiguration, is_fulfilled
 from txvbcast.core.replica import Replica
+from txvbcast.core.roll_call import RollCall
 from txvbcast.core.signals import Advanced
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import CoordinatorPhase, OwnState, ParticipantPhase
 from txvbcast.errors import LocalProtocolError
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.deferrable_changes import DeferrableChange
+from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.sim.network import Conditions
@@ -72,6 +74,7 @@ from txvbcast.wire.messages import (
     Grant,
     MembersEntry,
     Mode,
+    QuorumCheck,
     Standing,
     StandingEntry,
     Start,
@@ -152,6 +155,7 @@ PROFILES: Mapping[str, Options] = {
     "punctual": attrs.evolve(QUIET, nodes=4, seconds=8.0, faults=("punctual",), fault_every_s=0.5),
     "queued absences": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_confirmed_absences(),
     "evacuations": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_evacuations(),
+    "lasting faults": attrs.evolve(QUIET, planned_floor=2, disk_s=(0.0002, 0.002)).with_lasting_faults(),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
     "unregistered disks": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
     "clones": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "isolated"), fault_every_s=0.6),
@@ -1236,8 +1240,8 @@ def inactive_node_stays_master() -> Iterator[None]:
         if self.own.state is OwnState.LEAVING:
             continue_leaving(self)
 
-    def confirm(self: MemberMonitor, node_id: int, key: tuple[int, int]) -> None:
-        answer(attrs.evolve(self, own=OwnStanding.make(self.context)), node_id, key)
+    def confirm(self: MemberMonitor, term: MasterTerm, node_id: int, key: tuple[int, int]) -> None:
+        answer(attrs.evolve(self, own=OwnStanding.make(self.context)), term, node_id, key)
 
     def only_until_announced(self: DeferrableChange) -> None:
         if self.change_id is None:
@@ -1277,4 +1281,32 @@ def lone_coordinator_does_not_vote() -> Iterator[None]:
         return waited(self) - {self.context.me} if len(self.absent_s) == len(self.context.others) else waited(self)
 
     with replaced(Coordinator, "_waited", without_own_vote):
+        yield
+
+
+@mutant(25, profile="lasting faults")
+def stalled_link_not_reopened() -> Iterator[None]:
+    """A link counts as working for as long as it is open."""
+    with replaced(LinkMonitor, "on_tick", lambda self, now_s: None):
+        yield
+
+
+@mutant(25, profile="lasting faults")
+def datagrams_count_as_contact() -> Iterator[None]:
+    """A member that has no link counts as present for as long as its datagrams arrive."""
+    with replaced(Liveness, "cut_off_s", lambda self, peer: float("inf")):
+        yield
+
+
+@mutant(25, profile="lasting faults")
+def handover_to_silent_member() -> Iterator[None]:
+    """A leaving master hands over to any member whose link is open, even if that member does not respond."""
+
+    def all_present(checks: reads.QuorumChecks, term: MasterTerm) -> RollCall:
+        return RollCall(QuorumCheck(term.epoch, 0), 0.0, set(checks.context.others))
+
+    with (
+        replaced(Liveness, "is_reachable", lambda self, peer, now_s: peer in self.working),
+        replaced(RollCall, "begin", staticmethod(all_present)),
+    ):
         yield

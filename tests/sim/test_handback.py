@@ -1,4 +1,4 @@
-"""Tests of the backoff after failed handbacks, each of which briefly blocks the cluster."""
+"""Tests of the backoff after failed handbacks and repeated pauses, each of which briefly blocks the cluster."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from collections import Counter
 
 from twisted.trial import unittest
 
+from txvbcast.config import MasterConfig, ProtocolConfig
+from txvbcast.core.pause_backoff import PauseBackoff
 from txvbcast.sim.world import World
+from txvbcast.wire.messages import Standing, StandingEntry
 
 #: Slowdown factor at which each disk write takes several seconds.
 SLOW = 5000.0
@@ -22,23 +25,24 @@ def attempts(world: World) -> list[float]:
     ]
 
 
+def away_and_back(world: World) -> None:
+    """Announce an absence of node 1, end it, and wait until the node is normal again."""
+    absences = world.nodes[1].driver.absences
+    absences.begin("freeze", 10.0)
+    world.run_until(lambda: world.master() == 2, 30.0, "node 2 is master")
+    world.run(2.0)
+    (change_id,) = (int(str(each["change_id"])) for each in absences.documents() if each["outcome"] is None)
+    absences.end(change_id)
+    world.run_until(lambda: world.nodes[1].driver.replica.own.is_normal, 30.0, "node 1 is back")
+
+
 class HandbackTests(unittest.SynchronousTestCase):
     """Handback to a node that appears healthy, but whose disk is too slow for it to take over."""
-
-    def away_and_back(self, world: World) -> None:
-        """Announce an absence of node 1, end it, and wait until the node is normal again."""
-        absences = world.nodes[1].driver.absences
-        absences.begin("freeze", 10.0)
-        world.run_until(lambda: world.master() == 2, 30.0, "node 2 is master")
-        world.run(2.0)
-        (change_id,) = (int(str(each["change_id"])) for each in absences.documents() if each["outcome"] is None)
-        absences.end(change_id)
-        world.run_until(lambda: world.nodes[1].driver.replica.own.is_normal, 30.0, "node 1 is back")
 
     def test_failed_handbacks_back_off_and_success_resets_the_delay(self) -> None:
         world = World(1, 3)
         world.run_until(lambda: world.master() == 1 and world.quiet(), 30.0, "node 1 is master")
-        self.away_and_back(world)
+        away_and_back(world)
         world.disk_factor[1] = SLOW
         began_s = world.clock.seconds()
         world.run(300.0)
@@ -47,6 +51,60 @@ class HandbackTests(unittest.SynchronousTestCase):
         self.assertLess(minutes[4], 4, minutes)
         world.disk_factor[1] = 1.0
         world.run_until(lambda: world.master() == 1, 300.0, "node 1 takes mastership")
-        self.away_and_back(world)
+        away_and_back(world)
         world.run_until(lambda: world.master() == 1, 5.0, "node 1 takes mastership as soon as it is back")
         world.check()
+
+
+class RepeatedPauseTests(unittest.SynchronousTestCase):
+    """Handback to node 1, which cannot tell that it was paused."""
+
+    def start(self, **master):
+        self.world = World(1, 3, config=ProtocolConfig(1, (), master=MasterConfig(**master)))
+        self.handback_s()
+
+    def pause(self):
+        self.world.freeze(1, loses_packets=True)
+        self.world.run(2.5)
+        self.world.thaw(1, clock_stood=True)
+        self.world.run_until(self.world.settled, 2.0, "node 1 is back")
+
+    def handback_s(self):
+        world = self.world
+        return round(world.run_until(lambda: world.master() == 1 and world.settled(), 100.0, "the handback", 0.05))
+
+    def delays_s(self, pauses):
+        return [self.pause() or self.handback_s() for _ in range(pauses)]
+
+    def test_handback_backs_off_from_the_second_pause(self):
+        self.start()
+        self.assertEqual(self.delays_s(3), [1, 30, 60])
+
+    def test_configured_delay_holds_even_if_it_equals_the_default(self):
+        self.start(handback_delay_s=1.0)
+        self.assertEqual(self.delays_s(3), [1, 1, 1])
+
+    def test_restart_and_announced_absence_end_the_wait(self):
+        self.start()
+        self.pause()
+        self.pause()
+        self.world.crash(1)
+        self.world.run(1.0)
+        self.world.restart(1)
+        self.assertEqual(self.handback_s(), 1)
+        self.pause()
+        away_and_back(self.world)
+        self.assertEqual(self.handback_s(), 1)
+
+    def test_delay_is_limited_and_a_series_ends_after_ten_minutes(self):
+        backoff = PauseBackoff(incarnation=1)
+
+        def pause(now_s):
+            for standing in (Standing.FAILED, Standing.CATCHING_UP, Standing.FAILED, Standing.NORMAL):
+                backoff.on_entry(StandingEntry(1, standing, True, 1, 0), now_s, is_recent=True)
+
+        for _ in range(50):
+            pause(0.0)
+        self.assertEqual([backoff.delays_handback(now_s) for now_s in (599.0, 600.0)], [True, False])
+        pause(601.0)
+        self.assertFalse(backoff.delays_handback(601.0))

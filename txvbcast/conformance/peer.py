@@ -298,8 +298,8 @@ class Peer(Inbox, abc.ABC):
 
     def _receive(self, message: Message, via: Via = "link", data: bytes = b"") -> None:
         self._deliver(message, via, data)
-        if message == StillThere(answer=False) and self.auto.still_there:
-            self.send(StillThere(answer=True))
+        if isinstance(message, StillThere) and not message.answer and self.auto.still_there:
+            self.send(StillThere(True, message.padding))
         self._on_message(message)
 
     def _read_datagram(self) -> None:

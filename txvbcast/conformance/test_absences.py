@@ -493,3 +493,30 @@ class ForwardingTests(ConformanceCase):
                 self.assertEqual(ordered and ordered.items[response.index], flight.items[response.place])
             self.assertTrue(places and places <= unreported, f"unexpected report of the transactions {places}")
             unreported -= places
+
+
+class RemainingVoterTests(ConformanceCase):
+    @checks("ABS-24")
+    def test_absence_is_confirmed_only_once_the_remaining_voter_has_stored_it(self) -> None:
+        remaining, absent = self.start_master().followers
+        remaining.auto.stored = False
+
+        absent.announce(expected_ms=600_000)
+        expect_commit(absent, expect_standing(remaining, absent.id, Standing.INACTIVE).seq)
+        absent.expect_none(Confirmed)
+
+        remaining.acknowledge()
+        absent.expect(Confirmed)
+
+    @checks("ABS-24")
+    def test_no_vote_is_taken_while_the_remaining_voter_is_silent(self) -> None:
+        cluster = self.start_master(config=SHORT_TIMEOUT)
+        remaining, absent = cluster.followers
+        absent.announce(expected_ms=600_000)
+        absent.expect(Confirmed)
+        remaining.silence()
+
+        cluster.adapter.begin(expected_s=600, holdable=False)
+
+        expect_standing(absent, remaining.id, Standing.FAILED)
+        absent.expect_none(Order, standing__voter=False)

@@ -16,7 +16,7 @@ from txvbcast.conformance.steps import (
     next_reply,
     switch_off,
 )
-from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Order, Standing
+from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Order, Standing, StillThere
 
 
 class MemberTests(ConformanceCase):
@@ -93,3 +93,27 @@ class MasterTests(ConformanceCase):
         expect_not_before(observer, heard_s, SHORT_TIMEOUT_S)
         observer.expect_none(Order, standing__node_id=observer.id)
         silent.expect(Heartbeat, via="datagram", standing=Standing.FAILED)
+
+
+class LinkHealthTests(ConformanceCase):
+    @checks("BEAT-12")
+    def test_link_that_carries_nothing_beside_the_heartbeats_is_closed_and_the_next_one_is_tested(self) -> None:
+        master = self.start_follower(config=SHORT_TIMEOUT).master
+        master.send(StillThere(False, bytes(2000)))
+        master.expect(StillThere, answer=True, padding=bytes(2000))
+        master.auto.still_there = master.auto.links = False
+
+        master.expect(StillThere, answer=False)
+        master.expect_closed()
+
+        master.clear()
+        master.connect()
+        self.assertGreater(len(master.expect(StillThere, answer=False).padding or b""), 500)
+
+    @checks("BEAT-13")
+    def test_member_that_replies_to_heartbeats_without_a_link_fails_but_keeps_its_vote(self) -> None:
+        observer, unlinked = self.start_master(config={**SHORT_TIMEOUT, "quorum.last_man_standing": True}).followers
+
+        unlinked.disconnect()
+
+        expect_standing(observer, unlinked.id, Standing.FAILED, voter=True)

@@ -31,7 +31,7 @@ def check_quorum_commits(world: World) -> None:
     connected = {node_id for node_id, node in world.present.items() if node.able} - impaired
     serving = sorted(connected - world.witnesses)
     for _ in range(RECOVERY_TIMEOUTS):
-        for node_id in serving[:1]:  # a path that drops large packets looks healthy until one is sent
+        for node_id in serving:  # a path that drops large packets looks healthy until one is sent
             world.submit(node_id, _payload(world))
         world.run(timeout_s)
     journals = [world.nodes[node_id].driver.replica.journal for node_id in connected]
