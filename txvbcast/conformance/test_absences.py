@@ -497,9 +497,9 @@ class ForwardingTests(ConformanceCase):
 
 class RemainingVoterTests(ConformanceCase):
     @checks("ABS-24")
-    def test_absence_is_confirmed_only_once_the_remaining_voter_has_stored_it(self) -> None:
+    def test_absence_is_confirmed_only_once_the_remaining_voter_has_responded(self) -> None:
         remaining, absent = self.start_master().followers
-        remaining.auto.stored = False
+        remaining.auto.stored = remaining.auto.reads = False
 
         absent.announce(expected_ms=600_000)
         expect_commit(absent, expect_standing(remaining, absent.id, Standing.INACTIVE).seq)

@@ -44,8 +44,8 @@ class MemberMonitor:
 
     :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
     :ivar departing: the master's own absence, once it is about to leave.
-    :ivar roll_calls: for each member whose absence needs a smaller quorum, that absence and the check of the others.
-    :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have stored them, by member.
+    :ivar roll_calls: by member, an absence and the check that the other members have responded since it was announced.
+    :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have responded, by member.
     :ivar tail_before: the last seq as of the previous tick. A member that has stored it counts as caught up.
     """
 
@@ -188,16 +188,19 @@ class MemberMonitor:
         staying = [each for each in table.voters_of(Standing.NORMAL) if each not in (member.node_id, self.context.me)]
         if step.voter == table[step.node_id].voter or is_pair or not staying:
             return step
-        absence, roll_call = self.roll_calls.get(member.node_id, (None, None))
-        if roll_call is None or absence != key:
-            roll_call = RollCall.begin(self.checks, term)
-            self.roll_calls[member.node_id] = (key, roll_call)
+        roll_call = self._roll_call(term, member.node_id, key)
         missing = roll_call.missing(staying)
         if not missing:
             return step
         if self.context.now_s < roll_call.until_s:
             return None
         return LeaveStep(member.node_id, member.voter, f"node {missing[0]} has not responded since the announcement")
+
+    def _roll_call(self, term: MasterTerm, node_id: int, key: tuple[int, int]) -> RollCall:
+        """Return the roll call for a member's absence, which begins now if there is none."""
+        if node_id not in self.roll_calls or self.roll_calls[node_id][0] < key:
+            self.roll_calls[node_id] = (key, RollCall.begin(self.checks, term))
+        return self.roll_calls[node_id][1]
 
     def _may_return(self, member: Member) -> bool:
         return member.node_id in self.liveness.working and not self._is_silent(member)
@@ -271,14 +274,17 @@ class MemberMonitor:
             self.answer(term, node_id, key)
 
     def _can_commit_without(self, term: MasterTerm, absent: Member) -> bool:
-        """Return whether a quorum of the normal voters has received the entry of an absence, and is still reachable."""
+        """Return whether a quorum of the normal voters is reachable, and has responded since an absence began.
+
+        Storing its entry is such a response. A roll call tells a slow disk from a dead link.
+        """
         table, me, now_s = self.journal.committed_table, self.context.me, self.context.now_s
-        able = [
-            each
-            for each in table.voters_of(Standing.NORMAL)
-            if each == me or (term.stored.get(each, 0) >= absent.since and self.liveness.is_reachable(each, now_s))
-        ]
-        return is_quorum(table.voters, able)
+        staying = {k for k in table.voters_of(Standing.NORMAL) if k == me or self.liveness.is_reachable(k, now_s)}
+        stored = {k for k in staying if k == me or term.stored.get(k, 0) >= absent.since}
+        if is_quorum(table.voters, stored):
+            return True
+        present = self._roll_call(term, absent.node_id, absent.absence).present
+        return is_quorum(table.voters, stored | (staying & present))
 
     def answer(self, term: MasterTerm, node_id: int, key: tuple[int, int]) -> None:
         """Tell a member whether its announced absence is CONFIRMED or UNSAFE, once the entry for it is committed.

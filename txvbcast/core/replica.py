@@ -621,7 +621,8 @@ class Replica:
 
     def _on_quorum_check_reply(self, peer: int, message: messages.QuorumCheckReply) -> None:
         self.heartbeats.on_quorum_check_reply(peer, message)
-        if any(roll_call.on_reply(peer, message) for roll_call in self._roll_calls()):
+        if self.term is not None and any(roll_call.on_reply(peer, message) for roll_call in self._roll_calls()):
+            self.monitor.answer_unconfirmed(self.term)
             self._reconcile()
             self.absence.continue_leaving()
             self.election.advance()
