@@ -26,7 +26,8 @@ class RealLinkTests(NetCase):
         peer.tcp.write(encode_frame(RESPONSE)[:3])
         while (after := network.sample_link(2)).received == before.received:
             await self.turn()
-        self.assertEqual(after.acknowledged - before.acknowledged, len(encode_frame(peer.got[-1])))
+        self.assertEqual(after.received - before.received, 3 + 1)  # the bytes and their packet
+        self.assertEqual(after.acknowledged - before.acknowledged, len(encode_frame(peer.got[-1])) + 1)
         self.assertEqual((after.sent - before.sent, after.awaits_ack), (1, False))
 
     async def test_links_that_keep_failing_their_test_are_logged_once(self):

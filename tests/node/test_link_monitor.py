@@ -65,8 +65,12 @@ class LinkMonitorTests(unittest.SynchronousTestCase):
         self.sample = LinkSample(awaits_ack=True)
         self.assertNotIn("reopen", self.advance(60, heard=[2], acknowledged=1400))
 
+    def test_incoming_backlog_may_delay_the_acknowledgements(self):
+        self.sample = LinkSample(awaits_ack=True)
+        self.assertNotIn("reopen", self.advance(60, received=1400))
+
     def test_long_round_trips_extend_the_wait(self):
-        self.sample = LinkSample(awaits_ack=True, round_trip_s=1.0)
+        self.sample = LinkSample(awaits_ack=True, round_trip_s=0.5)
         self.assertNotIn("reopen", self.advance(3.9, heard=[2]))
         self.assertIn("reopen", self.advance(0.5, heard=[2]))
 

@@ -451,7 +451,13 @@ class Link(Securable):
         info = tcp_info(self._socket)
         if info is None:
             return LinkSample(self._reads, self._writes, awaits_ack=None)
-        return LinkSample(info.data_segs_in, self._writes, info.bytes_acked, info.awaits_ack, info.round_trip_s)
+        return LinkSample(
+            received=info.bytes_received + info.data_segs_in,
+            sent=self._writes,
+            acknowledged=info.bytes_acked + info.delivered,
+            awaits_ack=info.awaits_ack,
+            round_trip_s=info.round_trip_s,
+        )
 
     def probe(self, answered: Callable[[], None] | None = None, full_size: bool = False) -> None:
         """Send STILL_THERE, and call ``answered`` when the response to that very message arrives."""

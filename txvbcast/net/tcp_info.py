@@ -8,7 +8,7 @@ import sys
 from typing import Final, NamedTuple
 
 #: The fields of :class:`TcpInfo` within ``struct tcp_info`` of ``linux/tcp.h``, which only ever grows at its end.
-_FIELDS: Final = struct.Struct("=3xB12xI4xI40xII44xQ24xI72xI")
+_FIELDS: Final = struct.Struct("=3xB12xI4xI40xII44xQQ16xI36xI32xI")
 
 
 class TcpInfo(NamedTuple):
@@ -20,7 +20,9 @@ class TcpInfo(NamedTuple):
     rtt: int
     rttvar: int
     bytes_acked: int
+    bytes_received: int
     data_segs_in: int
+    delivered: int
     snd_wnd: int
 
     @property

@@ -25,20 +25,20 @@ QUIET_POLLS: Final = 2
 #: The minimum time for which a response is awaited. Linux retransmits a lost packet after 0.2 s and after 0.6 s.
 RESPONSE_S_MIN: Final = 0.65
 #: A response is also awaited for this many round trips, which a full queue on a slow link makes long.
-RESPONSE_ROUND_TRIPS: Final = 4
+RESPONSE_ROUND_TRIPS: Final = 8
 #: How long a peer whose host acknowledges everything may be silent, in response times. Its process is frozen or busy,
 #: which reopening does not help, unless the acknowledgements come from a proxy.
 SILENT_RESPONSES: Final = 50
-#: Acknowledgements of fewer bytes between two polls may be those of probes, and do not show that a backlog is moving.
+#: Fewer bytes between two polls may be those of probes, and do not show that a backlog is moving.
 BACKLOG_BYTES_MIN: Final = 500
 
 
 class LinkSample(NamedTuple):
     """The counters of one link.
 
-    :ivar received: rises whenever data arrives, even a part of a message.
+    :ivar received: rises with the bytes that arrive, and by one for a packet that arrives after a lost one.
     :ivar sent: rises whenever this node writes to the link.
-    :ivar acknowledged: the number of bytes that the peer's host has acknowledged.
+    :ivar acknowledged: rises likewise with what the peer's host acknowledges.
     :ivar awaits_ack: whether an acknowledgement is outstanding, or None if the operating system does not report that.
     :ivar round_trip_s: a high estimate of the round-trip time.
     """
@@ -88,15 +88,16 @@ class LinkProgress:
     def update(self, sample: LinkSample, elapsed_s: float, is_heard: bool) -> None:
         """Account for the time since the previous sample."""
         before, self.sample = self.sample, sample
-        has_received, acknowledged = sample.received != before.received, sample.acknowledged - before.acknowledged
+        received, acknowledged = sample.received - before.received, sample.acknowledged - before.acknowledged
         # A node that only receives probes too, because the sender's own probe waits behind its backlog.
-        self.quiet_polls = 0 if has_received and sample.sent != before.sent else self.quiet_polls + 1
-        if has_received or (sample.awaits_ack and acknowledged >= BACKLOG_BYTES_MIN):
+        self.quiet_polls = 0 if received and sample.sent != before.sent else self.quiet_polls + 1
+        if received or (sample.awaits_ack and acknowledged >= BACKLOG_BYTES_MIN):
             self.idle_s = self.bypassed_s = 0.0
         else:
             self.idle_s += elapsed_s
             self.bypassed_s += elapsed_s if is_heard else 0.0
-        is_stuck = sample.awaits_ack and before.awaits_ack and not acknowledged
+        # On a slow link, acknowledgements wait in the same queue as the peer's backlog.
+        is_stuck = sample.awaits_ack and before.awaits_ack and not acknowledged and received < BACKLOG_BYTES_MIN
         self.unacknowledged_s = self.unacknowledged_s + elapsed_s if is_stuck else 0.0
 
 
