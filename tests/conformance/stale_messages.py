@@ -18,6 +18,8 @@ STALE_MESSAGE_CASES = {
     "REPL-15": "test_repeated_finished_and_fenced_flights_take_no_effect",
     "REPL-18": "test_read_waits_for_a_quorum_check_that_began_after_it",
     "REPL-19": "test_follower_serves_a_linearizable_read_once_it_has_applied_the_seq_from_the_master",
+    "REPL-22": "test_response_to_the_read_of_an_earlier_process_is_ignored",
+    "REPL-23": "test_read_is_not_answered_over_a_later_link",
     "VOTE-1": "test_node_votes_on_voted_flights_once_it_has_applied_what_the_coordinator_saw",
     "VOTE-2": "test_node_votes_on_voted_flights_once_it_has_applied_what_the_coordinator_saw",
     "VOTE-6": "test_withdrawn_or_fenced_flight_no_longer_blocks_its_key",

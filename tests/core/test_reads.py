@@ -1,4 +1,4 @@
-"""Tests of when the master serves a linearizable read without a quorum check."""
+"""Tests of when the master serves a linearizable read, and of which response a node accepts."""
 
 from __future__ import annotations
 
@@ -7,9 +7,12 @@ from typing import Any
 import msgspec
 from twisted.trial import unittest
 
+from tests.core.samples import config, stored
 from txvbcast.core import inputs
-from txvbcast.core.context import TURN
+from txvbcast.core.context import TURN, ReplicaContext
 from txvbcast.core.effects import Send
+from txvbcast.core.reads import QuorumChecks
+from txvbcast.core.replica import Replica
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import QuorumCheck, Read, ReadAt
 
@@ -48,3 +51,39 @@ class ConfirmingReadTests(unittest.SynchronousTestCase):
         request = self.start(3)
         self.step(1, inputs.PauseSeen(0.1, "a test", False))
         self.assertNotIn(ReadAt, self.responses(request))
+
+
+class RestartTests(unittest.SynchronousTestCase):
+    """Either side alone prevents a stale read, because the other may run an earlier version."""
+
+    def assert_no_stale_read(self) -> None:
+        """Let a deposed master finish the quorum check for a read of node 2's previous process."""
+        world = World(1, 5)
+        world.run_until(lambda: world.settled() and world.master() == 1, 20.0, "node 1 is master")
+        now_s = world.clock.seconds()
+        world.network.clogged.update({(3, 1): now_s + 3.25, (4, 1): now_s + 5, (5, 1): now_s + 5})
+        world.read(2, b"k")
+        world.run(0.01)
+        world.freeze(1)
+        world.crash(2)
+        world.network.part({2}, {3, 4, 5})
+        world.run(2.0)
+        written = world.submit(3, b"k=1")
+        world.run(1.0)
+        world.restart(2)
+        world.thaw(1, clock_stood=True)
+        read = world.read(2, b"k")
+        world.run(1.0)
+        self.assertEqual((written.kind, read.seq), ("committed", None))
+
+    def test_master_does_not_answer_a_request_from_a_lost_link(self) -> None:
+        self.patch(ReplicaContext, "request_base", 0)
+        self.assert_no_stale_read()
+
+    def test_node_ignores_the_response_to_its_previous_process(self) -> None:
+        self.patch(QuorumChecks, "forget", lambda self, peer: None)
+        self.assert_no_stale_read()
+
+    def test_nonces_differ_although_a_rolled_back_disk_repeats_the_incarnation(self) -> None:
+        first, second = (Replica(config(), msgspec.structs.replace(stored(), start=start)) for start in (1, 2))
+        self.assertGreater(abs(first.reads.nonce - second.reads.nonce), 10**9)

@@ -36,7 +36,9 @@ class Node:
         self.kv, self.events = KeyValueManager(), EventLog()
         self.kv.on_level(level, 1)
         self.applied, self.resumes_s = 0, 0.0
-        self.view: Any = SimpleNamespace(term=None, master=0, promised=0, config=cluster.config, incarnation=1)
+        self.view: Any = SimpleNamespace(term=None, master=0, promised=0, config=cluster.config, request_base=0)
+        self.links: dict[int, object] = {}
+        self.view.link_of = self.links.get
         self.view.members = [SimpleNamespace(id=member) for member in cluster.peers]
         self.view.standing_of = lambda member: cluster.peers[member].core.standing
         self.view.absence_kind_of = lambda member: cluster.peers[member].core.kind

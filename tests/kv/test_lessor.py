@@ -63,6 +63,16 @@ class ExpiryTests(LeaseCase):
         self.assert_expires_after(TTL_S, 0.25)
         self.assertEqual(self.renew(), LeaseTime(0, 0))
 
+    def test_request_from_a_lost_link_is_answered_only_when_it_is_repeated(self) -> None:
+        self.cluster.barrier_s = 0.01
+        renewed = self.cluster.nodes[3].lessor.keep(7)
+        self.cluster.run(0)
+        self.cluster.nodes[1].links[3] = object()
+        self.cluster.run(0.02)
+        self.assertNoResult(renewed)
+        self.cluster.run(1)
+        self.assertEqual(self.successResultOf(renewed), LeaseTime(TTL_S, TTL_S * 1000))
+
     def test_id_that_is_revoked_and_granted_in_one_entry_gets_the_new_ttl(self) -> None:
         self.cluster.do(RevokeLease(7), GrantLease(7, 60))
         self.assert_expires_after(60)

@@ -345,6 +345,40 @@ class ReadTests(ConformanceCase):
         confirm(second, second_check)
         reader.expect(ReadAt, nonce=2, seq=committed + 1)
 
+    @checks("REPL-23")
+    def test_read_is_not_answered_over_a_later_link(self) -> None:
+        cluster = self.start_master()
+        reader, second = cluster.followers
+        switch_off(cluster, "reads")
+        reader.send(Read(1))
+        check = second.expect(QuorumCheck)
+
+        relink(reader)
+        reader.sync()
+        second.auto.reads = True
+        second.send(QuorumCheckReply(check.epoch, check.nonce, second.disk_id))
+        reader.send(Read(2))
+
+        self.assertEqual(reader.expect(ReadAt).nonce, 2)
+
+    @checks("REPL-22")
+    def test_response_to_the_read_of_an_earlier_process_is_ignored(self) -> None:
+        cluster = self.start_follower()
+        master = cluster.master
+        master.auto.reads = False
+        cluster.client().ask("key", linearizable=True)
+        stale = ReadAt(master.expect(Read).nonce, master.log.committed)
+
+        cluster.restart()
+        client = cluster.client()
+        query = client.ask("key", linearizable=True)
+        nonce = master.expect(Read).nonce
+        master.send(stale)
+        client.expect_none(Values)
+
+        master.send(ReadAt(nonce, master.log.committed))
+        client.expect(Values, query=query)
+
     @checks("REPL-19")
     def test_follower_serves_a_linearizable_read_once_it_has_applied_the_seq_from_the_master(self) -> None:
         cluster = self.start_follower()

@@ -134,6 +134,14 @@ class ReplicaContext:
         """Return ``timeout_s`` minus a margin, so that a reply can reach the requester before it times out."""
         return max(timeout_s - self.config.heartbeat.interval_s, timeout_s / 2)
 
+    @property
+    def request_base(self) -> int:
+        """The number after which this process numbers its requests, so that no response to an earlier one matches.
+
+        It derives from the random ID of the process, because a rolled-back disk repeats an incarnation.
+        """
+        return (self.stored.start << 32) % (2**61 - 1)  # a rotation, which also keeps consecutive IDs far apart
+
     def is_own(self, flight: FlightId) -> bool:
         """Return whether this process proposed the flight (transaction batch) with this ID."""
         return flight.origin == self.me and flight.incarnation in self.incarnations

@@ -48,6 +48,12 @@ class QuorumChecks:
         self.round = None
         self.proving = False
 
+    def forget(self, peer: int) -> None:
+        """Discard the reads that ``peer`` sent over a lost link. Its next link may belong to another process."""
+        self.asked = [read for read in self.asked if read[0] != peer]
+        if self.round is not None:
+            self.round.reads = [read for read in self.round.reads if read[0] != peer]
+
     def on_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
         """Queue a node's linearizable read for the next round of leadership confirmation."""
         if self.round is not None:
@@ -135,7 +141,7 @@ class Reads:
     context: ReplicaContext
     journal: Journal
     master: int = 0
-    nonce: int = 0
+    nonce: int = attrs.field(default=attrs.Factory(lambda self: self.context.request_base, takes_self=True))
     gathering: dict[int, float] = attrs.field(factory=dict)
     batches: dict[int, ReadBatch] = attrs.field(factory=dict)
 

@@ -468,6 +468,7 @@ class Replica:
         self.context.update_muted()
         self.liveness.on_link_changed(event.peer, False, self.context.now_s)
         self.server.end_stream(event.peer)
+        self.checks.forget(event.peer)
         self.coordinator.on_link_lost(event.peer)
         self.election.blocked_reasons.pop(event.peer, None)
 

@@ -239,9 +239,14 @@ class ReplicaView:
         """Return the ID of a member's latest absence, or an empty string."""
         return absence_of(self._replica, member)
 
-    def process_of(self, peer: int) -> int:
-        """Return the random ID of the peer's current process, or 0 if the peer has not sent one."""
-        return self._replica.disks.start_of(peer)
+    def link_of(self, peer: int) -> object:
+        """Return a token for the current link to ``peer``, to compare with ``is``; None if there is no link."""
+        return self._replica.context.links.get(peer)
+
+    @property
+    def request_base(self) -> int:
+        """The number after which this process numbers its requests to peers."""
+        return self._replica.context.request_base
 
     # --- new links ---------------------------------------------------------------------
 

@@ -65,6 +65,9 @@ TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
 #: The events that cannot wait for the next check: a master that has handed over may be paused or stopped at once.
 _URGENT_EVENTS: Final = frozenset({"mastership", "master_changed", "node_inactive"})
 
+#: A node's request, and the link over which it arrived.
+PeerRequest = tuple[KeepLeases, object]
+
 
 @attrs.define(eq=False)
 class MasterState:
@@ -84,7 +87,7 @@ class MasterState:
     absent: dict[int, str] = attrs.field(factory=dict)
     reported: set[int] = attrs.field(factory=set)
     newly_due: set[int] = attrs.field(factory=set)
-    waiting: dict[tuple[int, bool], KeepLeases] = attrs.field(factory=dict)
+    waiting: dict[tuple[int, bool], PeerRequest] = attrs.field(factory=dict)
     is_submitting: bool = False
     is_in_doubt: bool = False
 
@@ -124,9 +127,8 @@ class Lessor:
         self._former: MasterState | None = None  # until its deadlines have been sent to the next master
         self._carried: deque[LeaseDeadlines] = deque(maxlen=CARRIED_MESSAGES_MAX)
         self._outstanding: dict[int, LeaseRequest] = {}
-        # A response to a request from before a restart must not match a new request.
-        self._number: int = node.view.incarnation % (1 << 22) << 40
-        self._peer_requests: dict[tuple[int, bool], KeepLeases] = {}  # the latest request from each node
+        self._number: int = node.view.request_base
+        self._peer_requests: dict[tuple[int, bool], PeerRequest] = {}  # the latest request from each node
         self._is_confirming = False
         self._is_due = False
         self._timer: Timer | None = None
@@ -208,7 +210,8 @@ class Lessor:
     def received(self, peer: int, message: LeaseMessage) -> None:
         """Handle a lease message from a node."""
         if isinstance(message, KeepLeases):
-            self._peer_requests[peer, message.renews] = message  # it includes the peer's earlier outstanding requests
+            # The message includes the peer's earlier outstanding requests.
+            self._peer_requests[peer, message.renews] = message, self._node.view.link_of(peer)
             self._confirm()
         elif isinstance(message, LeaseDeadlines):
             self._carried.append(message)
@@ -300,8 +303,8 @@ class Lessor:
         self._work_soon()
         return state
 
-    def _answer(self, state: MasterState, requests: Mapping[tuple[int, bool], KeepLeases]) -> None:
-        for (peer, renews), request in requests.items():
+    def _answer(self, state: MasterState, requests: Mapping[tuple[int, bool], PeerRequest]) -> None:
+        for (peer, renews), (request, link) in requests.items():
             times: dict[int, LeaseTime] = {}
             waiting: dict[int, int] = {}
             for number, lease in zip(request.numbers, request.leases, strict=False):
@@ -311,15 +314,15 @@ class Lessor:
                 else:
                     times[number] = time
             if waiting:
-                state.waiting[peer, renews] = KeepLeases(tuple(waiting), tuple(waiting.values()), renews)
+                state.waiting[peer, renews] = KeepLeases(tuple(waiting), tuple(waiting.values()), renews), link
                 self._work_soon()
-            if times:
+            if times and self._node.view.link_of(peer) is link:  # a new link may belong to another process
                 self._deliver(peer, LeasesKept(tuple(times), tuple(times.values())))
 
     def _renew_queued(self) -> None:
         """Renew the leases of requests that are not answered yet, so that a slow confirmation does not expire them."""
         state = self._current()
-        for request in self._peer_requests.values():
+        for request, _ in self._peer_requests.values():
             if state is not None and request.renews:
                 for lease in request.leases:
                     state.term.answer(lease, renews=True)

@@ -393,19 +393,19 @@ class Submissions:
 
     def _submit_forwarded(self, effect: effects.SubmitForwarded) -> None:
         forward = effect.forward
-        start = self._host.view.process_of(effect.peer)
-        sink = _PeerSink(forward.id, partial(self._send_reply, effect.peer, start))
+        link = self._host.view.link_of(effect.peer)
+        sink = _PeerSink(forward.id, partial(self._send_reply, effect.peer, link))
         try:
             self.submit_many(forward.items, forward.labels, forward.mode, forward.timeout_ms / 1000, sink, effect.peer)
         except ValueError as error:  # this node's configuration differs from the peer's
             sink.failed(range(len(forward.items)), errors.Aborted(str(error), (self._host.config.node_id,)))
 
-    def _send_reply(self, peer: int, start: int, message: Message) -> None:
-        """Send the outcome of forwarded transactions to ``peer``, unless it has restarted since it forwarded them.
+    def _send_reply(self, peer: int, link: object, message: Message) -> None:
+        """Send the outcome of forwarded transactions to ``peer``, unless the link that carried them was lost.
 
-        A process that restarted from a rolled-back disk may reuse the same flight IDs.
+        A peer whose disk or memory was rolled back may reuse the same flight IDs.
         """
-        if self._host.view.process_of(peer) == start:
+        if self._host.view.link_of(peer) is link:
             self._send(peer, message)
 
     def _reply_aborted(self, effect: effects.ReplyAborted) -> None:
