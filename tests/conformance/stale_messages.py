@@ -32,6 +32,7 @@ STALE_MESSAGE_CASES = {
     "ABS-14": "test_heartbeat_that_marks_the_node_absent_is_answered_with_resumed_once_per_beat",
     "ABS-15": "test_resumed_member_is_catching_up_until_it_has_acknowledged_the_log",
     "ABS-16": "test_late_entries_about_an_earlier_absence_do_not_make_the_node_normal",
+    "ABS-25": "test_transaction_of_a_forward_session_is_applied_once",
     "CATCH-1": "test_fetch_is_served_if_it_matches_the_log_and_refused_otherwise",
     "CATCH-3": "test_missing_entries_are_fetched_until_the_log_is_complete",
     "CATCH-6": "test_repeated_order_entries_and_start_leave_the_log_unchanged",

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from twisted.trial import unittest
 
-from tests.core.samples import context, effects, examples
+from tests.core.samples import config, context, effects, examples, stored
 from tests.node.test_driver import DriverCase
 from tests.properties import given
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.core import slices
+from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import (
     ReplyAborted,
     ReplyForwarded,
@@ -19,6 +21,7 @@ from txvbcast.core.effects import (
     SubmissionSlice,
     SubmitForwarded,
 )
+from txvbcast.core.forward_session import ForwardSession
 from txvbcast.core.forwarding import Forwarding, PendingFlight
 from txvbcast.core.inputs import Identity
 from txvbcast.core.states import OwnState
@@ -156,6 +159,16 @@ class ForwardingTests(unittest.SynchronousTestCase):
         )
         self.assertEqual(self.forwarding.in_progress, {})
 
+    def test_only_overdue_transactions_of_a_member_that_is_no_longer_chosen_are_recalled(self) -> None:
+        self.forward(1, 1, labels=(Label(1, "ledger"), Label(1, "ledger", first=1, forward_session="s")))
+        self.assertEqual(self.forwarding.recall((2,), 3), [])
+        self.context.now_s += 2 * self.context.config.heartbeat.timeout_s
+        self.assertEqual(self.forwarding.recall((2,), 2) + self.forwarding.recall((3,), 3), [])
+        (batch,) = self.forwarding.recall((2, 3), 3)
+        self.assertEqual(batch.unanswered, [(1, SubmissionSlice(2, 0, 1, in_doubt=True))])
+        self.forwarding.on_committed(ForwardCommitted(NAME, 0, 40, 0, (b"a", b"b")))
+        self.assertEqual(effects(self.context), [ReplyForwarded(SubmissionSlice(1, 0, 1), 40, 0, (b"a",))])
+
     def test_outcome_is_unknown_at_the_clients_deadline(self) -> None:
         self.forward(1)
         self.context.now_s += 1.99
@@ -165,6 +178,26 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.forwarding.on_tick()
         reason = "timed out waiting for the member that the transaction was forwarded to"
         self.assertEqual(effects(self.context), [ReplyUnknown((SubmissionSlice(1, 0, 1),), reason, (2,))])
+
+
+class SessionTests(unittest.SynchronousTestCase):
+    def session(self, start: int) -> ForwardSession:
+        session = ForwardSession(ReplicaContext(config(), replace(stored(), start=start)))
+        session.prepare(9, ())
+        return session
+
+    def test_processes_with_the_same_incarnation_and_log_have_different_sessions(self) -> None:
+        self.assertNotEqual(self.session(1).name, self.session(2).name)
+
+    def test_later_session_has_a_higher_name_and_acknowledges_nothing_that_is_pending(self) -> None:
+        session = self.session(1)
+        _, earlier, _ = (session.numbered(ticket, Label(2, "kv")) for ticket in (1, 2, 3))
+        session.end()
+        session.prepare(16, {2})
+        later = session.numbered(4, Label(1, "kv"))
+        self.assertEqual((later.first, later.done), (7, 2))
+        self.assertGreater(later.forward_session, earlier.forward_session)
+        self.assertEqual(session.numbered(2, earlier), earlier)
 
 
 class SinkTests(unittest.SynchronousTestCase):
@@ -258,7 +291,7 @@ class WorldTests(unittest.SynchronousTestCase):
             world.run(0.02)
             self.assertTrue(self.successResultOf(applied))
 
-    def test_transactions_with_request_ids_are_retried_once_if_the_submitter_crashes(self) -> None:
+    def test_transactions_are_retried_once_if_the_submitter_crashes(self) -> None:
         world = self.begin()
         self.announce(world, 3)
         world.nodes[2].recorder.holding = True
@@ -269,8 +302,9 @@ class WorldTests(unittest.SynchronousTestCase):
         world.nodes[2].recorder.holding = False
         world.run(3.0)
         self.assertEqual({outcome.kind for outcome in named}, {"committed"})
-        self.assertEqual(nameless.kind, "OutcomeUnknown")
-        self.assertEqual(sorted(payload for _, payload in world.nodes[3].recorder.applied), [b"1", b"2", b"3"])
+        self.assertEqual(nameless.kind, "committed")
+        applied = sorted(payload for _, payload in world.nodes[3].recorder.applied)
+        self.assertEqual(applied, [b"1", b"2", b"3", b"nameless"])
 
     def test_rejection_after_a_lost_response_is_an_unknown_outcome(self) -> None:
         world = self.begin(nodes=4)

@@ -28,6 +28,7 @@ from txvbcast.conformance.steps import (
     switch_off,
 )
 from txvbcast.wire import client_messages
+from txvbcast.wire.client_messages import Value
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import (
     AbsenceOver,
@@ -40,6 +41,7 @@ from txvbcast.wire.messages import (
     Handoff,
     HeartbeatReply,
     Inactive,
+    Label,
     Mode,
     Normal,
     Order,
@@ -468,6 +470,23 @@ class ForwardingTests(ConformanceCase):
             )
             target.send(ForwardRefused(target.expect(Forward, items=submit.payloads).id))
         cluster.master.expect_none(Propose)
+
+    @checks("ABS-25")
+    def test_transaction_of_a_forward_session_is_applied_once(self) -> None:
+        cluster = self.start_follower()
+        master, client = cluster.master, cluster.client()
+
+        def put(session: int, number: int, done: int = 0) -> int:
+            label = Label(1, "kv", first=number, done=done, forward_session=f"{session:016x}.2.1")
+            return master.replicate(master.flight(put_payload("key", b"value"), labels=(label,))).seq
+
+        put(1, 2)
+        put(2, 3, done=1)
+        latest = put(2, 2)
+        for session, number in ((1, 2), (2, 1), (2, 3)):
+            put(session, number)
+
+        self.assertEqual(client.get("key", linearizable=True), Value(b"value", latest))
 
     @checks("ABS-19")
     def test_forwarded_transactions_are_refused_or_each_reported(self) -> None:

@@ -6,8 +6,8 @@ A flight is a batch of transactions that is proposed and ordered as one log entr
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
-from itertools import accumulate
+from collections.abc import Callable, Collection, Sequence
+from itertools import accumulate, filterfalse
 from operator import attrgetter
 
 import attrs
@@ -24,7 +24,17 @@ from txvbcast.core.inputs import Submitted
 from txvbcast.core.journal import Journal
 from txvbcast.core.states import CoordinatorPhase
 from txvbcast.wire.labels import cut
-from txvbcast.wire.messages import Flight, FlightId, ForwardRefused, Label, Mode, Suspect, Vote, Withdraw
+from txvbcast.wire.messages import (
+    PROGRESS_LEVEL,
+    Flight,
+    FlightId,
+    ForwardRefused,
+    Label,
+    Mode,
+    Suspect,
+    Vote,
+    Withdraw,
+)
 
 #: Encoded size of an item in a flight, excluding its payload.
 ITEM_OVERHEAD_BYTES = 16
@@ -76,7 +86,8 @@ class QueuedSubmission(msgspec.Struct, frozen=True):
 
 
 def _label_bytes(label: Label) -> int:
-    return LABEL_OVERHEAD_BYTES + len(f"{label.rm}{label.session or ''}{label.user or ''}".encode())
+    session = f"forward_session{label.forward_session}" if label.forward_session else label.session or ""
+    return LABEL_OVERHEAD_BYTES + len(f"{label.rm}{session}{label.user or ''}".encode())
 
 
 @attrs.define(eq=False)
@@ -178,14 +189,25 @@ class Coordinator:
         while self.master and self._may_send:
             self._propose(self._next_batch())
 
-    def forward(self, master: int) -> None:
+    def forward(self, master: int, committed: int) -> None:
         """Forward the queued transactions to another member while this node is inactive or catching up.
 
         The transactions stay queued if no member can accept them.
+
+        :param committed: the master's commit watermark.
         """
         to = self.forwarding.choose(self.absent_s, master, self.journal.table.level)
-        while to and self._may_send:
-            self.forwarding.forward(to, self._next_id(), self._next_batch())
+        if not to or not self._may_send:
+            return
+        is_numbered = self.journal.applied_table.level >= PROGRESS_LEVEL
+        if is_numbered:
+            self.forwarding.session.prepare(max(committed, self.journal.committed), self.pending_tickets())
+        while self._may_send:
+            self.forwarding.forward(to, self._next_id(), self._next_batch(is_numbered))
+
+    def _numbered(self, waiting: QueuedSubmission) -> QueuedSubmission:
+        labels = tuple([self.forwarding.session.numbered(waiting.tx_slice.ticket, label) for label in waiting.labels])
+        return QueuedSubmission.make(waiting.tx_slice, waiting.items, labels, waiting.deadline_s)
 
     @property
     def _may_send(self) -> bool:
@@ -197,10 +219,10 @@ class Coordinator:
         self.next_number += 1
         return FlightId(self.context.me, self.context.incarnation, number)
 
-    def _next_batch(self) -> PendingFlight:
+    def _next_batch(self, is_numbered: bool = False) -> PendingFlight:
         mode, timeout_s = key = next(iter(self.queued))
         queue = self.queued.pop(key)
-        taken = self._take(queue)
+        taken = self._take(queue, is_numbered)
         if queue:
             self.context.reach(CoverageProbe.FLIGHT_IS_FULL)
             self.queued[key] = queue  # requeue at the end, so that other modes are not starved
@@ -212,12 +234,14 @@ class Coordinator:
         unanswered = slices.placed([waiting.tx_slice for waiting in taken])
         return PendingFlight(mode, timeout_s, min(map(_deadline_s, taken)), tuple(items), tuple(labels), unanswered)
 
-    def _take(self, queue: deque[QueuedSubmission]) -> list[QueuedSubmission]:
+    def _take(self, queue: deque[QueuedSubmission], is_numbered: bool) -> list[QueuedSubmission]:
         batch: list[QueuedSubmission] = []
         free_bytes = self.context.config.limits.flight_bytes
         while queue and free_bytes > 0:
             waiting = queue.popleft()
             self._count(waiting, -1)
+            if is_numbered:
+                waiting = self._numbered(waiting)
             if waiting.flight_bytes > free_bytes and waiting.tx_slice.count + len(batch) > 1:
                 head, rest = waiting.split(free_bytes, least=0 if batch else 1)
                 queue.appendleft(rest)
@@ -252,7 +276,20 @@ class Coordinator:
 
     def on_link_lost(self, peer: int) -> None:
         """Requeue the transactions forwarded to ``peer`` that have no result and are safe to retry."""
-        for batch in self.forwarding.lose(peer):
+        self._resubmit(self.forwarding.lose(peer))
+
+    def recall_forwarded(self, master: int) -> None:
+        """Requeue the overdue transactions of members that may be paused; see :meth:`Forwarding.recall`."""
+        self._resubmit(self.forwarding.recall(self.absent_s, master))
+
+    def on_rolled_back(self) -> None:
+        """Fail the numbered transactions, because the log may have results of others with the same numbers."""
+        reason = "this node was rolled back to an earlier state"
+        self.forwarding.abandon_numbered(reason)
+        self._fail_queued(lambda waiting: any(label.forward_session for label in waiting.labels), reason)
+
+    def _resubmit(self, batches: Sequence[PendingFlight]) -> None:
+        for batch in reversed(batches):  # each goes to the front of its queue
             self._put_back(batch)
             self.context.need_turn()
 
@@ -391,6 +428,7 @@ class Coordinator:
         The entry fences all earlier flights (proposed batches), so they can never take effect. The clients keep waiting
         for the new flights.
         """
+        self.forwarding.session.end()  # the log may evict it before the next absence
         for flight in tuple(self.in_progress.values()):
             if flight.core.awaits_commit and flight.core.flight.born < seq:
                 flight.machine.fenced()
@@ -431,12 +469,14 @@ class Coordinator:
         return "timed out waiting for the cluster"
 
     def _expire_queued(self, now_s: float) -> None:
+        reason = f"the transaction was never sent: {self._why_unsent()}"
+        self._fail_queued(lambda waiting: waiting.deadline_s <= now_s, reason)
+
+    def _fail_queued(self, fails: Callable[[QueuedSubmission], bool], reason: str) -> None:
         for key, queue in tuple(self.queued.items()):
-            late = [waiting for waiting in queue if waiting.deadline_s <= now_s]
-            if late:
-                reason = f"the transaction was never sent: {self._why_unsent()}"
-                self._give_up(late, reason, no_quorum=not self.master)
-                self.queued[key] = deque(waiting for waiting in queue if waiting.deadline_s > now_s)
+            if failed := list(filter(fails, queue)):
+                self._give_up(failed, reason, no_quorum=not self.master)
+                self.queued[key] = deque(filterfalse(fails, queue))
             if not self.queued[key]:
                 del self.queued[key]
 

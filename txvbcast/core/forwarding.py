@@ -1,8 +1,9 @@
 """Forward transactions to another member while this node is absent but still running.
 
 That member proposes the transactions as its own, so they can commit even if this node is then paused. If the link is
-lost before the results arrive, transactions with a request ID are resubmitted and deduplicated. Transactions without a
-request ID are reported as having an unknown outcome.
+lost before the results arrive, or the member is paused, the transactions are resubmitted. The log deduplicates them by
+request ID or by :mod:`forward session <txvbcast.core.forward_session>`. Below ``PROGRESS_LEVEL`` there are no such
+sessions, so the outcome of a transaction without a request ID is then unknown.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from txvbcast.core import slices
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Effect, ReplyAborted, ReplyForwarded, ReplyOverloaded, ReplyUnknown, SubmissionSlice
+from txvbcast.core.forward_session import ForwardSession
 from txvbcast.core.slices import Unanswered
-from txvbcast.wire.labels import cut, neighbours
+from txvbcast.wire.labels import cut, is_deduplicated, neighbours
 from txvbcast.wire.messages import (
     SAFEGUARDS_LEVEL,
     FlightId,
@@ -41,6 +43,7 @@ class PendingFlight:
     :ivar unanswered: the submission slices that are still waiting for a result.
     :ivar timeout_s: the timeout that the clients requested.
     :ivar deadline_s: the earliest deadline among the clients.
+    :ivar forwarded_s: when the transactions were forwarded.
     """
 
     mode: Mode
@@ -49,6 +52,7 @@ class PendingFlight:
     items: tuple[bytes, ...]
     labels: tuple[Label, ...]
     unanswered: Unanswered
+    forwarded_s: float = inf
 
 
 @attrs.define(eq=False)
@@ -62,6 +66,9 @@ class Forwarding:
     context: ReplicaContext
     in_progress: dict[FlightId, tuple[int, PendingFlight]] = attrs.field(factory=dict)
     refused_s: dict[int, float] = attrs.field(factory=dict)
+    session: ForwardSession = attrs.field(
+        default=attrs.Factory(lambda self: ForwardSession(self.context), takes_self=True)
+    )
 
     @property
     def waiting_clients(self) -> int:
@@ -87,6 +94,7 @@ class Forwarding:
     def forward(self, to: int, flight_id: FlightId, batch: PendingFlight) -> None:
         """Forward a flight to member ``to``."""
         self.context.reach(CoverageProbe.FORWARDED_WHILE_AWAY)
+        batch.forwarded_s = self.context.now_s
         self.in_progress[flight_id] = (to, batch)
         timeout_ms = max(1, int(1000 * self.context.answer_within_s(batch.deadline_s - self.context.now_s)))
         self.context.send(to, Forward(flight_id, batch.mode, timeout_ms, batch.items, batch.labels))
@@ -109,37 +117,66 @@ class Forwarding:
 
     def on_failed(self, message: ForwardFailed) -> None:
         """Report the forwarded transactions that failed, or whose outcome is unknown."""
+        if message.kind is ForwardFailure.OUTCOME_UNKNOWN:
+            self.session.end()  # the log may have evicted it
         for places in neighbours(message.places):
             for _, tx_slice in self._answered(message.id, places):
                 self.context.out.append(_failure(tx_slice, message))
 
     def _answered(self, flight_id: FlightId, places: range) -> Unanswered:
         if flight_id not in self.in_progress:
-            return []  # its clients were already told that the outcome is unknown
+            return []  # it was resubmitted, or its clients were told that the outcome is unknown
         _, batch = self.in_progress[flight_id]
         answered = slices.take(batch.unanswered, places.start, places.stop)
         if not batch.unanswered:
             del self.in_progress[flight_id]
         return answered
 
+    # --- resubmission ----------------------------------------------------------------
+
     def lose(self, peer: int) -> list[PendingFlight]:
         """Handle the loss of the link to ``peer``, and return the forwarded transactions that are safe to retry."""
+        self.session.end()  # a process whose memory was rolled back loses its links, and would repeat numbers
         lost = [flight_id for flight_id, (to, _) in self.in_progress.items() if to == peer]
-        return [self._lose(flight_id) for flight_id in lost]
+        retryable = [self._take_retryable(flight_id) for flight_id in lost]
+        for flight_id in lost:
+            self.context.reach(CoverageProbe.FORWARDED_AND_LINK_LOST)
+            self._give_up(flight_id, "lost the link to the member that the transaction was forwarded to")
+        return retryable
 
-    def _lose(self, flight_id: FlightId) -> PendingFlight:
-        self.context.reach(CoverageProbe.FORWARDED_AND_LINK_LOST)
-        to, batch = self.in_progress[flight_id]
+    def recall(self, absent: Collection[int], master: int) -> list[PendingFlight]:
+        """Return the overdue transactions that are safe to retry, if their member would no longer be chosen.
+
+        Such a member may be paused with its link open. One that runs gets a heartbeat timeout to respond, because a
+        second attempt can conflict with the first in a vote.
+        """
+        overdue_s = self.context.now_s - self.context.config.heartbeat.timeout_s
+        return [
+            self._take_retryable(flight_id)
+            for flight_id, (to, batch) in tuple(self.in_progress.items())
+            if batch.forwarded_s <= overdue_s and to != master and (to in absent or master not in absent)
+        ]
+
+    def abandon_numbered(self, reason: str) -> None:
+        """Report an unknown outcome for the flights that have transactions of a forward session."""
+        for flight_id, (_, batch) in tuple(self.in_progress.items()):
+            if any(label.forward_session for label in batch.labels):
+                self._give_up(flight_id, reason)
+
+    def _take_retryable(self, flight_id: FlightId) -> PendingFlight:
+        """Remove and return the unanswered transactions of a flight that the log deduplicates."""
+        _, batch = self.in_progress[flight_id]
         ranges = [range(first, first + tx_slice.count) for first, tx_slice in batch.unanswered]
         retryable: Unanswered = []
-        unknown: Unanswered = []
+        others: Unanswered = []
         for (first, tx_slice), labels in zip(batch.unanswered, cut(batch.labels, ranges), strict=True):
-            if all(label.session is not None for label in labels):
+            if all(map(is_deduplicated, labels)):
                 retryable.append((first, msgspec.structs.replace(tx_slice, in_doubt=True)))
             else:
-                unknown.append((first, tx_slice))
-        self.in_progress[flight_id] = (to, attrs.evolve(batch, unanswered=unknown))
-        self._give_up(flight_id, "lost the link to the member that the transaction was forwarded to")
+                others.append((first, tx_slice))
+        batch.unanswered = others
+        if not others:
+            del self.in_progress[flight_id]
         return attrs.evolve(batch, unanswered=retryable)
 
     def on_tick(self) -> None:
@@ -149,8 +186,8 @@ class Forwarding:
                 self._give_up(flight_id, "timed out waiting for the member that the transaction was forwarded to")
 
     def _give_up(self, flight_id: FlightId, reason: str) -> None:
-        to, batch = self.in_progress.pop(flight_id)
-        if batch.unanswered:
+        if flight_id in self.in_progress:
+            to, batch = self.in_progress.pop(flight_id)
             self.context.out.append(ReplyUnknown(tuple(tx_slice for _, tx_slice in batch.unanswered), reason, (to,)))
 
 

@@ -489,7 +489,7 @@ class Replica:
         if self._coordinates:
             self.coordinator.dispatch()
         elif self.election.hears_master():
-            self.coordinator.forward(self.follower.master)
+            self.coordinator.forward(self.follower.master, self.follower.committed)
         self.reads.ask()
         if self.term is not None:
             self.term.notify_waiting()
@@ -510,6 +510,7 @@ class Replica:
         self.election.on_tick()
         self.participant.on_tick()
         self.coordinator.on_tick()
+        self.coordinator.recall_forwarded(self.follower.master)
         self.reads.on_tick(self.election.hears_master())
         self.follower.on_tick(self.liveness.timeout_s)
         self.compaction.on_tick()
@@ -563,6 +564,7 @@ class Replica:
         """
         self.mastership.machine.stand_down("this node's disk is untrusted")
         self.disks.mark_untrusted(evidence)
+        self.coordinator.on_rolled_back()
         self.own.machine.woke()
 
     def _reach_woke(self) -> None:

@@ -61,6 +61,11 @@ def label_of_one(rm: str, request_id: str | None, user: str = "") -> Label:
     return Label(1, rm, request.session, request.number, user=user or msgspec.UNSET)
 
 
+def is_deduplicated(label: Label) -> bool:
+    """Return whether the labelled transactions are applied at most once, however often they are submitted."""
+    return label.session is not None or label.forward_session is not msgspec.UNSET
+
+
 def cut(labels: Sequence[Label], ranges: Iterable[range]) -> Iterator[tuple[Label, ...]]:
     """Split ``labels`` by transaction: for each range of offsets in ``ranges``, yield the labels that cover it."""
     ends = list(accumulate(label.count for label in labels))
@@ -101,7 +106,9 @@ def _remaining_labels(flight: Flight) -> Iterator[Label]:
 
 
 def _is_valid(label: Label) -> bool:
-    if label.session is None:
+    if label.forward_session is not msgspec.UNSET and (label.session is not None or not label.first):
+        return False
+    if not is_deduplicated(label):
         return True
     return label.first + label.count - 1 <= INT64_MAX if label.first else label.count == 1
 

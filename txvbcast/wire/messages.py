@@ -149,6 +149,8 @@ class Label(msgspec.Struct, frozen=True):
         requests.
     :ivar user: the user who submitted the transactions, if that user may see only its own results. It needs feature
         level 10.
+    :ivar forward_session: for forwarded transactions without a ``session``, the session of the forwarding node, to
+        which ``first`` and ``done`` then refer. It needs feature level 12.
     """
 
     count: Positive
@@ -157,6 +159,7 @@ class Label(msgspec.Struct, frozen=True):
     first: Count = 0
     done: Count = 0
     user: str | UnsetType = UNSET
+    forward_session: str | UnsetType = UNSET
 
 
 class Flight(msgspec.Struct, frozen=True):

@@ -22,6 +22,8 @@ from txvbcast.interfaces import Row
 VERSION: Final = 1
 #: The name of the snapshot part that holds the deduplication table, which belongs to no resource manager.
 DEDUP_PART: Final = ""
+#: The name of the part that holds the deduplication table of forward sessions.
+FORWARDS_PART: Final = "\0forwards"
 #: A frame holds about this many bytes of rows, and at most this many rows.
 FRAME_BYTES: Final = 64 << 10
 FRAME_ROWS: Final = 200

@@ -35,12 +35,14 @@ from zlib_ng.zlib_ng import crc32
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, SubmissionError
 from txvbcast.interfaces import Row
 from txvbcast.wire.labels import Request
-from txvbcast.wire.messages import Label
+from txvbcast.wire.messages import INT64_MAX, Label
 
 #: Maximum number of results kept, over all sessions.
 RESULTS_MAX = 65_536
 #: Maximum number of sessions kept.
 SESSIONS_MAX = 10_000
+#: Maximum number of forward sessions kept. It decides what is applied, so changing it needs a new feature level.
+FORWARD_SESSIONS_MAX = 64
 #: The payloads of the latest entries are kept in full up to this many bytes, including object overhead. Older payloads
 #: are replaced by their digests.
 PAYLOADS_BYTES_MAX = 1 << 20
@@ -212,6 +214,9 @@ class DedupTable:
     :param digest: hashes a payload. It must be the same on every node.
     """
 
+    #: Returns the session of a label, or None or UNSET if this table does not deduplicate its transactions.
+    _session_of = attrgetter("session")
+
     def __init__(self, digest: Callable[[bytes], int] = crc32) -> None:
         self._digest = digest
         self._generation = 0
@@ -253,8 +258,8 @@ class DedupTable:
     def duplicates(self, labels: Iterable[Label]) -> frozenset[int]:
         """Return the offsets of the transactions that are duplicates, even if their results have been dropped."""
         offsets: list[int] = []
-        for name, _, request_range in _ranges(labels):
-            session = self._sessions.get(name)
+        for name, _, request_range in self._ranges(labels):
+            session = self._find(name)
             if session is not None and not session.is_all_new(request_range):
                 numbers = range(request_range.first, request_range.end)
                 offsets += [
@@ -270,6 +275,17 @@ class DedupTable:
         session = self._sessions.get(request.session)
         found = session.find(request.number) if session is not None else None
         return found.result(request.number) if found is not None and user in ("", found.user) else None
+
+    def duplicate_responses(
+        self, labels: Iterable[Label], duplicates: frozenset[int], payloads: Sequence[bytes]
+    ) -> dict[int, Committed | SubmissionError]:
+        """Return the response to each duplicate that :meth:`take` found, by its offset in the log entry."""
+        each = enumerate((label, offset) for label in labels for offset in range(label.count))
+        return {
+            at: self.duplicate_response(Request(self._session_of(label), label.first + offset), label, payloads[at])
+            for at, (label, offset) in each
+            if at in duplicates
+        }
 
     def duplicate_response(self, request: Request, label: Label, payload: bytes) -> Committed | SubmissionError:
         """Return the response to a retried request that was already applied.
@@ -296,7 +312,7 @@ class DedupTable:
         :param labels: the labels of all its transactions.
         """
         duplicates: list[int] = []
-        for name, done, request_range in _ranges(labels):
+        for name, done, request_range in self._ranges(labels):
             session = self._session(name)
             before = session.count
             if session.is_all_new(request_range):
@@ -346,6 +362,9 @@ class DedupTable:
                 first, index = request_range.first + offset, request_range.index + offset
                 self._add(session, msgspec.structs.replace(request_range, first=first, count=1, index=index))
 
+    def _find(self, name: str) -> ClientRequests | None:
+        return self._sessions.get(name)
+
     def _session(self, name: str) -> ClientRequests:
         session = self._sessions.get(name)
         if session is None:
@@ -374,12 +393,42 @@ class DedupTable:
                 self._own(name, session).drop_lowest(surplus)
                 self._kept -= surplus
 
+    def _ranges(self, labels: Iterable[Label]) -> Iterator[tuple[str, int, RequestRange]]:
+        """Yield ``(session, last acknowledged number, request range)`` for each label that has a session."""
+        index = 0
+        for label in labels:
+            if isinstance(name := self._session_of(label), str):
+                yield name, label.done, RequestRange(label.first, label.count, index, label.rm, user=label.user or "")
+            index += label.count
 
-def _ranges(labels: Iterable[Label]) -> Iterator[tuple[str, int, RequestRange]]:
-    """Yield ``(session, last acknowledged number, request range)`` for each label that has request IDs."""
-    index = 0
-    for label in labels:
-        if label.session is not None:
-            request_range = RequestRange(label.first, label.count, index, label.rm, user=label.user or "")
-            yield label.session, label.done, request_range
-        index += label.count
+
+class ForwardDedupTable(DedupTable):
+    """The recently applied transactions that nodes have numbered before forwarding them.
+
+    Their clients never asked for a retry, so eviction must not let one be applied twice. The sessions with the highest
+    names are kept, and once the table is full, every transaction of a lower session counts as a duplicate.
+    """
+
+    _session_of = attrgetter("forward_session")
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no numbered transaction was ever applied."""
+        return not self._sessions
+
+    def _is_evicted(self, name: str) -> bool:
+        return name not in self._sessions and len(self._sessions) >= FORWARD_SESSIONS_MAX and name < min(self._sessions)
+
+    def _find(self, name: str) -> ClientRequests | None:
+        return ClientRequests(floor=INT64_MAX) if self._is_evicted(name) else super()._find(name)
+
+    def _session(self, name: str) -> ClientRequests:
+        return ClientRequests(floor=INT64_MAX) if self._is_evicted(name) else super()._session(name)
+
+    def _shrink(self) -> None:
+        while len(self._sessions) > FORWARD_SESSIONS_MAX:
+            self._kept -= self._sessions.pop(min(self._sessions)).count
+        for name, session in sorted(self._sessions.items()) if self._kept > RESULTS_MAX else ():
+            surplus = min(session.count, self._kept - RESULTS_MAX)
+            self._own(name, session).drop_lowest(surplus)
+            self._kept -= surplus

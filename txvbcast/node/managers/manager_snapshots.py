@@ -17,8 +17,8 @@ from txvbcast.interfaces import (
     IResourceManager,
     IScannableRows,
 )
-from txvbcast.node.formats.snapshot_format import DEDUP_PART, FRAME_ROWS, Loaded, chunks, joined
-from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.formats.snapshot_format import DEDUP_PART, FORWARDS_PART, FRAME_ROWS, Loaded, chunks, joined
+from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable
 from txvbcast.node.managers.manager_apply import Applier
 from txvbcast.node.managers.manager_calls import CALLS_PART, CallsRow
 from txvbcast.node.managers.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
@@ -84,11 +84,13 @@ class ManagerSnapshots:
         managers: Mapping[str, IResourceManager],
         held_at_start: Mapping[str, int],
         dedup: DedupTable,
+        forwards: ForwardDedupTable,
         applier: Applier,
     ) -> None:
         self._managers = managers
         self._held_at_start = held_at_start
         self._dedup = dedup
+        self._forwards = forwards
         self._applier = applier
         self.skipped: set[str] = set()
         self._caught_up: set[str] = set()  # managers whose next delta has rows that other nodes saved earlier
@@ -105,7 +107,7 @@ class ManagerSnapshots:
         types = {name: rows.row_type for name, rows in (self.incremental | self._tables).items()}
         types[CALLS_PART] = CallsRow
         decoders = {name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()}  # type: ignore[valid-type]
-        return Loaded(decoders, wanted={*decoders, *self._managers, DEDUP_PART})
+        return Loaded(decoders, wanted={*decoders, *self._managers, DEDUP_PART, FORWARDS_PART})
 
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
         """Capture the resource managers' changes since the previous snapshot, as one part per manager or table.
@@ -119,6 +121,8 @@ class ManagerSnapshots:
         self._caught_up.clear()
         if calls := self._applier.calls.rows():
             parts.append(SnapshotPart(CALLS_PART, True, calls.items()))
+        if not self._forwards.is_empty:
+            parts.append(SnapshotPart(FORWARDS_PART, True, self._forwards.rows(), most=1))
         dedup = SnapshotPart(DEDUP_PART, True, self._dedup.rows(), most=1)
         return () if self._disabled_reason else (*tables, *filter(None, parts), dedup)
 
@@ -205,6 +209,7 @@ class ManagerSnapshots:
                 for call in missed[name]:
                     self._applier.deliver(name, call)
         self._dedup.restore_rows(loaded.parts.get(DEDUP_PART, {}))
+        self._forwards.restore_rows(loaded.parts.get(FORWARDS_PART, {}))
         owners = {each.part.partition(OF_TABLE)[0] for delta in loaded.deltas for each in delta.frame_ranges}
         self.skipped = {name for name in owners if name and name not in self._managers}
         for name in sorted(self.skipped):

@@ -7,9 +7,9 @@ The work is done in :mod:`txvbcast.node.managers.manager_votes`, :mod:`txvbcast.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, groupby, repeat
+from itertools import chain, groupby
 from operator import attrgetter
-from typing import Any, Protocol, cast, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 from msgspec import UNSET
@@ -23,7 +23,7 @@ from txvbcast.interfaces import (
     Run,
 )
 from txvbcast.node.formats.snapshot_format import Loaded
-from txvbcast.node.managers.dedup import DedupTable
+from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable
 from txvbcast.node.managers.manager_apply import Applier
 from txvbcast.node.managers.manager_snapshots import ManagerSnapshots, SnapshotPart
 from txvbcast.node.managers.manager_votes import UNLABELLED, VoteCollector
@@ -31,7 +31,7 @@ from txvbcast.runtime import steps
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire import arguments
 from txvbcast.wire.actions import ACTIONS_MANAGER
-from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours, requests
+from txvbcast.wire.labels import CHECK_MARKER, INTERNAL_PREFIX, NOBODY, Request, cut, labels_of, neighbours
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Mode, Refusal, SnapshotChecksum
 from txvbcast.wire.users import USERS_MANAGER
 
@@ -95,9 +95,10 @@ class ResourceManagers:
         }
         self._validating = {name: each for name, each in self._managers.items() if isinstance(each, Validator)}
         self._dedup = DedupTable(self.digest)
+        self._forwards = ForwardDedupTable(self.digest)
         self._votes = VoteCollector(self._managers)
         self._applier = Applier(self._managers, held_at_start)
-        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup, self._applier)
+        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup, self._forwards, self._applier)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -193,7 +194,7 @@ class ResourceManagers:
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
         """Ask the resource managers to vote on a flight, and call ``done`` with the rejections once all have voted."""
         labels = labels_of(flight)
-        duplicates = self._dedup.duplicates(labels)
+        duplicates = self._dedup.duplicates(labels) | self._forwards.duplicates(labels)
         self._votes.prepare(flight, runs_of(flight, 0, labels, duplicates), duplicates, done)
 
     def release(self, fid: FlightId) -> None:
@@ -227,11 +228,15 @@ class ResourceManagers:
             text = "ignoring transactions at seq {seq}: {reason}"
             log.warn(text, seq=entry.seq, reason=UNLABELLED, flight=flight_name(flight.id))
         duplicates = self._dedup.take(labels)
+        by_table = {self._dedup: duplicates}
+        if any(label.forward_session is not UNSET for label in labels):
+            by_table[self._forwards] = self._forwards.take(labels)
+            duplicates |= by_table[self._forwards]
         grouped = tuple(runs_of(flight, entry.seq, labels, duplicates, entry.epoch))
         if flight.id in self._votes.ballots:
             self._votes.settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in grouped)))
         deferred = self._applier.defer_notifications(run for _, run in grouped) if len(grouped) > 1 else ()
-        outcome = steps.begin(self._apply_runs(entry.seq, flight, grouped, labels, duplicates))
+        outcome = steps.begin(self._apply_runs(entry.seq, flight, grouped, labels, by_table))
         if isinstance(outcome, ApplyResult):
             for manager in deferred:
                 manager.publish()
@@ -244,7 +249,7 @@ class ResourceManagers:
         flight: Flight,
         grouped: Iterable[tuple[int, Run]],
         labels: Sequence[Label],
-        duplicates: frozenset[int],
+        duplicates: Mapping[DedupTable, frozenset[int]],
     ) -> Steps[ApplyResult]:
         results = [b""] * len(flight.items)
         starts_check = False
@@ -253,30 +258,16 @@ class ResourceManagers:
                 starts_check = True
             else:
                 results[begin : begin + len(run)] = yield from self._applier.apply_run(run)
-        self._dedup.keep(seq, results, flight.items)
-        return ApplyResult(
-            results, self._duplicate_results(labels, duplicates, flight.items) if duplicates else {}, starts_check
-        )
-
-    def _duplicate_results(
-        self, labels: Sequence[Label], duplicates: frozenset[int], payloads: Sequence[bytes]
-    ) -> dict[int, Committed | SubmissionError]:
-        """Return the response to each retried, already applied transaction, by its offset in the log entry."""
-        named = enumerate(zip(requests(labels), _label_of_each(labels), payloads, strict=True))
-        return {
-            offset: self._dedup.duplicate_response(cast(Request, request), label, payload)
-            for offset, (request, label, payload) in named
-            if offset in duplicates
-        }
+        repeats: dict[int, Committed | SubmissionError] = {}
+        for table, offsets in duplicates.items():
+            table.keep(seq, results, flight.items)
+            if offsets:
+                repeats |= table.duplicate_responses(labels, offsets, flight.items)
+        return ApplyResult(results, repeats, starts_check)
 
 
 def _stronger(one: Mode, other: Mode) -> Mode:
     return one if one is Mode.THREE_PHASE or not other.voted else other
-
-
-def _label_of_each(labels: Iterable[Label]) -> Iterator[Label]:
-    """Yield the label of each transaction."""
-    return chain.from_iterable(repeat(label, label.count) for label in labels)
 
 
 def runs_of(

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec import UNSET
+
 from txvbcast.interfaces import IIncrementalResourceManager
-from txvbcast.node.formats.snapshot_format import Loaded
+from txvbcast.node.formats.snapshot_format import FORWARDS_PART, Loaded
 from txvbcast.node.managers.manager_snapshots import SnapshotPart
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers, runs_of
 from txvbcast.runtime.steps import finish
@@ -42,7 +44,7 @@ class Witness(ResourceManagers):
     def empty(self) -> Loaded:
         """Return an empty in-memory snapshot that decodes only the data of a witness's own resource managers."""
         loaded = super().empty()
-        loaded.wanted = self._managers.keys()
+        loaded.wanted = {*self._managers, FORWARDS_PART}
         return loaded
 
     def capture_changes(self) -> tuple[SnapshotPart, ...]:
@@ -54,9 +56,10 @@ class Witness(ResourceManagers):
         return ""
 
     def restore(self, loaded: Loaded) -> None:
-        """Restore this witness's managers from a snapshot, and ignore the rest."""
+        """Restore this witness's managers and the forward sessions from a snapshot, and ignore the rest."""
         for name, manager in self._snapshots.incremental.items():
             manager.restore_rows(loaded.parts.get(name, {}), loaded.prefix.seq)
+        self._forwards.restore_rows(loaded.parts.get(FORWARDS_PART, {}))
 
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
         """Vote yes on every transaction."""
@@ -68,12 +71,15 @@ class Witness(ResourceManagers):
     def apply(self, entry: Entry, skipped: bool) -> ApplyResult:
         """Apply only the transactions for this witness's managers. Other nodes apply the rest and reply to clients."""
         flight = entry.flight
-        results: list[bytes] = []
-        if flight is None:
+        if flight is None or skipped:
             super().apply(entry, skipped)
-        elif not skipped and any(label.rm in self._managers for label in flight.labels):
-            results = [b""] * len(flight.items)
-            for begin, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
-                if run.rm in self._managers:
-                    results[begin : begin + len(run)] = finish(self._applier.apply_run(run))
-        return ApplyResult(results)
+            return ApplyResult()
+        if not any(label.rm in self._managers or label.forward_session is not UNSET for label in flight.labels):
+            return ApplyResult()
+        labels, results = labels_of(flight), [b""] * len(flight.items)
+        duplicates = self._forwards.take(labels)
+        for begin, run in runs_of(flight, entry.seq, labels, duplicates, entry.epoch):
+            if run.rm in self._managers:
+                results[begin : begin + len(run)] = finish(self._applier.apply_run(run))
+        self._forwards.keep(entry.seq, results, flight.items)
+        return ApplyResult(results, self._forwards.duplicate_responses(labels, duplicates, flight.items))
