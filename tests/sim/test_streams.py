@@ -78,6 +78,8 @@ class StreamCase(unittest.SynchronousTestCase):
         follower = world.nodes[3].driver.replica.follower
         world.network.clogged[2, 3] = world.clock.seconds() + 1.5 * world.config.heartbeat.timeout_s
         world.network.bytes_per_s[1] = 200_000  # the second transfer outlasts the stall
+        world.run(ROUND_TRIP_S)
+        follower.transfer.retries = 0  # a longer stall would reopen the link, which discards the chunks
         world.run_until(self.is_back, 20.0, "node 3 is back")
         return follower.context.reached
 

@@ -42,6 +42,8 @@ SERVED_TIMEOUTS = 20
 #: Responses in flight are sent again only after this many heartbeat timeouts. A link loses nothing, so until then a
 #: repeated request more likely means that the link is slow, and copies would congest it.
 RESEND_TIMEOUTS = 10
+#: The maximum number of times that a request for a partly received snapshot is repeated before its source is given up.
+RETRIES_MAX = 10
 #: The size that a stream counts for an entry, besides its payload.
 ENTRY_OVERHEAD_BYTES = 128
 
@@ -65,7 +67,10 @@ class Transfer:
     :ivar received: entries after ``match`` that are not yet in the log.
     :ivar name: the snapshot that is being received instead of entries, or an empty string.
     :ivar offset: the number of bytes of that snapshot received so far.
-    :ivar size: the size of that snapshot in bytes.
+    :ivar size: the size of that snapshot in bytes; 0 until a chunk has arrived in this transfer's epoch.
+    :ivar seq: the last entry that the snapshot covers.
+    :ivar began_s: when its first chunk arrived.
+    :ivar retries: how many more times a request for it may time out before its source is given up.
     :ivar snapshot: a fully received snapshot that covers the log up to ``match`` and is not yet installed.
     """
 
@@ -80,6 +85,9 @@ class Transfer:
     name: str = ""
     offset: int = 0
     size: int = 0
+    seq: int = 0
+    began_s: float = 0.0
+    retries: int = 0
     snapshot: SnapshotInfo | None = None
 
     @property
@@ -91,6 +99,14 @@ class Transfer:
     def complete(self) -> bool:
         """Whether all entries up to ``last`` have been received."""
         return self.next_seq > self.last
+
+    def resume(self, earlier: Transfer) -> None:
+        """Continue the snapshot of an earlier epoch's transfer. A snapshot is committed, so it holds in every epoch.
+
+        The first chunk is requested again, and the attempt to store it reports how much this node already has.
+        """
+        self.source, self.name, self.seq = earlier.source, earlier.name, earlier.seq
+        self.began_s, self.retries = earlier.began_s, earlier.retries
 
     def fetch(self, context: ReplicaContext, queued_bytes: int = 0) -> Fetch | FetchSnapshot:
         """Return the request for the next batch of entries or snapshot chunk, and record when it was made.
@@ -113,19 +129,23 @@ class Transfer:
                 self.received.append(entry)
         return len(self.received) > before
 
-    def on_chunk(self, context: ReplicaContext, journal: Journal, chunk: SnapshotChunk) -> bool:
-        """Handle a received snapshot chunk.
+    def on_chunk(self, context: ReplicaContext, journal: Journal, peer: int, chunk: SnapshotChunk) -> bool:
+        """Handle a snapshot chunk from ``peer``. A late one from an earlier source is ignored.
 
         :returns: True if this node's log already has the snapshot's entries. The caller must then call :meth:`advance`.
         """
-        if not self.accept_chunk(chunk):
+        began_s = self.began_s if chunk.name == self.name else context.now_s
+        if peer != self.source or not self.accept_chunk(chunk):
             context.reach(CoverageProbe.SNAPSHOT_CHUNK_IGNORED)
             return False
-        if journal.epoch_at(chunk.seq) != chunk.at_epoch:
+        if chunk.seq > self.match and journal.epoch_at(chunk.seq) != chunk.at_epoch:
+            # A silent source is awaited for about as long as starting over would take.
+            spent = int((context.now_s - began_s) / context.config.heartbeat.timeout_s)
+            self.seq, self.began_s, self.retries = chunk.seq, began_s, min(1 + spent, RETRIES_MAX)
             context.out.append(ReceiveSnapshotChunk(chunk))
             return False
         context.reach(CoverageProbe.SNAPSHOT_NOT_NEEDED)  # this node's log already matches up to the snapshot
-        self.match, self.name, self.received = chunk.seq, "", []
+        self.match, self.name, self.received = max(self.match, chunk.seq), "", []
         return True
 
     def on_chunk_stored(self, context: ReplicaContext, event: SnapshotChunkStored) -> bool:

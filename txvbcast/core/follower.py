@@ -20,7 +20,7 @@ from txvbcast.core.journal import Journal, payload_bytes
 from txvbcast.core.master_term import accepted_part, fits
 from txvbcast.core.participant import Participant
 from txvbcast.core.signals import Advanced
-from txvbcast.errors import StateDiffers
+from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.wire.messages import (
     Entries,
     Entry,
@@ -57,6 +57,8 @@ class Follower:
     :ivar founding: the bootstrap entry that ends the log being adopted, if any.
     :ivar missed: the master's last seq when the latest fetch ended. Payloads up to it may have been dropped meanwhile.
     :ivar avoided: members that have rejected a request or sent a corrupt snapshot since the last complete transfer.
+    :ivar unusable: members that have sent a snapshot that this node cannot use, since the last complete transfer.
+    :ivar interrupted: the transfer of a snapshot that a new epoch has interrupted.
     """
 
     context: ReplicaContext
@@ -76,6 +78,8 @@ class Follower:
     beat: int = 0
     missed: int = 0
     avoided: set[int] = attrs.field(factory=set)
+    unusable: set[int] = attrs.field(factory=set)
+    interrupted: Transfer | None = None
 
     @property
     def adopted(self) -> bool:
@@ -87,7 +91,7 @@ class Follower:
         return self.adopted and (self.transfer is None or not self.transfer.adopting)
 
     def follow(self, epoch: int) -> None:
-        """Follow the master of ``epoch``. If the epoch is new, discard everything received in the previous one."""
+        """Follow the master of ``epoch``. If the epoch is new, discard the entries received in the previous one."""
         if epoch == self.epoch:
             return
         if self.ahead:
@@ -98,8 +102,22 @@ class Follower:
         self.ordered = self.committed = self.everywhere = self.beat = self.missed = 0
         self.risen = False
         self.ahead.clear()
-        self.avoided.clear()
+        self.avoided = set(self.unusable)
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        if self.transfer is not None and self.transfer.name:
+            self.interrupted = self.transfer
         self.transfer = None
+
+    def _begin(self, transfer: Transfer) -> None:
+        """Start a transfer. It continues an interrupted snapshot that is still needed."""
+        if self.interrupted is not None and not transfer.complete:
+            if self.interrupted.seq > transfer.match:
+                transfer.resume(self.interrupted)
+            self.interrupted = None
+        self.transfer = transfer
+        self._advance()
 
     # --- adopting a log ------------------------------------------------------------
 
@@ -122,9 +140,8 @@ class Follower:
         last = start.runs[-1].first - 1 if is_growing else start.last
         match = journal.matching(start.base, start.runs, last)
         self.ordered = max(self.ordered, start.last)
-        self.transfer = Transfer(self._source(last - match), start.epoch, start.epoch, match, last, start.epoch)
         self.founding = start.founding or None
-        self._advance()
+        self._begin(Transfer(self._source(last - match), start.epoch, start.epoch, match, last, start.epoch))
 
     def _check_origin(self, start: Start) -> None:
         """Check that a node restored from a backup only joins a bootstrap that includes its disk.
@@ -150,27 +167,38 @@ class Follower:
                 self.context.reach(CoverageProbe.SEVERAL_WINDOWS_FETCHED)
             self._advance()
 
-    def on_snapshot_chunk(self, chunk: SnapshotChunk) -> None:
+    def on_snapshot_chunk(self, peer: int, chunk: SnapshotChunk) -> None:
         """Handle a chunk of a snapshot that replaces missing, compacted entries."""
         transfer = self._transfer_wanted()
-        if transfer is not None and transfer.on_chunk(self.context, self.journal, chunk):
+        if transfer is not None and transfer.on_chunk(self.context, self.journal, peer, chunk):
             self._advance()
 
     def on_snapshot_chunk_stored(self, event: SnapshotChunkStored) -> None:
         """Continue the transfer after a snapshot chunk was stored, or the whole snapshot was loaded."""
         transfer = self._transfer_wanted()
-        if transfer is None or event.name != transfer.name:
+        if transfer is None or event.name != transfer.name or not transfer.size:
             return
         if event.is_corrupt:
+            self.check_usable(transfer.source, event)
             self._change_source(transfer)
         elif transfer.on_chunk_stored(self.context, event):
             self._advance()
+
+    def check_usable(self, source: int, event: SnapshotChunkStored) -> None:
+        """Record if member ``source`` has sent an intact snapshot that this node cannot use.
+
+        :raises StoreError: all other members have done so.
+        """
+        if event.unusable:
+            self.unusable.add(source)
+            if self.unusable.issuperset(self.context.others):
+                raise StoreError(f"{event.unusable}; no other member has a usable snapshot")
 
     def _transfer_wanted(self) -> Transfer | None:
         """Return the log fetch in progress, or None. The fetch is cancelled if this node has joined a later epoch."""
         if self.transfer is not None and self.transfer.epoch < self.journal.promised:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_PROMISE)
-            self.transfer = None
+            self._interrupt()
         return self.transfer
 
     def on_fetch_refused(self, peer: int, refused: FetchRefused) -> None:
@@ -183,6 +211,8 @@ class Follower:
             return
         if peer != transfer.source:
             return  # an earlier source rejects each request that was still on its way
+        if transfer.name and transfer.retries and not refused.corrupt:
+            return  # the source joins a new epoch earlier or later than this node, so on_tick asks again
         self._avoid(transfer.source)
         if transfer.source != self.master:
             self._ask_master(transfer)
@@ -208,13 +238,21 @@ class Follower:
         return bool(self.avoided)
 
     def _change_source(self, transfer: Transfer) -> None:
-        """Restart the download of a corrupt snapshot from another member, or retry later if there is none."""
+        """Restart the download of a rejected snapshot from another member, or retry later if there is none."""
         has_other = self._avoid(transfer.source)
         transfer.source, transfer.name, transfer.offset = self._source(0), "", 0
         if has_other:
             self.context.send(transfer.source, transfer.fetch(self.context))
         else:
             transfer.asked_s = self.context.now_s + RETRY_S  # on_tick asks again
+
+    def _ask_again(self, transfer: Transfer) -> None:
+        """Repeat a request that has timed out. Only its source can continue a snapshot."""
+        if transfer.name and transfer.retries:
+            transfer.retries -= 1
+            self.context.send(transfer.source, transfer.fetch(self.context))
+        else:
+            self._ask_master(transfer)
 
     def _ask_master(self, transfer: Transfer) -> None:
         """Resend the current fetch request to the master, because the previous source rejected it or timed out."""
@@ -237,6 +275,7 @@ class Follower:
             return
         self.transfer = None
         self.avoided.clear()
+        self.unusable.clear()
         if transfer.adopting:
             found = self._bootstrap_entry() if transfer.next_seq == transfer.last + 1 else None  # or in the snapshot
             self.journal.adopt(transfer.match, transfer.received, transfer.adopting, found, transfer.snapshot)
@@ -375,7 +414,7 @@ class Follower:
                 self.transfer.asked_s = max(self.transfer.asked_s, self.context.now_s)
             elif self.context.now_s - self.transfer.asked_s > timeout_s:
                 self.context.reach(CoverageProbe.FETCHED_AGAIN_AFTER_TIMEOUT)
-                self._ask_master(self.transfer)
+                self._ask_again(self.transfer)
             return
         if self.adopted and self.master != self.context.me and self.ordered > self.journal.tail and stuck:
             self.context.reach(CoverageProbe.STUCK_LOG_FETCHED)
@@ -384,8 +423,7 @@ class Follower:
 
     def _fetch_missing(self) -> None:
         source, tail = self._source(self.ordered - self.journal.tail), self.journal.tail
-        self.transfer = Transfer(source, self.epoch, self.epoch, tail, self.ordered, 0)
-        self._advance()
+        self._begin(Transfer(source, self.epoch, self.epoch, tail, self.ordered, 0))
 
 
 def _without_payload(order: Order) -> Order:

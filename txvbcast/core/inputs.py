@@ -174,6 +174,7 @@ class SnapshotChunkStored(msgspec.Struct, frozen=True):
     :ivar snapshot: the snapshot, once it is complete, durable and loaded.
     :ivar is_corrupt: the snapshot failed its checks, and all of it was discarded.
     :ivar queued_bytes: the size of the chunks after ``offset`` that are still being stored.
+    :ivar unusable: why this node cannot use the snapshot, if it failed its checks although it is intact.
     """
 
     name: str
@@ -181,6 +182,7 @@ class SnapshotChunkStored(msgspec.Struct, frozen=True):
     snapshot: SnapshotInfo | None = None
     is_corrupt: bool = False
     queued_bytes: int = 0
+    unusable: str = ""
 
 
 class SnapshotCorrupt(msgspec.Struct, frozen=True):

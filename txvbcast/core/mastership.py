@@ -371,7 +371,7 @@ class Mastership:
         which is never a candidate.
         """
         self.core.context.reach(CoverageProbe.CANDIDATE_LACKS_BEGINNING)
-        if transfer.on_chunk(self.core.context, self.core.journal, chunk):
+        if transfer.on_chunk(self.core.context, self.core.journal, transfer.source, chunk):
             self.advance()
 
     def on_snapshot_chunk_stored(self, candidacy: Candidacy, event: SnapshotChunkStored) -> None:
@@ -381,7 +381,9 @@ class Mastership:
             return
         candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
         if event.is_corrupt:
-            self.give_up(f"node {candidacy.transfer.source} sent a corrupt snapshot")
+            self.give_up(
+                f"node {candidacy.transfer.source} sent {'an unusable' if event.unusable else 'a corrupt'} snapshot"
+            )
         elif candidacy.transfer.on_chunk_stored(self.core.context, event):
             self.advance()
 

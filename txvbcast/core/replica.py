@@ -765,11 +765,13 @@ class Replica:
         if candidacy is not None and candidacy.transfer is not None and candidacy.transfer.source == peer:
             self.mastership.on_snapshot_chunk(candidacy.transfer, message)
         elif not self.witness_snapshots.on_chunk(peer, message):
-            self.follower.on_snapshot_chunk(message)
+            self.follower.on_snapshot_chunk(peer, message)
 
     def _on_snapshot_chunk_stored(self, event: inputs.SnapshotChunkStored) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None:
+            if event.name == candidacy.transfer.name:
+                self.follower.check_usable(candidacy.transfer.source, event)
             self.mastership.on_snapshot_chunk_stored(candidacy, event)
         elif not self.witness_snapshots.on_chunk_stored(event):
             self.follower.on_snapshot_chunk_stored(event)

@@ -240,15 +240,17 @@ class SnapshotReceiver:
             try:
                 await self._decode(incoming, data)
             except StoreError as error:
-                reason = str(error)
-                log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=reason)
-                self._discard(incoming)
-                self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
+                self._reject(incoming, str(error), is_intact=False)
                 return
             await self._pacer.wait(written)
             incoming.queued.popleft()
             is_more = bool(incoming.queued)  # a chunk that arrives at an empty queue starts its own task
             self._on_stored(incoming, len(data))
+
+    def _reject(self, incoming: Incoming, reason: str, is_intact: bool) -> None:
+        log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=reason)
+        self._discard(incoming)
+        self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True, unusable=reason if is_intact else ""))
 
     async def _decode(self, incoming: Incoming, data: bytes) -> None:
         # An earlier version whose file is truncated sends an empty chunk.
@@ -264,7 +266,11 @@ class SnapshotReceiver:
         before, incoming.received = incoming.received, incoming.received + count
         self._report_progress(before, incoming)
         if incoming.received == incoming.size:
-            self._check(incoming.read)
+            try:
+                self._check(incoming.read)
+            except StoreError as error:
+                self._reject(incoming, str(error), is_intact=True)
+                return
             incoming.loaded, self._partial_file = incoming.read, ""
         self._step(incoming.progress())
 
