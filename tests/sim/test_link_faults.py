@@ -121,6 +121,10 @@ class MasterTests(LinkCase):
         world.network.heal()
         world.run_until(lambda: world.master() == 1, 5.0, "the handback")
 
+    def test_master_whose_large_packets_are_dropped_does_not_shut_out_the_member_that_sent_one(self):
+        self.start().network.small_mtu.add(1)
+        self.assert_commits(3, 4.0)
+
     def test_member_without_a_link_is_no_successor(self):
         self.start(5)
         self.block(2)

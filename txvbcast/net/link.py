@@ -457,6 +457,7 @@ class Link(Securable):
             acknowledged=info.bytes_acked + info.delivered,
             awaits_ack=info.awaits_ack,
             round_trip_s=info.round_trip_s,
+            losses=info.total_retrans + info.rcv_ooopack,
         )
 
     def probe(self, answered: Callable[[], None] | None = None, full_size: bool = False) -> None:

@@ -219,10 +219,10 @@ class Network:
         link = self._links.link_to(peer)
         return None if link is None else link.sample()
 
-    def probe_link(self, peer: int) -> None:
-        """Send STILL_THERE to ``peer``."""
+    def probe_link(self, peer: int, full_size: bool = False) -> None:
+        """Send STILL_THERE to ``peer``. With ``full_size``, it fills a packet."""
         if link := self._links.link_to(peer):
-            link.probe()
+            link.probe(full_size=full_size)
 
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
         """Send a STILL_THERE that fills a packet, and call ``passed`` if its response arrives over the same link."""

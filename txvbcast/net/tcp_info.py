@@ -8,7 +8,7 @@ import sys
 from typing import Final, NamedTuple
 
 #: The fields of :class:`TcpInfo` within ``struct tcp_info`` of ``linux/tcp.h``, which only ever grows at its end.
-_FIELDS: Final = struct.Struct("=3xB12xI4xI40xII44xQQ16xI36xI32xI")
+_FIELDS: Final = struct.Struct("=3xB12xI4xI40xII24xI16xQQ16xI36xI28xII")
 
 
 class TcpInfo(NamedTuple):
@@ -19,10 +19,12 @@ class TcpInfo(NamedTuple):
     unacked: int
     rtt: int
     rttvar: int
+    total_retrans: int
     bytes_acked: int
     bytes_received: int
     data_segs_in: int
     delivered: int
+    rcv_ooopack: int
     snd_wnd: int
 
     @property

@@ -31,6 +31,10 @@ RESPONSE_ROUND_TRIPS: Final = 8
 SILENT_RESPONSES: Final = 50
 #: Fewer bytes between two polls may be those of probes, and do not show that a backlog is moving.
 BACKLOG_BYTES_MIN: Final = 500
+#: A backlog that loses several packets while it moves has overfilled a queue, where retransmissions may be lost too.
+#: For this many polls afterwards, a response may take this many times as long.
+CONGESTED_POLLS: Final = 50
+CONGESTED_FACTOR: Final = 4
 
 
 class LinkSample(NamedTuple):
@@ -41,6 +45,7 @@ class LinkSample(NamedTuple):
     :ivar acknowledged: rises likewise with what the peer's host acknowledges.
     :ivar awaits_ack: whether an acknowledgement is outstanding, or None if the operating system does not report that.
     :ivar round_trip_s: a high estimate of the round-trip time.
+    :ivar losses: the number of packets that were retransmitted, or arrived after a lost one.
     """
 
     received: int = 0
@@ -48,6 +53,7 @@ class LinkSample(NamedTuple):
     acknowledged: int = 0
     awaits_ack: bool | None = False
     round_trip_s: float = 0.0
+    losses: int = 0
 
 
 class MonitoredLinks(Protocol):
@@ -56,8 +62,8 @@ class MonitoredLinks(Protocol):
     def sample_link(self, peer: int) -> LinkSample | None:
         """Return the counters of the link to ``peer``, or None if there is no link."""
 
-    def probe_link(self, peer: int) -> None:
-        """Send STILL_THERE to ``peer``."""
+    def probe_link(self, peer: int, full_size: bool = False) -> None:
+        """Send STILL_THERE to ``peer``. With ``full_size``, it fills a packet."""
 
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
         """Send a STILL_THERE that fills a packet, and call ``passed`` if its response arrives over the same link."""
@@ -77,6 +83,7 @@ class LinkProgress:
     :ivar bypassed_s: the part of ``idle_s`` in which the peer's datagrams arrived.
     :ivar unacknowledged_s: how long an acknowledgement has been outstanding without any arriving.
     :ivar quiet_polls: the number of polls since the last probe, or since data flowed in both directions.
+    :ivar congested_polls: the number of polls for which the link still counts as congested.
     """
 
     sample: LinkSample = LinkSample()
@@ -84,11 +91,14 @@ class LinkProgress:
     bypassed_s: float = 0.0
     unacknowledged_s: float = 0.0
     quiet_polls: int = 0
+    congested_polls: int = 0
 
     def update(self, sample: LinkSample, elapsed_s: float, is_heard: bool) -> None:
         """Account for the time since the previous sample."""
         before, self.sample = self.sample, sample
         received, acknowledged = sample.received - before.received, sample.acknowledged - before.acknowledged
+        is_congested = sample.losses - before.losses > 1 and max(received, acknowledged) >= BACKLOG_BYTES_MIN
+        self.congested_polls = CONGESTED_POLLS if is_congested else max(0, self.congested_polls - 1)
         # A node that only receives probes too, because the sender's own probe waits behind its backlog.
         self.quiet_polls = 0 if received and sample.sent != before.sent else self.quiet_polls + 1
         if received or (sample.awaits_ack and acknowledged >= BACKLOG_BYTES_MIN):
@@ -136,7 +146,15 @@ class LinkMonitor:
         """Stop monitoring a link. It counts as stalled if the peer seems to have detected that first."""
         progress = self._progress.pop(peer, None)
         if progress is not None and self._stall_reason(peer, progress, self._response_s(peer, progress) / 3):
-            self._step(LinkStalled(peer))
+            self._on_stalled(peer)
+
+    def _on_stalled(self, peer: int) -> None:
+        if peer in self._view.stalled_links and self._view.term is not None:
+            # The test has failed. If this master's large packets are the ones that are dropped, it must step down
+            # instead of shutting out a healthy member.
+            for other in self._progress:
+                self._links.probe_link(other, full_size=True)
+        self._step(LinkStalled(peer))
 
     @property
     def _poll_s(self) -> float:
@@ -164,7 +182,7 @@ class LinkMonitor:
         progress.update(sample, elapsed_s, is_heard=self._silent_polls.get(peer, 0) <= 1)
         if reason := self._stall_reason(peer, progress, self._response_s(peer, progress)):
             del self._progress[peer]
-            self._step(LinkStalled(peer))
+            self._on_stalled(peer)
             self._links.reopen_link(peer, f"{reason}; reopening it")
         elif progress.quiet_polls >= QUIET_POLLS:
             progress.quiet_polls = 0
@@ -172,7 +190,8 @@ class LinkMonitor:
 
     def _response_s(self, peer: int, progress: LinkProgress) -> float:
         round_trips_s = RESPONSE_ROUND_TRIPS * progress.sample.round_trip_s
-        return max(self._view.timeout_of(peer), RESPONSE_S_MIN, round_trips_s)
+        factor = CONGESTED_FACTOR if progress.congested_polls else 1
+        return max(self._view.timeout_of(peer), factor * RESPONSE_S_MIN, factor * round_trips_s)
 
     def _stall_reason(self, peer: int, progress: LinkProgress, response_s: float) -> str:
         """Return why a link has stalled if a response may take ``response_s``, or an empty string if it has not."""

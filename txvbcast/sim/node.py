@@ -258,9 +258,9 @@ class SimNode:
         """Return the counters of the link to a peer."""
         return self.world.network.sample_link(self.node_id, peer)
 
-    def probe_link(self, peer: int) -> None:
-        """Send a small probe over the link to a peer."""
-        self.world.network.probe_link(self.node_id, peer, PROBE_BYTES, lambda: None)
+    def probe_link(self, peer: int, full_size: bool = False) -> None:
+        """Send a probe over the link to a peer."""
+        self.world.network.probe_link(self.node_id, peer, PACKET_BYTES if full_size else PROBE_BYTES, lambda: None)
 
     def test_link(self, peer: int, passed: Callable[[], None]) -> None:
         """Send a full-size probe over the link to a peer, and call ``passed`` if it is answered."""
