@@ -112,10 +112,12 @@ class Heartbeats:
     def _may_be_losing_datagrams(self, peer: int) -> bool:
         """Return whether ``peer`` has been silent for so long that its heartbeats should also be sent over TCP.
 
-        A firewall may be dropping UDP datagrams, which could cause a healthy peer to be marked as failed.
+        A firewall may be dropping UDP datagrams, which could cause a healthy peer to be marked as failed, or keep
+        an absent one from returning. A member that may be paused gets only a few, which would pile up in its link.
         """
         present = self.peers[peer].core.standing in (Standing.NORMAL, Standing.CATCHING_UP)
-        return present and self.liveness.silence_s(peer, self.context.now_s) > self.liveness.timeout_s / 2
+        silence_s, timeout_s = self.liveness.silence_s(peer, self.context.now_s), self.liveness.timeout_s
+        return silence_s > timeout_s / 2 and (present or silence_s <= timeout_s)
 
     def _make(self, term: MasterTerm, peer: int) -> Heartbeat:
         member = self.journal.table[peer]

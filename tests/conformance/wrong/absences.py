@@ -21,8 +21,8 @@ WRONG = (
         name="does_not_extend_the_heartbeat_timeout",
         case="test_figure_5_timeouts_change_for_an_inactive_member_and_are_reset_when_it_is_normal",
         module="txvbcast.core.member_monitor",
-        old="if peer.deadline_s is not None and self.context.now_s < peer.deadline_s:",
-        new="if False:",
+        old="return peer.deadline_s is not None and self.context.now_s < peer.deadline_s",
+        new="return False",
     ),
     WrongNode(
         name="reports_normal_while_catching_up",
