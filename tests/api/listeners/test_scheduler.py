@@ -58,6 +58,8 @@ class PortTests(unittest.TestCase):
         self.reads: Counter[int] = Counter()
         self.transports: list[Any] = []
         self.lost: Counter[type] = Counter()
+        self.called_after: list[int] = []
+        self.on_read = lambda: None
         test = self
 
         class Recorder(Protocol):
@@ -67,6 +69,9 @@ class PortTests(unittest.TestCase):
 
             def dataReceived(self, data: bytes) -> None:
                 test.reads[test.turn] += 1
+                if data == b"call":
+                    self.transport.after_input(lambda: test.called_after.append(test.reads.total()))
+                test.on_read()
                 if data == b"fail":
                     raise ZeroDivisionError
                 if data == b"pause" and test.reads.total() == 2:
@@ -105,6 +110,16 @@ class PortTests(unittest.TestCase):
         self.assertEqual((self.reads.total(), self.lost), (100, {ConnectionDone: 100}))
         self.assertLessEqual(max(self.reads.values()), 2)
         self.assertLessEqual(max(self.accepts.values()), 2 * ACCEPTS_MAX)
+
+    async def test_call_waits_for_only_one_more_read_if_its_client_never_stops_sending(self) -> None:
+        with socket.create_connection(("127.0.0.1", self.port.getHost().port)) as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.on_read = lambda: connection.sendall(b"more")
+            connection.sendall(b"call")
+            await until(lambda: self.called_after)
+            self.on_read = lambda: None
+        await until(self.lost.total)
+        self.assertLessEqual(max(self.called_after), 2)
 
     async def test_exception_is_logged_and_closes_its_connection(self) -> None:
         self.connect(5, b"fail")

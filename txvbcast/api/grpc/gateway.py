@@ -22,6 +22,7 @@ from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream,
 from txvbcast.api.grpc.framing import too_large
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.http_request import other_site
+from txvbcast.api.listeners.waiting_input import AfterInput, at_once
 from txvbcast.runtime.steps import Steps
 from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext
 
@@ -64,6 +65,7 @@ class WebRequest:
     :ivar auth: the identity established by the connection.
     :ivar query: the query string.
     :ivar admit: applies the port's connection limit to a call.
+    :ivar after_input: delays a unary call, in case its cancellation is already waiting.
     """
 
     verb: str
@@ -76,6 +78,7 @@ class WebRequest:
     auth: AuthContext = OPEN
     query: str = ""
     admit: Admit = lambda method: None
+    after_input: AfterInput = at_once
 
     @property
     def arguments(self) -> Mapping[str, Sequence[str]]:
@@ -222,7 +225,8 @@ class Gateway:
             response = StreamResponse(method, caller, self._deadlines, to)
             response.received_all(messages)
         else:
-            response = UnaryResponse(method, messages[0], caller, to, self._deadlines)
+            response = UnaryResponse(method, to, self._deadlines)
+            request.after_input(partial(response.start, messages[0], caller))
         if timeout_s is not None and not response.is_over:
             self._deadlines.add(response, timeout_s)
         return response
@@ -342,15 +346,19 @@ class _AwaitedRequest:
 class UnaryResponse:
     """The JSON response to a unary call. Implements :class:`PendingResponse` and :class:`~.dispatch.Responder`."""
 
-    def __init__(self, method: Method, message: Any, caller: CallInfo, to: WebResponse, deadlines: Deadlines) -> None:
+    def __init__(self, method: Method, to: WebResponse, deadlines: Deadlines) -> None:
         self.is_over = False
         self._to = to
         self._deadlines = deadlines
-        self._stats = method.stats
+        self._method = method
         self._started_s = method.stats.start()
         self.on_ready: Callable[[], None] | None = None
         self._pending: Deferred[Any] | None = None
-        self._pending = invoke(method, message, caller, self)
+
+    def start(self, message: Any, caller: CallInfo) -> None:
+        """Call the method's handler, unless the call has been cancelled."""
+        if not self.is_over:
+            self._pending = invoke(self._method, message, caller, self)
 
     def encode(self, message: Any) -> bytes:
         """Encode a response message, or one chunk of it, as JSON."""
@@ -389,7 +397,7 @@ class UnaryResponse:
             return False
         self._deadlines.remove(self)
         self.is_over = True
-        self._stats.finish(code, self._started_s)
+        self._method.stats.finish(code, self._started_s)
         return True
 
     def ready(self) -> None:

@@ -19,6 +19,7 @@ from txvbcast.api.grpc.gateway_websocket import WebSocket, is_upgrade
 from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter, LimitedConnection
 from txvbcast.api.listeners.http_request import BoundedRequest
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
+from txvbcast.api.listeners.waiting_input import after_input_of
 
 
 class JsonRequest(BoundedRequest):
@@ -85,6 +86,7 @@ class Http1Response:
             auth=request.channel.auth,
             query=request.uri.partition(b"?")[2].decode("latin-1"),
             admit=partial(request.channel.site.admit, request.channel),
+            after_input=after_input_of(request.channel.transport),
         )
         if is_upgrade(received) and gateway.has_method(received.path):
             websocket = WebSocket(self, request.channel)

@@ -28,6 +28,7 @@ class WebStream:
         self._body_bytes_max = body_bytes_max
         self._pending: PendingResponse | None = None
         self._is_draining = False
+        self._is_lost = False
 
     # --- the request ---
 
@@ -50,6 +51,8 @@ class WebStream:
         return self._body_bytes_max + 1 if length is None else length
 
     def _begin(self) -> None:
+        if self._is_lost:
+            return
         self._stream.release_budget()
         headers = self._headers
         path, _, query = headers.path.partition("?")
@@ -110,6 +113,7 @@ class WebStream:
 
     def lost(self) -> None:
         """Cancel the call, because the client has reset the stream or disconnected."""
+        self._is_lost = True
         if self._pending is not None:
             self._pending.lost()
 

@@ -130,7 +130,7 @@ class Http2Stream(OutStream):
         self._owner.reset(self, code)
 
     def begin_call(self, call: Callable[[], None]) -> None:
-        """Start ``call`` now, or queue it until the client has read more of its earlier responses."""
+        """Start ``call`` as :meth:`FrameWriter.begin` does. The stream may have been reset by then."""
         self._owner.writer.begin(call)
 
     # --- the request ---

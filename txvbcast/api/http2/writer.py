@@ -19,6 +19,7 @@ from txvbcast.api.http2.frames import (
     H2StreamError,
     frame,
 )
+from txvbcast.api.listeners.waiting_input import after_input_of
 from txvbcast.runtime.callbacks import WakeLoop
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import send
@@ -62,6 +63,7 @@ class FrameWriter:
 
     def __init__(self, transport: Any, turn: EndOfTurnQueue) -> None:
         self._transport = transport
+        self._after_input = after_input_of(transport)
         self._turn = turn
         self._gathered: list[bytes] = []
         self._gathered_bytes = 0
@@ -207,7 +209,10 @@ class FrameWriter:
     # --- calls ---
 
     def begin(self, call: Callable[[], None]) -> None:
-        """Start ``call`` now, or queue it until the client has read more of its earlier responses."""
+        """Start ``call`` once the waiting input has been read, and the client has read enough earlier responses."""
+        self._after_input(partial(self._start_or_queue, call))
+
+    def _start_or_queue(self, call: Callable[[], None]) -> None:
         if self.unsent_bytes > UNREAD_BYTES_MAX:
             self._queued_calls.append(call)
         else:

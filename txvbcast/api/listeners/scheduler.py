@@ -19,6 +19,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txvbcast.api.listeners.waiting_input import LookaheadConnection
 from txvbcast.runtime.clock import Clock, Timer
 
 log = Logger()
@@ -128,15 +129,14 @@ class _PacedTimer:
             call()
 
 
-class _ScheduledConnection(tcp.Server):
+class _ScheduledConnection(LookaheadConnection):
     """A client's TCP connection, which reads when the scheduler lets it."""
 
     server: Any
     _stage = Stage.NEW
-    _wants_data = False
 
     def doRead(self) -> Any:
-        if not self._wants_data:  # paused since the reactor polled
+        if not self.is_reading:  # paused since the reactor polled
             return None
         if self.server.scheduler.may_run(self._stage):
             return self._read_now()
@@ -145,19 +145,20 @@ class _ScheduledConnection(tcp.Server):
         return None
 
     def startReading(self) -> None:
-        self._wants_data = True
+        self.is_reading = True
         super().startReading()  # type: ignore[no-untyped-call]
 
     def stopReading(self) -> None:
         """Stop reading, and leave the queue. Twisted calls this when a connection is paused, closed or lost."""
-        self._wants_data = False
+        self.is_reading = False
         self.server.scheduler.discard(self._stage, self._read_queued)
         super().stopReading()  # type: ignore[no-untyped-call]
 
     def _read_now(self) -> Exception | None:
         if self._stage is not Stage.ESTABLISHED:
             self._stage = Stage(self._stage + 1)
-        return super().doRead()
+        end: Exception | None = super().doRead()
+        return end
 
     def _read_queued(self) -> None:
         """Read, and handle the end of the connection or an exception as the reactor would."""
