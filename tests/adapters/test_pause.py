@@ -177,6 +177,14 @@ class PauseDetectionTests(PauseCase):
         (text,) = self.logged
         self.assertRegex(text, r"^this node was busy: its own work delayed a timer by 2\.[56] s$")
 
+    def test_waiting_for_a_cpu_is_not_logged_as_a_pause(self) -> None:
+        adapter = self.begin()
+        adapter._clocks = Clocks(self.clock.seconds, adapter._clocks.boottime_s, float, queued_s=self.clock.seconds)
+        self.advance()
+        self.clock.advance(2.6)
+        (text,) = self.logged
+        self.assertRegex(text, r"^this node was short of CPU: waiting for one delayed a timer by 2\.[56] s$")
+
     def test_slow_startup_is_not_logged_as_a_pause(self) -> None:
         self.begin()
         self.clock.advance(0.9)

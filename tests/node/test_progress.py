@@ -130,14 +130,15 @@ class NoStallTests(MonitoredCase):
 
 
 class OwnWorkTests(MonitoredCase):
-    def block(self, node_id: int, for_s: float, cpu_s: float) -> None:
-        """Let one reactor turn of a node take ``for_s`` seconds and use ``cpu_s`` of CPU time."""
-        used_s = 0.0
-        self.world.nodes[node_id].driver._work = WorkMeter(lambda: used_s)
+    def block(self, node_id: int, for_s: float, cpu_s: float, queued_s: float = 0.0) -> None:
+        """Let one reactor turn of a node take ``for_s``, with ``cpu_s`` on a CPU and ``queued_s`` waiting for one."""
+        used_s = waited_s = 0.0
+        node = self.world.nodes[node_id]
+        node.driver._work = WorkMeter(lambda: used_s, lambda: waited_s, node.clock.seconds)
         self.world.run(0.1)
         self.world.freeze(node_id)
         self.world.run(for_s)
-        used_s = cpu_s
+        used_s, waited_s = cpu_s, queued_s
         self.world.thaw(node_id)
         self.world.submit(node_id, b"k=v")
         self.settle()
@@ -159,8 +160,16 @@ class OwnWorkTests(MonitoredCase):
         self.block(1, 2.0, 0.1)
         self.assertEqual(self.logged("paused for"), 1)
 
+    def test_waiting_for_a_cpu_is_not_a_pause(self) -> None:
+        self.block(2, 0.3, 0.0, queued_s=0.25)
+        self.assertEqual(self.logged("own_standing"), 0)
+
+    def test_pause_is_noticed_although_the_node_then_waits_longer_for_a_cpu(self) -> None:
+        self.block(2, 3.0, 0.0, queued_s=2.0)
+        self.assertEqual(self.logged("paused for"), 1)
+
     def test_very_long_delay_is_a_pause_even_if_it_is_charged_as_cpu_time(self) -> None:
-        self.block(1, BUSY_S_MAX + 1, BUSY_S_MAX + 1)
+        self.block(1, BUSY_S_MAX + 1, BUSY_S_MAX + 1, BUSY_S_MAX + 1)
         self.assertEqual(self.logged("paused for"), 1)
 
 

@@ -27,7 +27,7 @@ from txvbcast.adapters.vmclock import VmclockPage
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime import machine_id
 from txvbcast.runtime.disk_calls import DiskCalls
-from txvbcast.runtime.work_meter import WorkMeter
+from txvbcast.runtime.work_meter import WorkMeter, run_queue_s
 
 log = Logger()
 
@@ -50,11 +50,13 @@ class Clocks:
     :ivar monotonic_s: a clock that stops while the machine is suspended.
     :ivar boottime_s: a clock that keeps running while the machine is suspended.
     :ivar cpu_s: the CPU time of the calling thread.
+    :ivar queued_s: the time for which the calling thread has waited for a CPU.
     """
 
     monotonic_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_MONOTONIC)
     boottime_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME)
     cpu_s: Callable[[], float] = time.thread_time
+    queued_s: Callable[[], float] = float
 
     def ahead_s(self) -> float:
         """Return how far CLOCK_BOOTTIME is ahead of CLOCK_MONOTONIC. This grows only while the machine is suspended."""
@@ -115,7 +117,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> PauseAdapter
     given.finish()
     if not is_supported():
         raise ValueError("this adapter requires Linux (CLOCK_BOOTTIME)")
-    return PauseAdapter(settings, context, Clocks())
+    return PauseAdapter(settings, context, Clocks(queued_s=run_queue_s))
 
 
 @implementer(IChangeAdapter)
@@ -134,7 +136,9 @@ class PauseAdapter:
         self._disk = DiskCalls(context.reactor)
         self._has_polled = False
         self._clocks = clocks
-        self._work = WorkMeter(lambda: self._clocks.cpu_s())
+        self._work = WorkMeter(
+            lambda: self._clocks.cpu_s(), lambda: self._clocks.queued_s(), lambda: self._clocks.monotonic_s()
+        )
         self._steal = _Steal(settings.proc_stat)
         self._record = GenerationRecord(context.data_dir / RECORD)
         self._compared: set[str] = set()
@@ -199,7 +203,9 @@ class PauseAdapter:
         before_s, self._ahead_s = self._ahead_s, self._clocks.ahead_s()
         slept_s = self._if_long(self._ahead_s - before_s)
         late_s = self._if_long(self._clocks.monotonic_s() - self._expected_s)
-        was_busy = late_s > 0 and self._work.was_busy(self._expected_s + late_s)
+        paused_after_s = self._expected_s + self._settings.shortest_s
+        was_busy = late_s > 0 and self._work.was_busy(self._expected_s + late_s, paused_after_s)
+        was_starved = was_busy and self._work.waited_s() > late_s / 2
         self._schedule_tick()  # do this first, because the report may stop this adapter
         if slept_s:
             signs.append(
@@ -207,6 +213,8 @@ class PauseAdapter:
             )
         if signs:
             self._sink.paused(late_s + slept_s, "; ".join([*signs, *self._circumstances(late_s)]), loaded)
+        elif was_starved:
+            log.info("this node was short of CPU: waiting for one delayed a timer by {late_s:.1f} s", late_s=late_s)
         elif was_busy:
             log.info("this node was busy: its own work delayed a timer by {late_s:.1f} s", late_s=late_s)
         elif late_s:

@@ -120,6 +120,7 @@ class Driver:
     :param events: the event log to continue, or None to start a new one.
     :param cpu_s: returns the CPU time of the reactor thread, to tell the node's own work from a pause.
     :param timeouts: the clock for timeouts that judge a peer; by default ``clock``.
+    :param queued_s: returns the time for which the reactor thread has waited for a CPU, which is no pause either.
     :ivar view: the replica's state, for the node's other components.
     :ivar submissions: serves clients' transactions and read barriers.
     :ivar admin: serves operators' requests and status reports.
@@ -145,6 +146,7 @@ class Driver:
         events: EventLog | None = None,
         cpu_s: Callable[[], float] = float,
         timeouts: Clock | None = None,
+        queued_s: Callable[[], float] = float,
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored)
@@ -162,7 +164,8 @@ class Driver:
         self._clock = clock
         self._turn = turn or EndOfTurnQueue(clock)
         self._turns = 0
-        self._work = WorkMeter(cpu_s)
+        self._work = WorkMeter(cpu_s, queued_s, clock.seconds)
+        self._step_s = 0.0
         self._wall_s = wall_s
         self._on_halt = on_halt
         self._inputs: deque[Input] = deque()
@@ -365,7 +368,7 @@ class Driver:
         self._stepping = True
         try:
             while self._inputs:
-                now_s = self._clock.seconds()
+                now_s = self._step_s = self._clock.seconds()
                 was_busy = now_s > self.view.paused_after_s and self._was_busy(now_s)
                 event = inputs.WasBusy() if was_busy else self._inputs.popleft()
                 produced = self.replica.step(now_s, event)
@@ -380,7 +383,7 @@ class Driver:
         self._stepping = False  # not if halting failed too, as on a full stack: see unserved_work
 
     def _was_busy(self, now_s: float) -> bool:
-        was_busy = self._work.was_busy(now_s)
+        was_busy = self._work.was_busy(now_s, self.view.paused_after_s)
         self._work.expect(now_s, self.view.tick_s)
         return was_busy
 
@@ -485,7 +488,7 @@ class Driver:
             return
         if effect.key == TICK:
             self._link_monitor.on_tick(self._clock.seconds())
-            self._work.expect(self._clock.seconds(), effect.delay_s)
+            self._work.expect(self._step_s, effect.delay_s)
         earlier = self._timers.get(effect.key)
         if earlier is not None and earlier.active():
             earlier.cancel()

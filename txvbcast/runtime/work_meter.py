@@ -1,31 +1,60 @@
-"""Tell whether a timer is late because the process was busy or because it was paused."""
+"""Tell whether a timer is late because the process was busy or short of CPU, or because it was paused."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf, nan
 from typing import Final
 
-#: The part of a delay that must have been spent computing. It is low because other processes may share the CPU.
+#: The part of a delay that must have been spent computing. It is low because other threads and guests share the CPU.
 BUSY_FRACTION: Final = 0.2
 #: A longer delay always counts as a pause, because a guest's kernel may charge a VM pause to the running thread.
 BUSY_S_MAX: Final = 5.0
+SCHEDSTAT: Final = "/proc/thread-self/schedstat"
+
+
+def run_queue_s() -> float:
+    """Return the total time for which the calling thread has waited for a CPU, or NaN if that is unknown."""
+    try:
+        with open(SCHEDSTAT, "rb", buffering=0) as file:
+            return int(file.read(128).split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return nan
 
 
 class WorkMeter:
-    """The CPU time that the reactor thread has used since a timer was set.
+    """The time that the reactor thread has spent on a CPU, and waiting for one, since a timer was set.
 
     :param cpu_s: returns the thread's CPU time.
+    :param queued_s: returns the thread's waiting time, as :func:`run_queue_s` does.
+    :param seconds: the timer's clock.
     """
 
-    def __init__(self, cpu_s: Callable[[], float]) -> None:
+    def __init__(self, cpu_s: Callable[[], float], queued_s: Callable[[], float], seconds: Callable[[], float]) -> None:
         self._cpu_s = cpu_s
-        self._due_s = self._cpu_when_due_s = float("inf")
+        self._queued_s = queued_s
+        self._seconds = seconds
+        self._due_s = self._cpu_when_due_s = inf
+        self._queued_when_set_s = 0.0
 
     def expect(self, now_s: float, delay_s: float) -> None:
-        """Record that the timer was set."""
+        """Record that the timer was set at ``now_s``."""
         self._due_s, self._cpu_when_due_s = now_s + delay_s, self._cpu_s() + delay_s
+        # The thread may have lost the CPU since now_s, and that wait delays the new timer. max() keeps a leading NaN.
+        self._queued_when_set_s = max(self._queued_s() - (self._seconds() - now_s), self._queued_when_set_s)
 
-    def was_busy(self, now_s: float) -> bool:
-        """Return whether the timer is overdue, and the thread's own work explains that."""
-        late_s = now_s - self._due_s
-        return 0 < late_s <= BUSY_S_MAX and self._cpu_s() - self._cpu_when_due_s >= BUSY_FRACTION * late_s
+    def waited_s(self) -> float:
+        """Return how long the thread has waited for a CPU since the timer was set, or 0 if that is unknown."""
+        waited_s = self._queued_s() - self._queued_when_set_s
+        return waited_s if waited_s > 0 else 0.0
+
+    def was_busy(self, now_s: float, paused_after_s: float) -> bool:
+        """Return whether the timer is overdue, and the thread's own work or its wait for a CPU explains that.
+
+        :param paused_after_s: the time up to which the delay is too short for a pause.
+        """
+        if not 0 < now_s - self._due_s <= BUSY_S_MAX:
+            return False
+        with_free_cpu_s = now_s - self.waited_s()
+        worked_s = self._cpu_s() - self._cpu_when_due_s
+        return with_free_cpu_s < paused_after_s or worked_s >= BUSY_FRACTION * (with_free_cpu_s - self._due_s)

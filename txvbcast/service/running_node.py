@@ -26,6 +26,7 @@ from txvbcast.node.processes.command_process import node_variables
 from txvbcast.node.progress import ProgressMonitor
 from txvbcast.node.session_keys import SessionKeyPublisher
 from txvbcast.runtime.disk_calls import DiskCalls
+from txvbcast.runtime.work_meter import run_queue_s
 from txvbcast.security.users import Users
 from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
@@ -227,6 +228,7 @@ def make_driver(
         turn=components.turn,
         events=components.events,
         cpu_s=time.thread_time,
+        queued_s=run_queue_s,
         timeouts=components.timeouts,
     )
     network.receiver = driver
