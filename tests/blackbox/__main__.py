@@ -92,6 +92,8 @@ def _summarize(plan: Plan, report: Report) -> None:
         _print(f"detected the injected anomaly: {anomaly}: {noticed[:200]}")
     for workload, counts in report.work.items():
         _print(f"{workload}: {counts}")
+    if report.stalls_s:
+        _print(f"seconds until writes committed during a fault: {report.stalls_s}")
     _print(f"kinds: {dict(report.kinds)}")
     _print(f"{len(report.episodes)} episodes, {report.lives} incarnations of {report.nodes} nodes, {report.outcomes}")
     for complaint in report.complaints:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import itertools
 import json
 import random
 import ssl
@@ -31,6 +32,8 @@ ATTEMPTS = 4
 #: Cold keys are used throughout the session. Hot keys are heavily contended, and change with each era.
 COLD_KEYS = 300
 HOT_KEYS = 6
+#: The size of a value that needs several full-size packets.
+LARGE_BYTES = 4096
 
 #: The probability of switching nodes before a request, so that frozen nodes also receive requests.
 _ROAMING = 0.03
@@ -72,6 +75,7 @@ class Clients:
     :param lull: while it is set, the clients refrain from new requests.
     :ivar history: all operations, in the order in which they finished.
     :ivar era: the number that selects the current hot keys.
+    :ivar value_bytes: the size to which the values of unconditional writes are padded.
     """
 
     def __init__(
@@ -88,10 +92,12 @@ class Clients:
         self.pause_s = pause_s
         self.history: list[ClientCall] = []
         self.era = 0
+        self.value_bytes = 0
         self.lull = lull
         self.is_over = False
         self._count = count
         self._seed = seed
+        self._extra_numbers = itertools.count(count)
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="clients", daemon=True)
 
@@ -114,6 +120,11 @@ class Clients:
         if self._failure is not None:
             raise self._failure
         return sum(asked.answer is not None for asked in self.history)
+
+    def commits_through(self, node_id: int) -> bool:
+        """Write a large value through one node from an extra client, and return whether it was acknowledged."""
+        number = next(self._extra_numbers)
+        return asyncio.run(Client(self, number, random.Random(f"{self._seed}/{number}")).write_large(node_id))
 
     def _run(self) -> None:
         try:
@@ -146,6 +157,16 @@ class Client:
             await asyncio.sleep(self._chance.uniform(0.0, 2.0 * self._clients.pause_s))
             if not self._clients.lull.is_set():
                 await self._one()
+        self._close()
+
+    async def write_large(self, node_id: int) -> bool:
+        """Do a single write through one node, and return whether it was acknowledged."""
+        self._node_id, self._nodes = node_id, [node_id]
+        outcome = await self._write(lambda name: Set(f"large/{node_id}", name.encode().ljust(LARGE_BYTES)))
+        self._close()
+        return outcome.answer is not None
+
+    def _close(self) -> None:
         for connection in self._connections.values():
             connection.close()
 
@@ -157,7 +178,7 @@ class Client:
         if action < 0.5:
             await self._read(key)
         elif action < 0.8:
-            await self._write(lambda name: Set(key, name.encode()))
+            await self._write(lambda name: Set(key, name.encode().ljust(self._clients.value_bytes)))
         elif action < 0.85:
             await self._write(lambda name: Set(key, None))
         else:
@@ -196,7 +217,7 @@ class Client:
         assert isinstance(outcome.answer, GetResult)
         return outcome.answer
 
-    async def _write(self, make: Any) -> None:
+    async def _write(self, make: Any) -> Outcome:
         """Do a write. About half of all writes are retried, with the same request ID, if the outcome is unknown."""
         name = self._new_name()
         request: Set = make(name)
@@ -215,6 +236,7 @@ class Client:
         if outcome.answer is None:
             outcome = UNKNOWN if may_have_happened else REFUSED
         self._record(name, request, called, outcome)
+        return outcome
 
     async def _send(self, name: str, request: Request) -> Outcome:
         try:

@@ -21,6 +21,7 @@ class Disturbance:
     :cvar needs: the required :data:`tests.blackbox.machine.CAPABILITIES`.
     :cvar alone: whether this fault must not be combined with another one.
     :cvar needs_health: whether the cluster must have recovered from all earlier faults.
+    :cvar value_bytes: the size to which clients pad their values during this fault.
     :cvar is_planned: whether clients that know all nodes must see no failure.
     :ivar nodes: the IDs of the affected nodes.
     """
@@ -28,6 +29,7 @@ class Disturbance:
     needs: ClassVar[tuple[str, ...]] = ()
     alone: ClassVar[bool] = False
     needs_health: ClassVar[bool] = False
+    value_bytes: ClassVar[int] = 0
     is_planned: ClassVar[bool] = False
     nodes: tuple[int, ...]
 
@@ -39,6 +41,10 @@ class Disturbance:
     def begin(self, lab: Lab) -> None:
         """Inject the fault."""
         raise NotImplementedError
+
+    def must_commit(self) -> Sequence[int]:
+        """Return the nodes through which writes must commit while the injected fault persists."""
+        return ()
 
     def heal(self, lab: Lab) -> None:
         """Remove the fault."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import struct
 import subprocess
 import sys
 import threading
@@ -36,7 +37,8 @@ PLUGINS: Final = Path(__file__).parent / "plugins"
 
 #: Node k has the address that ends in k. The clients use the one that ends in 254.
 _NETWORK: Final = "10.77.0"
-CLIENTS_HOST: Final = f"{_NETWORK}.254"
+CLIENTS: Final = 254
+CLIENTS_HOST: Final = f"{_NETWORK}.{CLIENTS}"
 _BASE_PORT: Final = 8400
 #: The offset between the monotonic clocks of consecutive nodes, if the machine supports time namespaces.
 _CLOCK_GAP_S: Final = 100_000
@@ -58,14 +60,15 @@ resource_managers:
 """
 
 
-def run(*command: str) -> None:
-    """Run a system command.
+def run(*command: str) -> str:
+    """Run a system command, and return its output.
 
     :raises RuntimeError: if it fails. The message includes its stderr.
     """
     done = subprocess.run(command, capture_output=True, text=True, timeout=machine.TRIAL_S)
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}: {done.stderr.strip()}")
+    return done.stdout
 
 
 def vbcast(*words: object, on: LabNode | None = None) -> dict[str, Any]:
@@ -151,8 +154,20 @@ class LabNode(LocalNode):
         """Return a command line that runs ``command`` in this node's network namespace."""
         return ("nsenter", f"--net=/run/netns/node{self.node_id}", "--", *command)
 
+    @property
+    def _lag_file(self) -> Path:
+        return self.log.with_suffix(".lag")
+
+    def hide_time(self, seconds: float) -> None:
+        """Set back the monotonic clocks of a node that has been frozen for at least this long."""
+        (lag_s,) = struct.unpack("d", self._lag_file.read_bytes())
+        with self._lag_file.open("r+b") as file:
+            file.write(struct.pack("d", lag_s + seconds))
+
     def start(self) -> None:
         self.starts += 1
+        if not self._lag_file.exists():
+            self._lag_file.write_bytes(struct.pack("d", 0.0))
         program = (sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(self.config))
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -160,7 +175,7 @@ class LabNode(LocalNode):
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                env={**_environment(self.program), **self.environment},
+                env={**_environment(self.program), "BLACKBOX_CLOCK_LAG": str(self._lag_file), **self.environment},
             )
 
     @property

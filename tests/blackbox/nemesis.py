@@ -16,6 +16,7 @@ from tests.blackbox.disks import FailDisk, FillDisk, KillAtSync, SlowDisk
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.failover import FailMaster, FreezeLockWaiter
 from tests.blackbox.maintenance import AddStore, Join
+from tests.blackbox.migrations import DropConnections, DropLarge, PauseMachine, RefuseTcp
 from tests.blackbox.partitions import Bridge, CutMaster, Deafen, Flap, Lose, Mute, Reset, Shatter, SlowLink, Split
 from tests.blackbox.processes import Depose, Freeze, FreezeAnnounced, Kill, MoveMaster, Starve, Stop
 
@@ -23,6 +24,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
     Kill, Stop, Freeze, Depose, FreezeAnnounced, Starve, MoveMaster,
     Split, Shatter, CutMaster, Deafen, Mute, Bridge, Reset, Lose, Flap, SlowLink,
     StepClock, SlowDisk, KillAtSync, FailDisk, FillDisk,
+    PauseMachine, DropConnections, RefuseTcp, DropLarge,
 )  # fmt: skip
 
 #: The faults that only a session of the whole product injects.

@@ -10,6 +10,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from tests.blackbox.disturbance import Violation
 from tests.blackbox.history import defects, gather, judge, outcomes, save
 from tests.blackbox.lab import RECOVERY_S, Lab
 from tests.blackbox.scenarios import SCENARIOS
+from tests.blackbox.workloads.progress import STALL_S
 
 #: The number of requests that must succeed after the last fault.
 ANSWERS_AFTER: Final = 200
@@ -55,6 +57,7 @@ class Report:
 
     :ivar episodes: a description of each episode, in order.
     :ivar kinds: how often each kind of fault was injected.
+    :ivar stalls_s: by kind of fault, the longest time until all nodes that had to commit during it had done so.
     :ivar missing: the capabilities that this machine lacks, with the reasons.
     :ivar outcomes: the number of client requests by outcome.
     :ivar work: what each workload has done, and how often.
@@ -68,6 +71,7 @@ class Report:
     nodes: int
     episodes: list[str] = attrs.field(factory=list)
     kinds: Counter[str] = attrs.field(factory=Counter)
+    stalls_s: dict[str, float] = attrs.field(factory=dict)
     missing: dict[str, str] = attrs.field(factory=dict)
     outcomes: dict[str, int] = attrs.field(factory=dict)
     work: dict[str, dict[str, int]] = attrs.field(factory=dict)
@@ -144,7 +148,10 @@ class Session:
         for number, episode in enumerate(nemesis.episodes(self._plan.seed, list(lab.nodes), kinds)):
             if self._is_finished(number):
                 return
-            clients.era = number
+            clients.era, clients.value_bytes = number, episode.disturbances[0].value_bytes
+            if episode.disturbances[0].needs_health:
+                self._recover(lab, clients, 1)
+                lab.wait_healthy()
             self._do(lab, clients, number, episode)
 
     def _is_finished(self, done: int) -> bool:
@@ -159,7 +166,9 @@ class Session:
         for disturbance in episode.disturbances:
             disturbance.begin(lab)
             self.report.kinds[type(disturbance).__name__] += 1
+        self._check_progress(lab, clients, episode)
         time.sleep(episode.hold_s)
+        self._check_progress(lab, clients, episode)  # a handback may have undone the recovery
         for disturbance in episode.disturbances:
             disturbance.heal(lab)
         if episode.rest:
@@ -167,6 +176,18 @@ class Session:
         _check_alive(lab)
         took_s = time.monotonic() - began_s
         self._progress(f"{number + 1:3} {episode}: {clients.answered() - before} answers in {took_s:.1f} s")
+
+    def _check_progress(self, lab: Lab, clients: Clients, episode: nemesis.Episode) -> None:
+        """Raise :class:`Violation` unless the running, connected quorum commits while the episode's faults persist."""
+        began_s = time.monotonic()
+        for fault in episode.disturbances:
+            for k in fault.must_commit():
+                try:
+                    lab.wait("a write commits", partial(clients.commits_through, k), STALL_S, 0.2)
+                except TimeoutError:
+                    raise Violation(f"no write committed through node {k} for {STALL_S:.0f} s during {fault}") from None
+                kind, stalls_s = type(fault).__name__, self.report.stalls_s
+                stalls_s[kind] = max(stalls_s.get(kind, 0.0), round(time.monotonic() - began_s, 2))
 
     def _recover(self, lab: Lab, clients: Clients, answers: int) -> None:
         """Wait until all nodes are normal, and then until ``answers`` more requests have succeeded."""

@@ -112,6 +112,8 @@ class RandomFaultTests(SessionCase):
     def test_three_nodes_survive_every_available_kind_of_fault(self) -> None:
         report = self.attack(3, 1, 26)
         self.assertEqual(set(report["kinds"]), {kind.__name__ for kind in nemesis.available()})
+        checked = {"PauseMachine", "DropConnections", "RefuseTcp", "DropLarge"}
+        self.assertEqual(set(report["stalls_s"]), checked & set(report["kinds"]))
 
     @thorough
     def test_five_nodes_survive_random_faults(self) -> None:

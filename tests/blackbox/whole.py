@@ -96,9 +96,6 @@ class WholeSession(Session):
 
     def _do(self, lab: Lab, clients: Clients, number: int, episode: nemesis.Episode) -> None:
         fault = episode.disturbances[0]
-        if fault.needs_health:
-            self._recover(lab, clients, 1)
-            lab.wait_healthy()
         with self._writers.without_failures(str(fault)) if fault.is_planned else contextlib.nullcontext():
             super()._do(lab, clients, number, episode)
 
