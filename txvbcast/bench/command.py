@@ -29,7 +29,7 @@ _GROUP_OPTIONS = ("-h", "--help")
 #: The group's options that may also follow the command's name.
 _DELAY_OPTIONS = ("--rtt", "--sync")
 #: The key in ``Context.meta`` of the command's name and arguments.
-_ARGUMENTS = "txvbcast.bench.arguments"
+ARGUMENTS = "txvbcast.bench.arguments"
 
 
 class BenchGroup(click.Group):
@@ -45,7 +45,7 @@ class BenchGroup(click.Group):
                 args.append(word)
         if not args or (args[0].startswith("-") and args[0] not in _GROUP_OPTIONS):
             args = [DEFAULT, *args]
-        ctx.meta[_ARGUMENTS] = args
+        ctx.meta[ARGUMENTS] = args
         return super().parse_args(ctx, [*delays, *args])
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -91,4 +91,4 @@ def bench(context: click.Context, rtt_ms: float, sync_ms: float) -> None:
     if rtt_ms or sync_ms:
         from txvbcast.bench.emulation import restart_with_delays
 
-        restart_with_delays(rtt_ms, sync_ms, context.meta[_ARGUMENTS])
+        restart_with_delays(rtt_ms, sync_ms, context.meta[ARGUMENTS])

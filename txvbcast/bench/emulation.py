@@ -34,6 +34,8 @@ SYNC_CALLS: Final = "fsync,fdatasync,pwritev,pwritev2"
 #: Server ``k`` of a local cluster listens for its peers on the base port plus ``10 k``.
 PEER_PORTS: Final = range(BASE_PORTS.start, BASE_PORTS.stop, 10)
 
+#: The environment variable with the ID of a process that has entered its own network namespace.
+_OWN_NETWORK: Final = "TXVBCAST_BENCH_OWN_NETWORK"
 _DEVICE: Final = "delay"
 _PACKET_BYTES: Final = 65535
 #: From linux/if_tun.h.
@@ -58,11 +60,26 @@ def restart_with_delays(rtt_ms: float, sync_ms: float, arguments: Sequence[str])
         calls = ["--seccomp-bpf", "-e", f"trace={SYNC_CALLS}", "-e", delay]
         command = ["strace", "-DD", "-f", "-qq", "-o", os.devnull, *calls, *command]
     if rtt_ms:
-        _require("--rtt", "unshare", "util-linux")
-        _require("--rtt", "ip", "iproute2")
-        as_root = ["--map-root-user"] if os.geteuid() else []
-        command = ["unshare", "--net", *as_root, sys.executable, "-m", __name__, *command]
+        command = [*_unshare("--rtt"), sys.executable, "-m", __name__, *command]
     os.execvpe(command[0], command, {**os.environ, VARIABLE: f"{rtt_ms} {sync_ms}"})
+
+
+def enter_own_network(option: str, arguments: Sequence[str]) -> None:
+    """Restart ``vbcast bench`` in a network namespace whose packets it may filter, unless it already runs in one.
+
+    :param option: the option that needs the namespace, for error messages.
+    :raises click.UsageError: if a required program is missing.
+    """
+    _require(option, "nft", "nftables")
+    if not (delays().get("rtt_ms") or os.environ.get(_OWN_NETWORK) == str(os.getpid())):
+        command = [*_unshare(option), "sh", "-ec", 'ip link set lo up; exec "$@"', "sh", *_VBCAST, "bench", *arguments]
+        os.execvpe(command[0], command, {**os.environ, _OWN_NETWORK: str(os.getpid())})
+
+
+def _unshare(option: str) -> list[str]:
+    _require(option, "unshare", "util-linux")
+    _require(option, "ip", "iproute2")
+    return ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
 
 
 def _require(option: str, program: str, package: str) -> None:

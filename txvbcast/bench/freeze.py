@@ -15,10 +15,12 @@ import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import ExitCode
-from txvbcast.bench import baselines, runner
+from txvbcast.bench import baselines, emulation, pause_table, runner
 from txvbcast.bench.absence import announce
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes
+from txvbcast.bench.command import ARGUMENTS
 from txvbcast.bench.conditions import NODES, with_baselines
+from txvbcast.bench.options import several_option
 from txvbcast.bench.report import number, progress, show_conditions, write_report
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
@@ -68,8 +70,17 @@ class Freeze:
     show_default=True,
     help="Requests per second.",
 )
+@click.option("--table", "as_table", is_flag=True, help="Compare several kinds of pauses that lose packets.")
+@several_option(
+    "--only",
+    "only",
+    click.Choice(tuple(pause_table.SITUATIONS)),
+    "NAME",
+    None,
+    f"With --table, measure only these situations: {', '.join(pause_table.SITUATIONS)}.",
+)
 @json_command
-def freeze(freeze_s: float, rate_per_s: float, as_json: bool) -> int:
+def freeze(freeze_s: float, rate_per_s: float, as_table: bool, only: Sequence[str] | None, as_json: bool) -> int:
     """Freeze the leader of three nodes, and count the requests of a stock gRPC client that fail.
 
     The client is grpcio. It knows all endpoints, uses TLS, and sends puts at a fixed rate with a deadline of 5 s.
@@ -77,9 +88,18 @@ def freeze(freeze_s: float, rate_per_s: float, as_json: bool) -> int:
     if it is installed (scripts/get-tools).
 
     The exit code is 1 if a request fails in the announced freeze.
+
+    With --table, each member has its own client, and the leader, a follower or all nodes are paused in a private
+    network that loses their packets. This takes about ten minutes. The exit code is then 1 if the clients of running
+    members fail more requests or lose more leases than on etcd, or more with an announcement than without.
     """
     if find_spec("grpc") is None:
         raise click.UsageError("this benchmark needs grpcio; install it with: pip install 'txvbcast[bench]'")
+    if as_table:
+        emulation.enter_own_network("--table", click.get_current_context().meta[ARGUMENTS])
+        return pause_table.report(only or tuple(pause_table.SITUATIONS), freeze_s, rate_per_s, as_json)
+    if only:
+        raise click.UsageError("--only needs --table")
     conditions = with_baselines((), freeze_s + AFTER_S, freeze_s=freeze_s, rate_per_s=rate_per_s)
     with local_nodes(tls=True) as nodes:
         certs = CertDirectory(nodes.cluster.admin.parent)

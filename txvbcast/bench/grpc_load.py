@@ -38,12 +38,14 @@ class Outcome:
     :ivar number: the number of calls that were sent before it.
     :ivar error: the status code and message of a failed call, or an empty string.
     :ivar member: the ID of the member that responded, or 0.
+    :ivar sent_s: the monotonic time at which it was sent.
     """
 
     number: int
     took_s: float
     error: str
     member: int
+    sent_s: float = 0.0
 
 
 class GrpcLoad:
@@ -51,14 +53,18 @@ class GrpcLoad:
 
     On exit, it waits for the outstanding calls.
 
+    :param waits_for_ready: let a call wait for a connection instead of failing, as etcd's Go client does.
     :ivar sent: the number of calls so far.
     :ivar outcomes: the outcomes of the calls that have returned.
     """
 
-    def __init__(self, channel: Any, rate_per_s: float, deadline_s: float = DEADLINE_S) -> None:
+    def __init__(
+        self, channel: Any, rate_per_s: float, deadline_s: float = DEADLINE_S, waits_for_ready: bool = False
+    ) -> None:
         self._put = channel.unary_unary("/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString)
         self._rate_per_s = rate_per_s
         self._deadline_s = deadline_s
+        self._waits_for_ready = waits_for_ready
         self._stop = threading.Event()
         self._returned = threading.Semaphore(0)
         self._sender = threading.Thread(target=self._send)
@@ -82,13 +88,15 @@ class GrpcLoad:
                 return
             on_done = partial(self._record, number, time.monotonic())
             self.sent += 1
-            call = self._put.future(PutRequest(key=b"load", value=b"%d" % number), self._deadline_s)
+            call = self._put.future(
+                PutRequest(key=b"load", value=b"%d" % number), self._deadline_s, wait_for_ready=self._waits_for_ready
+            )
             call.add_done_callback(on_done)
 
     def _record(self, number: int, sent_s: float, call: Any) -> None:
         took_s = time.monotonic() - sent_s
         if call.code() is grpc.StatusCode.OK:
-            self.outcomes.append(Outcome(number, took_s, "", call.result().header.member_id))
+            self.outcomes.append(Outcome(number, took_s, "", call.result().header.member_id, sent_s))
         else:
-            self.outcomes.append(Outcome(number, took_s, f"{call.code().name}: {call.details()}", 0))
+            self.outcomes.append(Outcome(number, took_s, f"{call.code().name}: {call.details()}", 0, sent_s))
         self._returned.release()

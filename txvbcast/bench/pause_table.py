@@ -1,0 +1,232 @@
+"""``vbcast bench freeze --table``: compare pauses that lose packets, announced, unannounced and on etcd."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import click
+
+from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.bench import baselines, lossy_pause, runner
+from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes
+from txvbcast.bench.conditions import NODES, with_baselines
+from txvbcast.bench.report import number, progress, show_conditions, write_report
+from txvbcast.cli.output.tables import console, table
+from txvbcast.deploy.init_files import CERTS, DEFAULT_HOST, write_cluster
+from txvbcast.deploy.local_cluster import BASE_PORTS, signals_as_interrupt
+from txvbcast.runtime.text import printable
+from txvbcast.security.cert_dir import CertDirectory
+
+if TYPE_CHECKING:
+    from txvbcast.bench.member_client import MemberClient
+
+ANNOUNCED, UNANNOUNCED, ETCD = "announced", "unannounced", "etcd"
+#: After each pause, the load continues until the paused members serve again, within these limits.
+REST_S_MIN, REST_S_MAX = 3.0, 20.0
+#: How long a pause waits for the confirmation of its announcement. It then begins regardless, as most VM changes do.
+CONFIRM_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.25
+#: The paused members, as a part of the list of servers that begins with the leader.
+PAUSED: Final = {"leader": slice(1), "follower": slice(-1, None), "all": slice(None)}
+HEADINGS: Final = ("situation", "paused", "run", ">failed", ">gap, s", ">leases", ">back, s")
+
+
+@attrs.frozen
+class Situation:
+    """A kind of pause.
+
+    :ivar pause_s: the length of each pause, or None for the value of ``--freeze``.
+    :ivar paused: keys of :data:`PAUSED`, which are measured in turn.
+    """
+
+    pause_s: float | None = None
+    count: int = 1
+    loses_connections: bool = False
+    paused: tuple[str, ...] = ("leader", "follower")
+
+
+SITUATIONS: Final = {
+    "long": Situation(),
+    "firewall": Situation(0.2, loses_connections=True),
+    "repeated": Situation(2.5, count=8),
+    "cluster": Situation(paused=("all",)),
+}
+
+
+@attrs.frozen
+class ClientTotals:
+    """The results of a group of clients.
+
+    :ivar gap_s: the longest time for which one of them had no successful put.
+    :ivar example: the error of one failed put, or an empty string.
+    """
+
+    requests: int
+    failed: int
+    lost_leases: int
+    gap_s: float
+    example: str
+
+
+@attrs.frozen
+class PauseRow:
+    """The results of one situation on one new cluster.
+
+    :ivar run: ``announced``, ``unannounced`` or ``etcd``.
+    :ivar on_running: the clients of the members that were not paused.
+    :ivar on_paused: the other clients.
+    :ivar back_s: the longest time from the end of a pause until a paused member served again, or None if one did not.
+    """
+
+    situation: str
+    paused: str
+    run: str
+    on_running: ClientTotals
+    on_paused: ClientTotals
+    back_s: float | None
+
+
+@attrs.frozen
+class _Subject:
+    """A cluster to pause.
+
+    :ivar prepared: returns the context manager that surrounds a pause, given its process IDs and its length.
+    """
+
+    system: LocalNodes | Baseline
+    certs: CertDirectory
+    prepared: Callable[[Collection[int], float], AbstractContextManager[object]] = lambda pids, pause_s: nullcontext()
+
+
+def report(names: Sequence[str], freeze_s: float, rate_per_s: float, as_json: bool) -> int:
+    """Measure the named situations, print the table, and return the exit code."""
+    conditions = with_baselines((), freeze_s + REST_S_MIN, freeze_s=freeze_s, rate_per_s=rate_per_s)
+    starters = {ANNOUNCED: partial(_ours, True), UNANNOUNCED: partial(_ours, False)}
+    for program in baselines.found((ETCD,)).values():
+        starters[ETCD] = partial(_etcd, program, conditions["peers"])
+    rows = []
+    for name in names:
+        for paused in SITUATIONS[name].paused:
+            for run, start in starters.items():
+                progress(f"measuring {name}, {paused}, {run}")
+                with start() as subject:  # a new cluster, because nodes remember earlier pauses
+                    found = _measure(subject, SITUATIONS[name], paused, freeze_s, rate_per_s)
+                rows.append(PauseRow(name, paused, run, *found))
+    missed = list(missed_targets(rows))
+    documents = {"pauses": [attrs.asdict(row) for row in rows], "missed": missed}
+    write_report(as_json, conditions, documents, lambda: _show(conditions, rows, missed))
+    return ExitCode.REFUSED if missed else ExitCode.DONE
+
+
+def missed_targets(rows: Sequence[PauseRow]) -> Iterator[str]:
+    """Describe each row whose running members served worse than etcd's, or worse than without an announcement."""
+    totals = {(row.situation, row.paused, row.run): row.on_running for row in rows}
+    yardsticks = {ANNOUNCED: (UNANNOUNCED, ETCD), UNANNOUNCED: (ETCD,), ETCD: ()}
+    for (situation, paused, run), own in totals.items():
+        for yardstick in yardsticks[run]:
+            other = totals.get((situation, paused, yardstick), own)
+            if own.failed > other.failed:
+                yield f"{situation}, {paused}: {run} failed more requests than {yardstick}: {own.example}"
+            if own.lost_leases > other.lost_leases:
+                yield f"{situation}, {paused}: {run} lost more leases than {yardstick}"
+
+
+@contextmanager
+def _ours(announces: bool) -> Iterator[_Subject]:
+    with local_nodes(tls=True) as nodes:
+        nodes.wait_until_settled()
+        certs = CertDirectory(nodes.cluster.admin.parent)
+        yield _Subject(nodes, certs, partial(_announced, nodes)) if announces else _Subject(nodes, certs)
+
+
+@contextmanager
+def _etcd(program: str, versions: dict[str, str]) -> Iterator[_Subject]:
+    with signals_as_interrupt(), tempfile.TemporaryDirectory(prefix="vbcast-bench-") as directory:
+        write_cluster(Path(directory), NODES, [DEFAULT_HOST], BASE_PORTS.start, "bench", insecure=False)
+        certs = CertDirectory(Path(directory, CERTS))
+        with baselines.running(ETCD, program, NODES, certs) as running:
+            versions[ETCD] = running.version
+            yield _Subject(Baseline(running), certs)
+
+
+@contextmanager
+def _announced(nodes: LocalNodes, pids: Collection[int], pause_s: float) -> Iterator[None]:
+    apis = [node.api for node in nodes.cluster.nodes.values() if node.pid in pids]
+    body = {"kind": "freeze", "expected_ms": round(pause_s * 1000), "wait_ms": round(CONFIRM_S * 1000)}
+    changes = [api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S).field("change_id", int) for api in apis]
+    yield
+    for api, change_id in zip(apis, changes, strict=True):
+        try:
+            api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": "done"})
+        except CommandError as error:
+            if error.kind != "not-found":  # a node ends an overdue absence itself
+                raise
+
+
+def _measure(
+    subject: _Subject, situation: Situation, paused: str, freeze_s: float, rate_per_s: float
+) -> tuple[ClientTotals, ClientTotals, float | None]:
+    from txvbcast.bench.member_client import member_client  # grpcio is optional
+
+    pause_s = situation.pause_s or freeze_s
+    with ExitStack() as stack:
+        stack.callback(lossy_pause.heal)
+        # With a shared certificate, they would be drained like one client that knows all members.
+        running = {
+            pid: stack.enter_context(member_client(address, subject.certs.files(f"node{k}"), rate_per_s / NODES))
+            for k, (address, pid) in enumerate(subject.system.etcd_servers().items(), 1)
+        }
+        time.sleep(runner.WARM_UP_S)
+        pids = list(subject.system.etcd_servers().values())[PAUSED[paused]]
+        stopped = [running.pop(pid) for pid in pids]
+        begin_s, backs_s = time.monotonic(), []
+        for _ in range(situation.count):
+            with subject.prepared(pids, pause_s):
+                lossy_pause.pause(pids, pause_s, situation.loses_connections)
+                resumed_s = time.monotonic()
+            time.sleep(REST_S_MIN)
+            backs_s += [_wait_until_served(client, resumed_s) for client in stopped]
+        end_s = time.monotonic()
+    back_s = None if None in backs_s else max(filter(None, backs_s))
+    return _totals(running.values(), begin_s, end_s), _totals(stopped, begin_s, end_s), back_s
+
+
+def _wait_until_served(client: MemberClient, resumed_s: float) -> float | None:
+    while (took_s := client.served_after_s(resumed_s)) is None and time.monotonic() < resumed_s + REST_S_MAX:
+        time.sleep(_POLL_INTERVAL_S)
+    return took_s
+
+
+def _totals(clients: Collection[MemberClient], begin_s: float, end_s: float) -> ClientTotals:
+    errors = [error for client in clients for error in client.errors]
+    return ClientTotals(
+        requests=sum(client.load.sent for client in clients),
+        failed=len(errors),
+        lost_leases=sum(client.lost_leases for client in clients),
+        gap_s=max((client.gap_s(begin_s, end_s) for client in clients), default=0.0),
+        example=next(iter(errors), ""),
+    )
+
+
+def _show(conditions: Mapping[str, Any], rows: Sequence[PauseRow], missed: Sequence[str]) -> None:
+    show_conditions(conditions)
+    click.echo("\nfailed puts, longest gap and lost leases of the running members' clients (and the paused members')")
+    console().print(table(HEADINGS, [_cells(row) for row in rows]))
+    for line in missed:
+        click.echo(printable(f"missed: {line}"))
+
+
+def _cells(row: PauseRow) -> list[str]:
+    running, paused = (
+        (each.failed, number(each.gap_s, 1), each.lost_leases) if each.requests else ("-",) * 3
+        for each in (row.on_running, row.on_paused)
+    )
+    back = f"over {REST_S_MAX:g}" if row.back_s is None else number(row.back_s, 1)
+    return [row.situation, row.paused, row.run, *(f"{a} ({b})" for a, b in zip(running, paused, strict=True)), back]
