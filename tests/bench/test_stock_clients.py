@@ -46,7 +46,7 @@ class PauseTableTests(unittest.SynchronousTestCase):
         self.assertEqual(missed, ["long, leader: announced failed more requests than unannounced: timeout"])
 
     def test_usage_errors_name_what_is_missing(self) -> None:
-        for option, message in (("--only=long", "needs --table"), ("--table", "install the package nftables")):
+        for option, message in (("--only=long", "needs --table"), ("--table", "install the package util-linux")):
             result = CliRunner().invoke(bench, ["freeze", option], env={"PATH": ""})
             self.assertEqual(result.exit_code, 2)
             self.assertIn(message, result.output)

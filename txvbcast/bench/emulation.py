@@ -70,9 +70,11 @@ def enter_own_network(option: str, arguments: Sequence[str]) -> None:
     :param option: the option that needs the namespace, for error messages.
     :raises click.UsageError: if a required program is missing.
     """
+    unshare = _unshare(option)
+    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/sbin"))  # on Debian, only root has nft on its path
     _require(option, "nft", "nftables")
     if not (delays().get("rtt_ms") or os.environ.get(_OWN_NETWORK) == str(os.getpid())):
-        command = [*_unshare(option), "sh", "-ec", 'ip link set lo up; exec "$@"', "sh", *_VBCAST, "bench", *arguments]
+        command = [*unshare, "sh", "-ec", 'ip link set lo up; exec "$@"', "sh", *_VBCAST, "bench", *arguments]
         os.execvpe(command[0], command, {**os.environ, _OWN_NETWORK: str(os.getpid())})
 
 
