@@ -14,7 +14,7 @@ from twisted.trial import unittest
 from tests.kv.contents import evaluated
 from tests.tiers import cpu_bound, thorough
 from txvbcast.interfaces import Run
-from txvbcast.kv import executor, history, past, sorted_keys
+from txvbcast.kv import executor, history, key_index, past, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.steps import Steps, finish
@@ -106,7 +106,7 @@ class SliceTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         for module, name, value in (
             (executor, "RUN_KEYS", 3),
-            (executor, "RESORT_KEYS", 10),
+            (key_index, "LEAF_KEYS", 4),
             (sorted_keys, "RUN_KEYS", 8),
             (past, "STEP_EVENTS", 4),
             (history, "PART_CHANGES", 4),

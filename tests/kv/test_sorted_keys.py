@@ -11,14 +11,14 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.interfaces import Run
-from txvbcast.kv import sorted_keys
+from txvbcast.kv import key_index, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.sorted_keys import RUN_KEYS, SortedKeys
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 
-#: An upper limit for the comparisons per key when one run is sorted.
-COMPARISONS_MAX = 20
+#: An upper limit for the comparisons per key when one run is sorted and added to the index.
+COMPARISONS_MAX = 30
 
 
 class Counted(str):
@@ -52,29 +52,33 @@ class SortedKeysTests(unittest.TestCase):
         self.keys = {Counted(f"{number:06}"): (b"", 1) for number in numbers}
         self.order = SortedKeys(self.keys)  # type: ignore[arg-type]
 
+    def add(self, *names: str) -> None:
+        self.keys.update(dict.fromkeys(map(Counted, names), (b"", 2)))
+        self.order.added += len(names)
+
     def test_no_step_costs_more_than_sorting_one_run(self) -> None:
         steps = work_of_steps(self.order.sort_keys())
         self.assertEqual(len(steps), 10)
-        listed = work_of_steps(self.order.between("", None, ""))
-        self.assertEqual(len(listed), len(self.keys) + 1)
-        self.assertLess(max(steps + listed), COMPARISONS_MAX * RUN_KEYS)
+        self.assertLess(max(steps), COMPARISONS_MAX * RUN_KEYS)
+        self.assertEqual(list(self.order.index().names(b"", None)), sorted(self.keys))
 
-    def test_new_key_does_not_cause_a_full_sort(self) -> None:
-        list(self.order.sort_keys())
-        list(self.order.between("", None, ""))
-        self.keys[Counted("000000a")] = (b"", 2)
-        self.order.added += 1
-        self.assertEqual(list(self.order.sort_keys()), [])
+    def test_count_after_a_new_key_costs_a_few_searches(self) -> None:
+        self.order.index()
+        self.add("000000a")
         Counted.compared = 0
-        self.assertEqual(list(self.order.between("000000", "000001", "")), ["000000", "000000a"])
-        self.assertLess(Counted.compared, COMPARISONS_MAX * RUN_KEYS)
+        self.assertEqual(len(self.order.index().names(b"000000", b"020000")), 20001)
+        self.assertLess(Counted.compared, 100)
 
-    def test_deleted_keys_are_eventually_dropped(self) -> None:
-        list(self.order.between("", None, ""))
-        kept = dict(list(self.keys.items())[:100])
-        self.keys.clear()
-        self.keys.update(kept)
-        self.assertEqual(list(self.order.between("", None, "")), sorted(kept))
+    def test_deleted_keys_and_their_leaves_are_dropped(self) -> None:
+        self.order.index()
+        self.order.on_deleted([self.keys.popitem()[0] for _ in range(len(self.keys) - 100)])
+        self.assertEqual(self.order.index().between("", None), [sorted(self.keys)])
+
+    def test_sorting_ends_although_more_than_a_run_is_added_per_step(self) -> None:
+        for step, _ in enumerate(self.order.sort_keys()):
+            self.assertLess(step, 10)
+            self.add(*(f"{step}/{number}" for number in range(2 * RUN_KEYS)))
+        self.assertTrue(self.order.is_sorted)
 
 
 class ListingTests(unittest.TestCase):
@@ -82,7 +86,7 @@ class ListingTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.patch(sorted_keys, "RUN_KEYS", 4)
-        self.patch(sorted_keys, "AHEAD_KEYS", 2)
+        self.patch(key_index, "LEAF_KEYS", 4)
 
     @examples(200)
     @given(st.lists(st.tuples(st.sampled_from("abcdefghijklmnop"), st.booleans(), st.integers(0, 9)), max_size=60))

@@ -13,8 +13,9 @@ from tests.core.samples import examples
 from tests.kv.contents import lease_times
 from tests.properties import given
 from txvbcast.interfaces import Run
-from txvbcast.kv import history
+from txvbcast.kv import history, past
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.runtime.steps import finish
 from txvbcast.wire.key_names import first_text, key_of, name_of
 from txvbcast.wire.kv import KvResult, decode_result, delete_payload, put_payload
 from txvbcast.wire.kv_limits import StoreLimits
@@ -67,7 +68,7 @@ class StoreCase(unittest.TestCase):
 
     def contents(self, place: int | None = None) -> dict[bytes, bytes]:
         """Return all keys and values in order, optionally as of a history position."""
-        return {key_of(name): value.value for name, value in self.kv.store.between(b"", None, place)}
+        return {key_of(name): value.value for name, value in finish(past.between(self.kv.store, b"", None, place))}
 
     def restarted(self) -> KeyValueManager:
         """Return a new store that is restored from a snapshot of this one."""
@@ -113,7 +114,7 @@ class HistoryTests(StoreCase):
             for revision, expected in was.items():
                 place = kv.store.history.position_after(revision)
                 self.assertEqual(list(self.contents(place).items()), sorted(expected.items()))
-                some = [key_of(each) for each, _ in kv.store.between(key, end, place)]
+                some = [key_of(each) for each, _ in finish(past.between(kv.store, key, end, place))]
                 self.assertEqual(some, [each for each in sorted(expected) if key <= each and (not end or each < end)])
 
     def test_version_is_the_entry_seq_alongside_the_revision(self) -> None:

@@ -43,8 +43,6 @@ from txvbcast.wire.kv_values import StoredValue
 STEP_KEYS: Final = 2000
 #: Opening a key range counts as this many keys.
 RANGE_KEYS: Final = 20
-#: After a command has deleted this many keys, they are removed from the sorted keys.
-RESORT_KEYS: Final = 50_000
 
 # The following limits apply from ``SAFEGUARDS_LEVEL`` on. They decide results, so changing them needs a new level.
 #: The limit on :func:`copied_bytes` for all commands of one log entry.
@@ -216,12 +214,13 @@ class CommandExecutor:
         return OpResponse(position, self.store.revision, count)
 
     def _names(self, key: bytes, end: bytes | None) -> Steps[Iterator[str]]:
-        """Return the names of the keys in a range, in order, possibly including deleted keys."""
-        if end != key + b"\0":
-            yield from self.store.order.sort_keys()
-            if self.budget.spend(RANGE_KEYS):
-                yield
-        return self.store.names(key, end)
+        """Return the names of the keys in a range, in order."""
+        if end == key + b"\0":
+            return filter(self.store.values.__contains__, (name_of(key),))
+        if self.budget.spend(RANGE_KEYS):
+            yield
+        yield from self.store.order.sort_keys()
+        return iter(self.store.order.index().names(key, end))
 
     def all_hold(self, compares: Iterable[Compare]) -> Steps[bool]:
         """Return whether every comparison holds."""
@@ -238,20 +237,15 @@ class CommandExecutor:
         holds, field = _RELATIONS[compare.relation], _COMPARED_FIELDS[compare.target]
         is_empty, is_range = True, compare.end != compare.key + b"\0"
         for name in (yield from self._names(compare.key, compare.end)):
-            value = self.store.values.get(name)
-            # The deleted keys that a range still lists differ between nodes, so they count only outside the log.
-            if is_range and (value is not None or not self.seq):
+            if is_range:
                 self._comparable -= 1
                 if self._comparable < 0:
                     raise CommandRejected(CommandFailure.TOO_COSTLY)
             if self.budget.spend(1):
                 yield
-            if value is None:
-                self.store.order.skipped += is_range
-            elif holds(field(value), compare.operand):
-                is_empty = False
-            else:
+            if not holds(field(self.store.values[name]), compare.operand):
                 return False
+            is_empty = False
         return not is_empty or compare.target is not Target.VALUE and holds(0, compare.operand)
 
     def check_key_exists(self, step: Step) -> None:
@@ -353,20 +347,14 @@ class CommandExecutor:
         self.store.revision = self.revision
 
     def remove(self, names: Iterator[str]) -> Steps[int]:
-        """Delete those of the keys that exist, and return their number."""
+        """Delete existing keys, and return their number."""
         store, count = self.store, 0
         while some := [*islice(names, STEP_KEYS)]:
-            if existing := [*filter(store.values.__contains__, some)]:
-                store.delete(existing, self.seq, self.revision)
-                store.revision = self.revision
-                count += len(existing)
-            store.order.skipped += len(some) - len(existing)
+            store.delete(some, self.seq, self.revision)
+            store.revision = self.revision
+            count += len(some)
             if self.budget.spend(len(some)):
                 yield
-        if count >= RESORT_KEYS:
-            store.order.forget_deleted()
-        if count >= STEP_KEYS:  # otherwise the next reader would have to sort the keys
-            yield from store.order.sort_keys()
         return count
 
     def compact(self, command: Compact) -> None:

@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
+from txvbcast.kv.past_cache import PastCache
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
@@ -154,6 +155,7 @@ class KeyHistory:
     :ivar origin: the position at which the history was last restarted, or 0.
     :ivar changes: the number of events to keep, or 0 for :data:`CHANGES`.
     :ivar bytes_max: the size above which fewer events are kept, or 0 for :data:`BYTES_MAX`.
+    :ivar cache: the earlier revisions that were read recently.
     """
 
     row_type = msgspec.Raw  # decoded lazily: most parts on disk were dropped by a later delta
@@ -162,6 +164,7 @@ class KeyHistory:
     origin: int = 0
     changes: int = 0
     bytes_max: int = 0
+    cache: PastCache = attrs.field(factory=PastCache)
     _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
     _garbage: deque[HistoryPart] = attrs.field(factory=deque)  # dropped parts that are not freed yet
@@ -215,6 +218,7 @@ class KeyHistory:
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
         self._garbage += self.parts[:gone]
         del self.parts[:gone]
+        self.cache.trim(self.begin)
 
     def free_some(self) -> None:
         """Free some dropped parts. Freeing all events of a huge entry at once would block the reactor.
@@ -234,7 +238,7 @@ class KeyHistory:
         self.origin = self.end + 1 if origin is None else origin
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
-        self.parts, self._size_bytes = [OpenPart(self.origin)], 0
+        self.parts, self._size_bytes, self.cache = [OpenPart(self.origin)], 0, PastCache()
 
     # --- reading --------------------------------------------------------------------------
 
@@ -291,21 +295,9 @@ class KeyHistory:
             yield found, list(group)
 
     def _position_after(self, number: int, number_of: Callable[[StoredValue], int]) -> int:
-        for part in reversed(self.parts):
-            begin = bisect_right(part.after, number, key=number_of)
-            if begin:
-                return part.first + begin
-        return self.parts[0].first
-
-    def undone(self, position: int) -> dict[str, StoredValue | None]:
-        """Return the values that keys had at history position ``position``, for all keys that have changed since."""
-        found: dict[str, StoredValue | None] = {}
-        for part in reversed(self.parts):
-            begin = max(0, position - part.first)
-            found.update(zip(reversed(part.names[begin:]), reversed(part.before[begin:]), strict=True))
-            if part.first <= position:
-                break
-        return found
+        parts = self.parts  # only the latest can be empty
+        part = parts[bisect_right(parts, number, hi=len(parts) - 1, key=lambda part: number_of(part.after[-1]))]
+        return part.first + bisect_right(part.after, number, key=number_of)
 
     # --- snapshots ----------------------------------------------------------------------------
 
@@ -329,7 +321,7 @@ class KeyHistory:
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
         """Replace the history with the parts from a snapshot. :meth:`complete` must be called before it is used."""
         parts = [OpenPart(*astuple(_decode(row))) for row in rows.values()]
-        self.parts = sorted(parts, key=_first) or [OpenPart(0)]
+        self.parts, self.cache = sorted(parts, key=_first) or [OpenPart(0)], PastCache()
         if self.latest.is_full:  # an empty part is not on disk
             self.parts.append(OpenPart(self.end))
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])

@@ -15,26 +15,46 @@ from weakref import WeakSet
 import attrs
 
 from txvbcast.kv.history import HistoryPart
-from txvbcast.kv.store import KvStore, OpenListing
+from txvbcast.kv.key_index import KeyIndex
+from txvbcast.kv.listing import Listing, OpenListing, RangeRows
+from txvbcast.kv.past_cache import PastRevision
+from txvbcast.kv.sorted_keys import SortedKeys
+from txvbcast.kv.store import KvStore
 from txvbcast.runtime.steps import Steps, finish
-from txvbcast.wire.key_names import key_of
+from txvbcast.wire.key_names import key_of, name_of
 from txvbcast.wire.kv_values import StoredValue
 
 #: The number of key events that are undone in one step.
 STEP_EVENTS: Final = 4096
+#: A revision is cached if at least this many events have followed it. Transactions read many that are more recent.
+CACHED_EVENTS: Final = 64
+#: A cached revision is updated with up to this many steps' events at once, which is much faster than undoing them.
+UPDATE_STEPS: Final = 4
 #: The attributes of a store that a partly applied entry hides. Leases are granted and ended in one step each, and the
 #: lessor follows them as that happens, so the lease tables are not among these.
 _HIDDEN: Final = ("values", "order", "history", "revision", "last_applied", "size_bytes", "held", "listings")
 
 
 class PastValues(Mapping[str, StoredValue]):
-    """The keys that a store had when ``listing`` was opened."""
+    """The keys that a store has now, unaffected by later writes. :meth:`undo` moves them further into the past."""
 
-    def __init__(self, values: Mapping[str, StoredValue], listing: OpenListing, count: int) -> None:
-        self._values = values
-        self._listing = listing  # the store refers to it only weakly
-        self._count = count
-        self.before = listing.before
+    def __init__(self, store: KvStore) -> None:
+        self._values = store.values
+        self._count = len(store.values)
+        self.listing = OpenListing()
+        self.before = self.listing.before
+        store.listings.add(self.listing)  # the store refers to it only weakly
+
+    def undo(self, part: HistoryPart, order: SortedKeys) -> None:
+        """Undo the latest events that are not undone yet, here and in the index of these keys."""
+        created = [name for name, before in zip(part.names, part.before, strict=True) if before is None]
+        deleted = [name for name, after in zip(part.names, part.after, strict=True) if not after.writes]
+        self._count += len(deleted) - len(created)
+        self.before.update(zip(reversed(part.names), reversed(part.before), strict=True))
+        order.recheck(created + deleted)
+
+    def __contains__(self, name: object) -> bool:
+        return self.before[name] is not None if name in self.before else name in self._values
 
     def __getitem__(self, name: str) -> StoredValue:
         found = self.before[name] if name in self.before else self._values[name]
@@ -55,43 +75,80 @@ def view_at(store: KvStore, position: int) -> Steps[KvStore]:
 
     The store may be written between the steps and afterwards.
     """
-    view, listing = copy(store), OpenListing()
-    store.listings.add(listing)
-    values, count = store.values, len(store.values)
-    view.listings, view.order, view.history = WeakSet(), store.order.frozen(), store.history.up_to(position)
-    undone = 0
-    for part in store.history.newest_first(position):
-        view.revision = part.after[0].modified - 1
-        count, view.size_bytes = count - _added(part), view.size_bytes - _growth(part)
-        listing.before.update(zip(reversed(part.names), reversed(part.before), strict=True))
-        view.order.include(name for name, after in zip(part.names, part.after, strict=True) if not after.writes)
-        undone += len(part.names)
-        if undone >= STEP_EVENTS:
-            undone = 0
+    view, values = copy(store), PastValues(store)
+    view.listings, view.order, view.history = WeakSet(), store.order.frozen(values), store.history.up_to(position)
+    for part in _newest_first(store, position):
+        if part is None:
             yield
-    view.values = PastValues(values, listing, count)  # type: ignore[assignment]
+        else:
+            view.revision, view.size_bytes = part.after[0].modified - 1, view.size_bytes - _growth(part)
+            values.undo(part, view.order)
+    view.values = values  # type: ignore[assignment]
     return view
 
 
-def between(
-    store: KvStore, key: bytes, end: bytes | None, position: int | None
-) -> Steps[Iterator[tuple[str, StoredValue]]]:
+def between(store: KvStore, key: bytes, end: bytes | None, position: int | None) -> Steps[Listing]:
     """Open a listing as :meth:`KvStore.between` does, in steps if there are many keys to sort or events to undo.
 
     The listing shows the store as of ``position`` or, if that is None, as of the first step.
     """
-    position = store.history.end if position is None else position
-    is_one_key = end == key + b"\0"
-    if store.history.end - position <= STEP_EVENTS and (is_one_key or store.order.is_sorted):
-        return store.between(key, end, position)
-    order, view = store.order, (yield from view_at(store, position))
-    if not is_one_key:
-        yield from chain(view.order.sort_keys(), order.sort_keys())  # the latter, to spare the next reader a view
-    return view.between(key, end)
+    latest, cache = store.history.end, store.history.cache
+    position = latest if position is None else min(position, latest)
+    if end == key + b"\0":
+        return (yield from _one_key(store, name_of(key), position))
+    if position == latest and store.order.is_sorted:
+        return store.between(key, end)
+    revision = cache.get(position)
+    if revision is not None and latest - revision.end <= UPDATE_STEPS * STEP_EVENTS:
+        for part in reversed([*store.history.newest_first(revision.end)]):
+            for name, before in zip(part.names, part.before, strict=True):
+                revision.before.setdefault(name, before)
+        revision.end = max(revision.end, latest)
+        found = store.listed(revision.index.names(key, end), revision.before)
+    else:
+        current, values = store.values, PastValues(store)
+        index = yield from _undo(store, values, position)
+        revision = PastRevision(index, len(values), values.before, latest)
+        found = RangeRows(index.names(key, end), current, values.listing)
+    if latest - position >= CACHED_EVENTS:
+        cache.put(position, revision)
+    return found
 
 
-def _added(part: HistoryPart) -> int:
-    return sum([before is None for before in part.before]) - sum([not after.writes for after in part.after])
+def _undo(store: KvStore, values: PastValues, position: int) -> Steps[KeyIndex]:
+    """Move ``values`` back to a history position, and return their index."""
+    current = store.order
+    if current.is_sorted:
+        current.index()  # otherwise each copy would sort the same keys
+    order = current.frozen(values)
+    for part in _newest_first(store, position):
+        if part is None:
+            yield
+        else:
+            values.undo(part, order)
+    yield from chain(order.sort_keys(), current.sort_keys())  # the latter, to spare the next reader a copy
+    return order.index()
+
+
+def _one_key(store: KvStore, name: str, position: int) -> Steps[Listing]:
+    value = store.values.get(name)
+    for part in _newest_first(store, position):
+        if part is None:
+            yield
+        elif name in part.names:
+            value = part.before[part.names.index(name)]
+    return [] if value is None else [(name, value)]
+
+
+def _newest_first(store: KvStore, position: int) -> Iterator[HistoryPart | None]:
+    """Yield the events from ``position`` on, newest part first, and None where a step must end."""
+    events = 0
+    for part in store.history.newest_first(position):
+        yield part
+        events += len(part.names)
+        if events >= STEP_EVENTS:
+            events = 0
+            yield None
 
 
 def _growth(part: HistoryPart) -> int:

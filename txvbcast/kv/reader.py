@@ -11,6 +11,7 @@ import attrs
 from txvbcast.errors import Aborted, OutcomeUnknown
 from txvbcast.kv import past
 from txvbcast.kv.history import CHANGE_BYTES
+from txvbcast.kv.listing import Listing
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import KvStore
 from txvbcast.runtime.steps import Steps
@@ -57,7 +58,7 @@ class OpResult:
 class KvReader:
     """The read operations of a store. :meth:`txvbcast.kv.service.KeyValueService.reader` provides it.
 
-    Use it only until you yield to the reactor. The key iterators that it returns are unaffected by later writes, and
+    Use it only until you yield to the reactor. The listings that it returns are unaffected by later writes, and
     may be consumed at any time. The methods that return steps read as of their first step; run them with
     :meth:`txvbcast.kv.service.KeyValueService.run`.
     """
@@ -114,11 +115,11 @@ class KvReader:
         result, store = yield from self._kv.evaluate_in_slices(transaction)
         return result, KvReader(self._kv, store)
 
-    def range(self, key: bytes, end: bytes | None) -> Iterator[Row]:
+    def range(self, key: bytes, end: bytes | None) -> Listing:
         """Return the keys from ``key`` up to but excluding ``end``."""
         return self._store.between(key, end)
 
-    def range_of_revision(self, key: bytes, end: bytes | None, revision: int) -> Steps[Iterator[Row]]:
+    def range_of_revision(self, key: bytes, end: bytes | None, revision: int) -> Steps[Listing]:
         """Return the keys of a range at ``revision`` if that is positive, and otherwise the current ones.
 
         :raises CommandFailed: the revision is in the future or has been compacted.
@@ -132,7 +133,7 @@ class KvReader:
             raise CommandFailed(CommandFailure.COMPACTED)
         return (yield from past.between(store, key, end, store.history.position_after(revision)))
 
-    def range_at(self, key: bytes, end: bytes | None, position: int, revision: int = 0) -> Steps[Iterator[Row]]:
+    def range_at(self, key: bytes, end: bytes | None, position: int, revision: int = 0) -> Steps[Listing]:
         """Return the keys that a transaction read at a history position, at ``revision`` if that is positive.
 
         :raises OutcomeUnknown: the key history no longer contains the position.
@@ -158,7 +159,8 @@ class KvReader:
         if position is not None and position < self._store.history.begin:
             return None, False
         found = yield from past.between(self._store, key, end, position)
-        return list(_first(found)), next(found, None) is not None
+        rows = list(_first(found))
+        return rows, len(rows) < len(found)
 
     def _check_retained(self, position: int) -> None:
         if position < self._store.history.begin:

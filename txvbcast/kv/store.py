@@ -5,22 +5,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
-from heapq import merge
-from itertools import chain, groupby, islice
+from itertools import chain, islice
 from typing import Any, Final
 from weakref import WeakSet
 
-import attrs
-
 from txvbcast.kv.dirty_keys import STEP_KEYS, DirtyKeys
 from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
+from txvbcast.kv.key_index import Names
 from txvbcast.kv.limits import ALARMS_MAX, LimitState, alarm_counter, limit_counters
+from txvbcast.kv.listing import Listing, OpenListing, RangeRows
 from txvbcast.kv.sorted_keys import SortedKeys
 from txvbcast.kv.table import Table
 from txvbcast.runtime.steps import Steps
-from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
+from txvbcast.wire.key_names import FIRST_TEXT, key_of, name_of, name_of_text, prefix_end, text_of
 from txvbcast.wire.kv_limits import Alarm, AlarmKind, BeginStore, StoreLimits
 from txvbcast.wire.kv_operations import LeaseCheckpoint
 from txvbcast.wire.kv_values import StoredValue
@@ -31,31 +30,8 @@ REVISION_JUMP: Final = 10**9
 SMALL_REVISION_LIMIT: Final = 10**14
 #: The small revision jump counts time from the start of 2026, and reaches its limit after 31 years.
 SMALL_JUMP_EPOCH_US: Final = 1_767_225_600 * 10**6
-#: A scan of all keys merges this many keys of each sorted run at a time, which keeps its steps short.
-SCAN_AHEAD_KEYS: Final = 16
 #: The counters that feature levels and revision jumps set in an unwritten store.
 _BEGINNING: Final = ("revision", "compacted", "history_origin", "jump_seq", "jump_us", "jump_revision")
-
-
-def _dict_with_hashes() -> dict[str, Any]:
-    """Return an empty dictionary that grows with shorter pauses.
-
-    CPython omits the hashes from a dictionary that has had only string keys, and then visits every key to resize it.
-    """
-    rows: dict[Any, Any] = {None: None}
-    del rows[None]
-    return rows
-
-
-@attrs.define(eq=False)
-class OpenListing:
-    """A key listing that is still being read.
-
-    :ivar before: the original values of the keys that were written after the listing was opened. None marks a key that
-        did not exist.
-    """
-
-    before: dict[str, StoredValue | None] = attrs.field(factory=_dict_with_hashes)
 
 
 class KvStore:
@@ -113,7 +89,7 @@ class KvStore:
         """
         self.values, self.changes, self.last_applied = rows, DirtyKeys(rows, seq), seq
         self.order, self.copied = SortedKeys(rows), {}
-        self.listings.clear()  # open listings continue with the old data
+        self.listings = WeakSet()  # open listings continue with the old data
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
         self.history.origin = self._counters.now.get("history_origin", 0)
@@ -218,6 +194,10 @@ class KvStore:
         self._counters.put("begun", revision if self.values else 0)
         for text in [name for name in self.values if name < FIRST_TEXT]:
             name, value = name_of_text(text), self.values.pop(text)
+            self.order.on_deleted((text,))
+            for listing in self.listings:
+                listing.before.setdefault(text, value)
+                listing.before.setdefault(name, self.values.get(name))
             self._note_change(text, value)
             self._note_change(name, None)
             self.changes.period.hidden |= {text, name}
@@ -299,6 +279,7 @@ class KvStore:
     def delete(self, names: Sequence[str], seq: int, revision: int) -> None:
         """Delete existing keys at the given revision."""
         rows = [*map(self.values.pop, names)]
+        self.order.on_deleted(names)
         value_bytes = sum([len(row.value) for row in rows])
         self.size_bytes -= sum(map(len, map(key_of if self.revision else str.encode, names))) + value_bytes
         since, hidden = self.changes.period.since, self.changes.period.hidden
@@ -415,7 +396,7 @@ class KvStore:
     def texts(self, prefix: str, after: str) -> Iterator[tuple[str, StoredValue]]:
         """Return the UTF-8 keys that start with ``prefix`` and sort after ``after``, with their values."""
         if not self.revision:
-            return self.listed(self.order.between(prefix, prefix_end(prefix), after))
+            return iter(self.listed(Names(self.order.index().between(max(prefix, after + "\0"), prefix_end(prefix)))))
         end = prefix_end(prefix)
         begin, last = max(prefix.encode(), after.encode() + b"\0"), None if end is None else _bytes(end)
         found = ((text_of(name), value) for name, value in self.between(begin, last))
@@ -453,33 +434,24 @@ class KvStore:
         last = next(history.since(position - 1))  # or the oldest event, whose entry may be partly dropped
         return last.after.seq
 
-    def between(self, key: bytes, end: bytes | None, position: int | None = None) -> Iterator[tuple[str, StoredValue]]:
+    def between(self, key: bytes, end: bytes | None) -> Listing:
         """Return the keys from ``key`` up to but excluding ``end``, with their values, in byte order.
 
-        The result is unaffected by later writes.
-
         :param end: None for no upper limit.
-        :param position: the history position as of which to read, or None for the current data.
         """
-        before = {} if position is None else self.history.undone(position)
-        names = self.names(key, end)
-        if before:
-            gone = [name for name, value in before.items() if value is not None and name not in self.values]
-            found = sorted((key_of(name), name) for name in gone)
-            others = (name for bytes_, name in found if bytes_ >= key and (end is None or bytes_ < end))
-            names = (name for name, _ in groupby(merge(names, others, key=key_of)))
-        return self.listed(names, before)
+        if end != key + b"\0":
+            return self.listed(self.order.index().names(key, end))
+        name = name_of(key)
+        return [(name, self.values[name])] if name in self.values else []
 
-    def listed(
-        self, names: Iterable[str], before: dict[str, StoredValue | None] | None = None
-    ) -> Iterator[tuple[str, StoredValue]]:
-        """Return the keys in ``names`` that exist, with their values. Later writes do not affect the result.
+    def listed(self, names: Names, before: dict[str, StoredValue | None] | None = None) -> RangeRows:
+        """Return the keys ``names`` with their values. Later writes do not affect the result.
 
         :param before: earlier values to use instead of the current ones, by key name.
         """
         listing = OpenListing({} if before is None else before)
         self.listings.add(listing)
-        return _values_as_listed(self.values, listing, iter(names))
+        return RangeRows(names, self.values, listing)
 
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return every key with its current value, in any order, without copying the store.
@@ -498,35 +470,14 @@ class KvStore:
         """
         yield from self.order.sort_keys()
         self.listings.discard(early)
-        late, names = OpenListing(), self.order.between("", None, "", SCAN_AHEAD_KEYS)
+        late, names = OpenListing(), chain.from_iterable(self.order.index().between("", None))
         self.listings.add(late)
         while some := [*islice(names, STEP_KEYS)]:
-            yield from _values_as_listed(self.values, late, (name for name in some if name not in early.before))
+            yield from late.rows(self.values, (name for name in some if name not in early.before))
             yield None
         yield from ((name, value) for name, value in early.before.items() if value is not None)
-
-    def names(self, key: bytes, end: bytes | None) -> Iterator[str]:
-        """Return the internal names of the keys in a range, possibly including deleted keys."""
-        if end == key + b"\0":
-            return iter((name_of(key),))
-        last = FIRST_TEXT if end is None else MARK + end.decode("latin-1")
-        marked = self.order.between(MARK + key.decode("latin-1"), last, "")
-        text, last_text = first_text(key), None if end is None else first_text(end)
-        texts = iter(()) if text is None else self.order.between(max(text, FIRST_TEXT), last_text, "")
-        first = next(marked, None)
-        return texts if first is None else merge(chain([first], marked), texts, key=key_of)
 
 
 def _bytes(text: str) -> bytes:
     """Encode a string as bytes for comparison. The string may contain surrogates."""
     return text.encode(errors="surrogatepass")
-
-
-def _values_as_listed(
-    values: Mapping[str, StoredValue], listing: OpenListing, names: Iterator[str]
-) -> Iterator[tuple[str, StoredValue]]:
-    """Yield the values that the keys ``names`` had when the listing was opened."""
-    for name in names:
-        found = listing.before[name] if name in listing.before else values.get(name)
-        if found is not None:
-            yield name, found

@@ -61,6 +61,13 @@ def first_text(key: bytes) -> str | None:
     return stem + chr(low) if low <= sys.maxunicode else prefix_end(stem)
 
 
+def name_ranges(key: bytes, end: bytes | None) -> tuple[tuple[str, str | None], tuple[str, str]]:
+    """Return the start and the exclusive end of the text names, and of the marked names, of a key range."""
+    marked = MARK + key.decode("latin-1"), FIRST_TEXT if end is None else MARK + end.decode("latin-1")
+    text, last_text = first_text(key), None if end is None else first_text(end)
+    return ("", "") if text is None else (max(text, FIRST_TEXT), last_text), marked
+
+
 def range_of(key: bytes) -> tuple[bytes, bytes]:
     """Return the start and the exclusive end of the range that contains only ``key``."""
     return key, key + b"\0"

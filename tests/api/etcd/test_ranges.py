@@ -16,6 +16,7 @@ from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.kv import sorted_keys
+from txvbcast.kv.listing import OpenListing
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -64,7 +65,6 @@ class RangeTests(SynchronousTestCase):
             for more in (
                 {},
                 {"limit": 30},
-                {"count_only": True},
                 {"keys_only": True, "limit": 99},
                 {"sort_order": 2},
                 {"sort_target": 4},
@@ -81,6 +81,21 @@ class RangeTests(SynchronousTestCase):
                 expected = self.ask(way, {"revision": response.header.revision} | request)
                 expected.header.revision = response.header.revision
                 self.assertEqual(response, expected, request)
+
+    def test_range_in_key_order_reads_only_the_keys_that_it_returns(self) -> None:
+        keys = [each.key for each in self.ask("grpc", ALL).kvs]
+        read, rows = [], OpenListing.rows
+        self.patch(OpenListing, "rows", lambda *given: (read.append(row) or row for row in rows(*given)))
+        for request, expected in (
+            ({"count_only": True}, []),
+            ({"limit": 3}, keys[:3]),
+            ({"limit": 3, "sort_order": RangeRequest.ASCEND}, keys[:3]),
+            ({"limit": 3, "sort_order": RangeRequest.DESCEND}, keys[:-4:-1]),
+        ):
+            read.clear()
+            response = self.ask("grpc", ALL | request)
+            self.assertEqual([each.key for each in response.kvs], expected)
+            self.assertEqual((response.count, response.more, len(read)), (len(keys), bool(expected), len(expected)))
 
     def ask_while_disturbed(self, way: str, request: dict[str, Any]) -> Any:
         """Read with small chunks, while other keys are written in every reactor turn."""

@@ -190,7 +190,7 @@ class ClusterService:
         """
         reader = await self._node.read(is_local=True, is_range=True)
         with etcd_errors():
-            rows = await self._node.kv.run(reader.range_of_revision(b"", None, revision))
+            rows = iter(await self._node.kv.run(reader.range_of_revision(b"", None, revision)))
         header, checksum = self._node.header(), 0
         while batch := tuple(islice(rows, ROWS_AT_ONCE)):
             for name, value in batch:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from txvbcast.api.etcd.proto.messages import KeyValue
-from txvbcast.wire.key_names import key_of
+from txvbcast.wire.key_names import FIRST_TEXT, key_of
 from txvbcast.wire.kv_values import StoredValue
 
 
@@ -25,11 +25,18 @@ def end_of(request: KeyRangeMessage) -> bytes | None:
 
 def key_value(name: str, value: StoredValue) -> KeyValue:
     """Convert a stored key and value to etcd's ``KeyValue`` message."""
-    return KeyValue(
-        key=key_of(name),
-        create_revision=value.create_revision,
-        mod_revision=value.mod_revision,
-        version=value.writes,
-        value=value.value,
-        lease=value.lease,
-    )
+    message = KeyValue()
+    fill(message, name, value)
+    return message
+
+
+def fill(message: KeyValue, name: str, value: StoredValue, has_value: bool = True) -> None:
+    """Set the fields of an empty ``KeyValue``. Building it inside its parent is three times as fast as copying it."""
+    message.key = name.encode() if name >= FIRST_TEXT else key_of(name)
+    message.create_revision = value.created or value.seq
+    message.mod_revision = value.modified or value.seq
+    message.version = value.writes
+    if has_value:
+        message.value = value.value
+    if value.lease:
+        message.lease = value.lease

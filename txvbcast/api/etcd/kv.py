@@ -27,7 +27,7 @@ from txvbcast.api.etcd.proto.messages import (
     TxnRequest,
     TxnResponse,
 )
-from txvbcast.api.etcd.ranges import range_chunks, split_rows
+from txvbcast.api.etcd.ranges import fill_chunk, range_chunks
 from txvbcast.api.etcd.validation import (
     check_delete,
     check_put,
@@ -165,8 +165,10 @@ def _delete_chunks(
     """Yield the response to a DeleteRange request in chunks; see :class:`ChunkedResponse`."""
     changes = reader.events(step.place, step.count) if request.prev_kv and step.count else ()
     rows = ((change.name, change.before) for change in changes if change.before is not None)
-    for chunk in split_rows(rows):
-        yield DeleteRangeResponse(prev_kvs=[key_value(*row) for row in chunk])
+    for first in rows:
+        chunk = DeleteRangeResponse()
+        fill_chunk(chunk.prev_kvs.add, chain((first,), rows))
+        yield chunk
     yield DeleteRangeResponse(header=header, deleted=step.count)
 
 

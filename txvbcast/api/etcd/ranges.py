@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from typing import Any, Final
 
-from txvbcast.api.etcd.convert import key_value
+from txvbcast.api.etcd.convert import fill
 from txvbcast.api.etcd.proto.messages import KeyValue, RangeRequest, RangeResponse, ResponseHeader
+from txvbcast.kv.listing import Listing
 from txvbcast.kv.reader import Row
 from txvbcast.wire.key_names import key_of
 
-#: The number of keys scanned per step, and the limits on the keys and value bytes in one chunk.
+#: The number of keys scanned per step, and the limits on the keys and bytes in one chunk.
 ROWS_AT_ONCE: Final = 1000
-CHUNK_KEYS: Final = 200
+CHUNK_KEYS: Final = 500
 CHUNK_BYTES: Final = 1 << 18
 
 _FIELD_GETTERS: Final[Mapping[int, Callable[[Row], Any]]] = {
@@ -38,94 +38,61 @@ def _bounds(request: RangeRequest) -> list[tuple[Callable[[Row], Any], int, int]
     return [(_FIELD_GETTERS[target], sign, sign * revision) for target, sign, revision in bounds if revision]
 
 
-def range_chunks(request: RangeRequest, found: Iterator[Row], header: ResponseHeader) -> Iterator[RangeResponse]:
+def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) -> Iterator[RangeResponse]:
     """Yield the response to a Range request in chunks, given the keys found in its range.
 
     Merging the chunks gives the whole response; see :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
     """
-    if not request.range_end and not _bounds(request):
-        rows = list(found)  # the common case: a single key needs no sorting and no limit
-        kvs = [] if request.count_only else _key_values(request, rows)
-        yield RangeResponse(header=header, kvs=kvs, count=len(rows))
-        return
-    selection = _Selection(request)
-    while batch := list(islice(found, ROWS_AT_ONCE)):
-        selection.add(batch)
-        if len(batch) == ROWS_AT_ONCE:
-            yield RangeResponse()
+    count = passed = len(found)
+    rows: Iterable[Row]
     if request.count_only:
-        yield RangeResponse(header=header, count=selection.count)
-        return
-    chunks = split_rows(selection.rows())
-    first, second = next(chunks, []), next(chunks, None)
-    rest = RangeResponse(header=header, more=selection.has_more, count=selection.count)
-    if second is None:
-        rest.kvs.extend(_key_values(request, first))
-        yield rest
-        return
-    for chunk in chain((first, second), chunks):
-        yield RangeResponse(kvs=_key_values(request, chunk))
-    yield rest
+        rows, passed = (), 0
+    elif request.sort_target == RangeRequest.KEY and not _bounds(request):
+        rows = reversed(found) if request.sort_order == RangeRequest.DESCEND else found
+    else:
+        rows, passed = yield from _select(request, found)
+    returned = min(passed, request.limit) if request.limit > 0 else passed
+    rows, remaining = iter(rows), returned
+    last = _chunk(islice(rows, returned), not request.keys_only)
+    if len(last.kvs) < returned:
+        while last.kvs:
+            remaining -= len(last.kvs)
+            yield last
+            last = _chunk(islice(rows, remaining), not request.keys_only)
+    last.header.CopyFrom(header)
+    last.more, last.count = returned < passed, count
+    yield last
 
 
-def _key_values(request: RangeRequest, rows: list[Row]) -> list[KeyValue]:
-    found = [key_value(name, value) for name, value in rows]
-    if request.keys_only:
-        for each in found:
-            each.ClearField("value")
-    return found
+def _chunk(rows: Iterator[Row], has_values: bool) -> RangeResponse:
+    chunk = RangeResponse()
+    fill_chunk(chunk.kvs.add, rows, has_values)
+    return chunk
 
 
-def split_rows(rows: Iterator[Row]) -> Iterator[list[Row]]:
-    """Group keys into the chunks of a response."""
-    chunk: list[Row] = []
+def fill_chunk(add: Callable[[], KeyValue], rows: Iterator[Row], has_values: bool = True) -> None:
+    """Fill the messages that ``add`` creates with as many of the next keys as fit in one chunk of a response."""
     size_bytes = 0
-    for row in rows:
-        chunk.append(row)
-        size_bytes += len(row[1].value)
-        if len(chunk) == CHUNK_KEYS or size_bytes >= CHUNK_BYTES:
-            yield chunk
-            chunk, size_bytes = [], 0
-    if chunk:
-        yield chunk
+    for name, value in islice(rows, CHUNK_KEYS):
+        fill(add(), name, value, has_values)
+        size_bytes += len(name) + len(value.value) if has_values else len(name)
+        if size_bytes >= CHUNK_BYTES:
+            break
 
 
-class _Selection:
-    """The keys that a Range request returns, after filtering, sorting and limiting.
-
-    :ivar count: the number of keys in the range, before filtering and limiting.
-    """
-
-    def __init__(self, request: RangeRequest) -> None:
-        target, order = request.sort_target, request.sort_order
-        self.count = 0
-        self._limit = request.limit if request.limit > 0 else None
-        self._bounds = _bounds(request)
-        self._is_sorted = bool(order) or target != RangeRequest.KEY
-        self._sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order == RangeRequest.DESCEND}
-        # As in etcd, a request with a sort target but no sort order sorts only the first ``limit + 1`` keys.
-        needs_all = order or self._bounds or self._limit is None
-        self._candidates_max = 0 if request.count_only else sys.maxsize if needs_all else request.limit + 1
-        self._runs: list[list[Row]] = []
-
-    def add(self, rows: list[Row]) -> None:
-        """Add the next batch of keys from the range."""
-        candidates = rows[: max(0, self._candidates_max - self.count)]
-        self.count += len(rows)
-        if self._bounds:
-            candidates = [
-                row for row in candidates if all(sign * field(row) >= bound for field, sign, bound in self._bounds)
-            ]
-        if self._is_sorted:
-            candidates.sort(**self._sorting)
-        self._runs.append(candidates)
-
-    @property
-    def has_more(self) -> bool:
-        """Whether the limit has excluded any keys."""
-        return self._limit is not None and sum(map(len, self._runs)) > self._limit
-
-    def rows(self) -> Iterator[Row]:
-        """Iterate over the selected keys, in response order."""
-        rows = merge(*self._runs, **self._sorting) if self._is_sorted else chain.from_iterable(self._runs)
-        return islice(rows, self._limit)
+def _select(request: RangeRequest, found: Listing) -> Generator[RangeResponse, None, tuple[Iterable[Row], int]]:
+    """Filter and sort keys, yielding an empty chunk after each step. Return the keys that pass, and their number."""
+    target, order, bounds = request.sort_target, request.sort_order, _bounds(request)
+    is_sorted = bool(order) or target != RangeRequest.KEY
+    sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order == RangeRequest.DESCEND}
+    # As in etcd, a request with a sort target but no sort order sorts only the first ``limit + 1`` keys.
+    needs_all = order or bounds or not 0 < request.limit < len(found)
+    candidates, runs = islice(found, None if needs_all else request.limit + 1), []
+    while run := [*islice(candidates, ROWS_AT_ONCE)]:
+        is_full = len(run) == ROWS_AT_ONCE
+        for field, sign, bound in bounds:
+            run = [row for row in run if sign * field(row) >= bound]
+        runs.append(sorted(run, **sorting) if is_sorted else run)
+        if is_full:
+            yield RangeResponse()
+    return merge(*runs, **sorting) if is_sorted else chain.from_iterable(runs), sum(map(len, runs))

@@ -13,12 +13,11 @@ from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.etcd import rpcs
 from txvbcast.api.etcd.backend import Backend
-from txvbcast.api.etcd.convert import end_of, key_value
+from txvbcast.api.etcd.convert import end_of, fill
 from txvbcast.api.etcd.method import EtcdMethod
 from txvbcast.api.etcd.permissions import cancel_reason
 from txvbcast.api.etcd.proto.messages import (
     Event,
-    KeyValue,
     ResponseHeader,
     WatchCreateRequest,
     WatchRequest,
@@ -90,21 +89,22 @@ class _Responses:
         """Encode further events."""
         options = self._options
         previous = map(self._previous_value, changes) if options.prev_kv else repeat(None)
-        events = [
-            _event(change, before if change.after.modified > options.compacted else None)
-            for change, before in zip(changes, previous, strict=False)
-            if _type_of(change) not in options.filtered
-        ]
-        if not options.is_fragmented:
-            self._responses[-1].events.extend(events)
-            return
-        for event in events:
-            self._size_bytes += event.ByteSize()
-            if self._responses[-1].events and self._size_bytes > FRAGMENT_BYTES:
-                self._responses[-1].fragment = True
-                self._responses.append(WatchResponse())
-                self._size_bytes = event.ByteSize()
-            self._responses[-1].events.append(event)
+        add = self._responses[-1].events.add
+        for change, before in zip(changes, previous, strict=False):
+            if options.filtered and _type_of(change) in options.filtered:
+                continue
+            event = Event() if options.is_fragmented else add()  # its size decides which fragment it belongs to
+            _fill_event(event, change, before if change.after.modified > options.compacted else None)
+            if options.is_fragmented:
+                self._add_to_fragment(event)
+
+    def _add_to_fragment(self, event: Event) -> None:
+        self._size_bytes += event.ByteSize()
+        if self._responses[-1].events and self._size_bytes > FRAGMENT_BYTES:
+            self._responses[-1].fragment = True
+            self._responses.append(WatchResponse())
+            self._size_bytes = event.ByteSize()
+        self._responses[-1].events.append(event)
 
     def spill(self, encode: Callable[[WatchResponse], bytes]) -> None:
         """Move the events of an unfragmented response to :attr:`chunks`, so that no step has to serialize them all."""
@@ -130,12 +130,13 @@ def _type_of(change: KeyEvent) -> int:
     return Event.PUT if change.after.writes else Event.DELETE
 
 
-def _event(change: KeyEvent, value_before: StoredValue | None) -> Event:
-    before = None if value_before is None else key_value(change.name, value_before)
+def _fill_event(event: Event, change: KeyEvent, before: StoredValue | None) -> None:
+    if before is not None:
+        fill(event.prev_kv, change.name, before)
     if change.after.writes:
-        return Event(kv=key_value(change.name, change.after), prev_kv=before)
-    deleted = KeyValue(key=key_of(change.name), mod_revision=change.after.modified)
-    return Event(type=Event.DELETE, kv=deleted, prev_kv=before)
+        fill(event.kv, change.name, change.after)
+    else:
+        event.type, event.kv.key, event.kv.mod_revision = Event.DELETE, key_of(change.name), change.after.modified
 
 
 class WatchService:
