@@ -61,4 +61,4 @@ class LimitsTests(unittest.SynchronousTestCase):
             status, message = self.put(1, way, ENDLESS_BYTES)
             self.assertEqual((status, message[:40]), (endless, "grpc: received message larger than max ("))
             self.assertEqual(self.put(2, way, ENDLESS_BYTES), (ok, ""))
-        self.assertTrue(self.cluster.settled())
+        self.cluster.wait("all nodes have applied the values", self.cluster.settled)
