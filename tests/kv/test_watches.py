@@ -20,12 +20,14 @@ class Sink:
 
     watch: Watch
     is_full = False
+    examined = 0
 
     def __init__(self) -> None:
         self.received: list[str | int] = []
 
     def on_batch(self, batch: Batch) -> None:
         self.received += [event.name for event in batch.events]
+        self.examined += batch.examined
 
     def on_compacted(self, oldest: int) -> None:
         self.received.append(oldest)
@@ -102,6 +104,18 @@ class WatchesTests(SynchronousTestCase):
         self.held = None
         self.clock.advance(0)
         self.assertEqual([sink.received for sink in sinks], [self.names] * 10)
+
+    def test_quiet_watches_that_resume_one_after_another_share_one_pass(self) -> None:
+        for number in range(5000):
+            self.node.submit("kv", put_payload(f"busy/{number % 100}", b""))
+        self.node.submit("kv", put_payload("k07", b""))
+        sinks = []
+        for name in self.names:
+            sinks.append(self.watch(name.encode(), first=42))
+            self.clock.advance(0)
+        self.assertEqual([name for sink in sinks for name in sink.received], ["k07"])
+        self.assertFalse(any(sink.watch.is_behind for sink in sinks))
+        self.assertLess(sum(sink.examined for sink in sinks), 5000)
 
     def test_history_is_not_read_until_the_store_is_readable(self) -> None:
         self.held = []

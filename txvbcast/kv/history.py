@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby, islice, pairwise
 from operator import attrgetter
 from typing import Any, Final
@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
+from txvbcast.kv.event_index import EventIndex
 from txvbcast.kv.past_cache import PastCache
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
@@ -156,6 +157,7 @@ class KeyHistory:
     :ivar changes: the number of events to keep, or 0 for :data:`CHANGES`.
     :ivar bytes_max: the size above which fewer events are kept, or 0 for :data:`BYTES_MAX`.
     :ivar cache: the earlier revisions that were read recently.
+    :ivar index: the events by key, as far as watches have needed them.
     """
 
     row_type = msgspec.Raw  # decoded lazily: most parts on disk were dropped by a later delta
@@ -165,6 +167,7 @@ class KeyHistory:
     changes: int = 0
     bytes_max: int = 0
     cache: PastCache = attrs.field(factory=PastCache)
+    index: EventIndex = attrs.field(factory=EventIndex)
     _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
     _garbage: deque[HistoryPart] = attrs.field(factory=deque)  # dropped parts that are not freed yet
@@ -219,6 +222,7 @@ class KeyHistory:
         self._garbage += self.parts[:gone]
         del self.parts[:gone]
         self.cache.trim(self.begin)
+        self.index.trim(self.begin)
 
     def free_some(self) -> None:
         """Free some dropped parts. Freeing all events of a huge entry at once would block the reactor.
@@ -238,7 +242,8 @@ class KeyHistory:
         self.origin = self.end + 1 if origin is None else origin
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
-        self.parts, self._size_bytes, self.cache = [OpenPart(self.origin)], 0, PastCache()
+        self.parts, self._size_bytes = [OpenPart(self.origin)], 0
+        self.cache, self.index = PastCache(), EventIndex()
 
     # --- reading --------------------------------------------------------------------------
 
@@ -262,6 +267,21 @@ class KeyHistory:
         begin = max(0, bisect_right(self.parts, position, key=_first) - 1)
         for part in self.parts[begin:]:
             yield from part.since(position)
+
+    def at(self, positions: Iterable[int]) -> Iterator[tuple[int, KeyEvent]]:
+        """Yield each of the given ascending positions with its event."""
+        part, end = self.parts[0], 0
+        for position in positions:
+            if position >= end:
+                part = self.parts[bisect_right(self.parts, position, key=_first) - 1]
+                end = part.end
+            offset = position - part.first
+            yield position, KeyEvent(part.names[offset], part.after[offset], part.before[offset])
+
+    def names(self, begin: int, end: int) -> Iterator[str]:
+        """Return the key names of the events from position ``begin`` up to but excluding ``end``."""
+        parts = self.parts[bisect_right(self.parts, begin, key=_first) - 1 :]
+        return islice(chain.from_iterable(part.names for part in parts), begin - parts[0].first, end - parts[0].first)
 
     def newest_first(self, position: int) -> Iterator[HistoryPart]:
         """Return the events from ``position`` on in non-empty parts, newest part first. Later events are omitted."""
@@ -321,7 +341,8 @@ class KeyHistory:
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
         """Replace the history with the parts from a snapshot. :meth:`complete` must be called before it is used."""
         parts = [OpenPart(*astuple(_decode(row))) for row in rows.values()]
-        self.parts, self.cache = sorted(parts, key=_first) or [OpenPart(0)], PastCache()
+        self.parts = sorted(parts, key=_first) or [OpenPart(0)]
+        self.cache, self.index = PastCache(), EventIndex()
         if self.latest.is_full:  # an empty part is not on disk
             self.parts.append(OpenPart(self.end))
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])

@@ -9,8 +9,9 @@ from typing import Any, Final
 
 import attrs
 
+from txvbcast.kv.history import KeyHistory
 from txvbcast.kv.store import KvStore
-from txvbcast.wire.key_names import key_of
+from txvbcast.wire.key_names import key_of, name_ranges
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent
 
@@ -19,6 +20,10 @@ from txvbcast.wire.kv_values import KeyEvent
 #: also ends the batch, so that a watch that collects a revision's batches never holds two large ones.
 CHANGES_AT_ONCE: Final = 2000
 BYTES_AT_ONCE: Final = 1 << 20
+#: Up to this many events are examined one by one, instead of being added to the index of the key history.
+UNSORTED_EVENTS: Final = 128
+#: Searching a segment of that index takes as long as examining this many events.
+SEARCH_EVENTS: Final = 10
 
 
 @attrs.frozen(eq=False)
@@ -57,7 +62,7 @@ class Batch:
 
     :ivar continued: the number of the unit that an earlier batch began, or 0.
     :ivar unfinished: the number of the unit that a later batch continues, or 0.
-    :ivar examined: how many events were examined, including those of other keys.
+    :ivar examined: how many events were examined, including those of other keys and the work on their index.
     :ivar is_last: whether the batch reaches the end of the key history.
     :ivar encoded: a cache in which the watches that receive this batch can share their messages.
     """
@@ -86,7 +91,7 @@ class Cursor:
     """A position in the key history that is valid on every node.
 
     :ivar next: the number of the first unit that has not been read completely.
-    :ivar skip: how many events of that unit have been examined.
+    :ivar skip: how many events of that unit have been passed, including those of other keys.
     """
 
     unit: Unit
@@ -100,21 +105,55 @@ class Cursor:
         """
         unit, continued = self.unit, self.next if self.skip else 0
         events: list[KeyEvent] = []
-        examined = size_bytes = unit_begin = unit_begin_bytes = 0
-        for event in store.history.since(unit.position_after(store, self.next - 1) + self.skip):
+        begin = unit.position_after(store, self.next - 1) + self.skip
+        search = _Search(store.history)
+        size_bytes = unit_begin_bytes = 0
+        unit_begin = begin
+        for position, event in search.events(begin, key_range):
             number = unit.number_of(event)
             if number != self.next:
-                self.next, self.skip, unit_begin, unit_begin_bytes = number, 0, examined, size_bytes
-                if examined >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE or continued and unit is REVISION:
-                    return Batch(events, continued, 0, examined, is_last=False)
-            elif examined - unit_begin >= CHANGES_AT_ONCE or size_bytes - unit_begin_bytes >= BYTES_AT_ONCE:
-                return Batch(events, continued, number, examined, is_last=False)
-            examined += 1
-            self.skip += 1
+                self.next, self.skip, unit_begin, unit_begin_bytes = number, 0, position, size_bytes
+                if search.examined >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE or continued and unit is REVISION:
+                    return Batch(events, continued, 0, search.examined, is_last=False)
+            elif position - unit_begin >= CHANGES_AT_ONCE or size_bytes - unit_begin_bytes >= BYTES_AT_ONCE:
+                self.skip = position - unit.position_after(store, number - 1)
+                return Batch(events, continued, number, search.examined, is_last=False)
+            search.examined += 1
             if key_range is None or key_range.has(key_of(event.name)):
                 events.append(event)
                 size_bytes += len(event.name) + len(event.after.value)
                 if unit is REVISION and event.before is not None:  # only etcd's events can carry previous values
                     size_bytes += len(event.before.value)
         self.next, self.skip = max(self.next, unit.latest(store) + 1), 0
-        return Batch(events, continued, 0, examined)
+        return Batch(events, continued, 0, search.examined)
+
+
+@attrs.define
+class _Search:
+    """One read of the key history.
+
+    :ivar examined: the work so far, in events.
+    """
+
+    _history: KeyHistory
+    examined: int = 0
+
+    def events(self, begin: int, key_range: KeyRange | None) -> Iterator[tuple[int, KeyEvent]]:
+        """Return the positions and events from ``begin`` on: all of the key range, and a few of other keys."""
+        if key_range is None or self._history.end - begin <= UNSORTED_EVENTS:
+            return enumerate(self._history.since(begin), begin)
+        return self._history.at(self._positions(begin, key_range))
+
+    def _positions(self, begin: int, key_range: KeyRange) -> Iterator[int]:
+        history, ranges = self._history, name_ranges(key_range.key, key_range.end)
+        while begin < history.end:
+            yield begin  # lets the batch end here, however rare the events of the key range are
+            segment, end = history.index.segment(begin, history.begin)
+            end = min(end, history.end)
+            self.examined += SEARCH_EVENTS
+            if end - segment.end > UNSORTED_EVENTS:
+                self.examined += (end - segment.end) // 3  # sorting is faster than examining
+                segment.extend(history.names(segment.end, end))
+            yield from segment.positions(ranges, begin + 1, end)
+            yield from range(max(begin + 1, segment.end), end)
+            begin = end

@@ -2,7 +2,8 @@
 
 A watch is either synced or behind. One dispatcher reads each new event once, and finds the synced watches that it
 affects. A watch that cannot take its events at that moment falls behind, and reads the key history with its own cursor
-until it has caught up. No events are buffered, and the work per reactor turn is limited.
+until it has caught up; :mod:`txvbcast.kv.event_index` lets it skip the events of other keys. No events are buffered,
+and the work per reactor turn is limited.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from tests.kv.model.reference import Mismatch, Reference
 from txvbcast.api.etcd import watch as etcd_watch
 from txvbcast.api.http2 import streams
 from txvbcast.config import ProtocolConfig, QueueConfig
-from txvbcast.kv import executor, history, watch_cursor, watches
+from txvbcast.kv import event_index, executor, history, watch_cursor, watches
 from txvbcast.sim.world import World
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv_operations import (
@@ -38,6 +38,9 @@ SMALL_LIMITS = (
     (streams, "FULL_BYTES", 600),
     (etcd_watch, "FRAGMENT_BYTES", 300),
     (watch_cursor, "CHANGES_AT_ONCE", 4),
+    (watch_cursor, "UNSORTED_EVENTS", 2),
+    (watch_cursor, "SEARCH_EVENTS", 0),
+    (event_index, "SEGMENT_EVENTS", 8),
     (watch_cursor, "BYTES_AT_ONCE", 1000),
     (watches, "EVENTS_PER_TURN", 6),
     (watches, "BATCHES_PER_TURN", 3),
