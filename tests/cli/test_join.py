@@ -27,6 +27,7 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api
 from txvbcast.api.listeners.authentication import FAILURES_MAX
 from txvbcast.cli.connection.signer import AnonymousApi, certificates_in
+from txvbcast.cli.hosts import host as host_module
 from txvbcast.cli.hosts.host import Host
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
@@ -41,6 +42,7 @@ from txvbcast.security.files import read_certificates, write_certificates
 from txvbcast.security.identity import NodeIdentity, principal_of
 from txvbcast.security.join_token import parse_token
 from txvbcast.security.signing_requests import key_id, signing_request
+from txvbcast.service import components
 from txvbcast.service.components import load_credentials
 from txvbcast.wire.messages import LEVEL, OPERATIONS_LEVEL
 
@@ -401,6 +403,18 @@ class RestoreTests(JoinCase):
         await self.join("h2", await self.invite())
         self.assertEqual(self.host("h2").config().generation, self.signer.config.generation)
         self.assertGreater(self.signer.config.generation, old.generation)
+
+    async def test_every_new_node_warns_of_a_quota_that_exceeds_the_memory(self) -> None:
+        for module in (host_module, components):
+            self.patch(module, "memory_limit_bytes", lambda: 2 << 30)
+        results = [await self.on("h2", "join", self.token, "--host", "127.0.0.2")]
+        await self.signer.stopService()
+        results.append(await self.on("created", "create", "--host", "127.0.0.1", "--port", self.port, "--json"))
+        results.append(await self.on("restored", *self.restore))
+        with capturedLogs() as events:
+            await self.start("restored")
+        for text in (*(result.stderr for result in results), "".join(map(formatEvent, events))):
+            self.assertEqual(text.count("set kv.quota to 769MiB on every node"), 1, text)
 
     async def test_ca_can_come_from_another_directory_or_be_new(self) -> None:
         await self.signer.stopService()

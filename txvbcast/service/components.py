@@ -13,6 +13,7 @@ from txvbcast import errors
 from txvbcast.actions.manager import ActionsManager
 from txvbcast.adapters.supervisor import AdapterSupervisor
 from txvbcast.config import Config, ProtocolConfig
+from txvbcast.config.quota import check_quota
 from txvbcast.config.shared import compared_settings
 from txvbcast.interfaces import AdapterContext, IResourceManager, ResourceManager
 from txvbcast.kv.manager import KeyValueManager
@@ -123,6 +124,9 @@ class Components:
             if missing := missing_methods(manager):
                 text = "resource manager {rm} lacks {missing}; add what is missing before the node needs it"
                 log.warn(text, rm=manager.name, missing=missing)
+        kv = self.config.kv
+        if warning := check_quota(kv.quota_bytes, kv.history_bytes, len(self.kv_managers), self.memory_bytes):
+            log.warn("{problem}", problem=str(warning))
         modes = {each.name: arguments.mode(each.required_mode) for each in self.config.resource_managers}
         return ResourceManagers(self.managers, modes)
 

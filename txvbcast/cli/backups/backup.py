@@ -34,6 +34,7 @@ from txvbcast.cli.hosts.host import (
     listen_option,
     refusing,
     start_option,
+    warn_about_quota,
     warn_if_loopback,
 )
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
@@ -192,6 +193,7 @@ def restore(
         taken, settings = describe(takeover, host)
         details, text = {**details, **taken}, f"{text}\n{settings}"
     if dry_run:
+        warn_about_quota(config)
         print_dry_run(details, f"Would restore to {printable(str(config.data_dir))}: {text}", as_json)
         return
     summary = f"Restored to {printable(str(config.data_dir))}: {text}\n{about_ca}"
@@ -218,6 +220,7 @@ def _restore_into(
         keeping_owner(config.data_dir),
     ):
         header = restore_to(chunks, config, small_jump)
+    warn_about_quota(config)
     details, text = _describe(header, from_etcd, end=".")
     if as_json:
         click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **details}))

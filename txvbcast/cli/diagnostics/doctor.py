@@ -37,6 +37,7 @@ from txvbcast.cli.platform.coverage import Report
 from txvbcast.cli.platform.machine import Machine
 from txvbcast.cli.platform.summary import is_local, of_running_node
 from txvbcast.cli.session import CommandSession, single_node_command
+from txvbcast.config.quota import check_quota
 from txvbcast.config.reloading import RELOADABLE
 from txvbcast.config.units import format_approximate_size, format_duration
 from txvbcast.config.validation import MARGIN_MAX
@@ -492,10 +493,12 @@ def _memory(stores: list[KvStoreStatus], memory_bytes: int | None) -> list[Findi
     used = sum(each["size_bytes"] + each["history_size_bytes"] + KEY_OVERHEAD_BYTES * each["keys"] for each in stores)
     detail = f"keys and their history need about {format_approximate_size(used)}"
     detail += f" of the node's {format_approximate_size(memory_bytes)}"
+    full = check_quota(stores[0]["quota_bytes"] or 0, stores[0]["history_bytes"] or 0, len(stores), memory_bytes)
+    quota = [Finding(WARNING, "quota", *full)] if full else []
     if used <= MEMORY_FRACTION_MAX * memory_bytes:
-        return [Finding(OK, "memory", detail)]
+        return [Finding(OK, "memory", detail), *quota]
     advice = "delete keys or add memory, and set kv.quota so that writes are rejected before the memory runs out"
-    return [Finding(WARNING, "memory", detail, advice)]
+    return [Finding(WARNING, "memory", detail, advice), *quota]
 
 
 # --- adapters ----------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host
 from txvbcast.config.file import load, parse
+from txvbcast.config.quota import check_quota
 from txvbcast.deploy.init_files import (
     CERTS,
     DEFAULT_PORT,
@@ -40,6 +41,7 @@ from txvbcast.deploy.init_files import (
     config_text,
 )
 from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.runtime.text import printable
 from txvbcast.store.directory import make_directory
 
@@ -119,6 +121,13 @@ def node_at(
 ) -> NodeSpec:
     """Return the settings of a node that listens on four consecutive ports, starting at ``port``."""
     return NodeSpec(number, host, port - PORTS_PER_NODE, witness, same_ports=True, is_signer=is_signer, listen=listen)
+
+
+def warn_about_quota(config: Config) -> None:
+    """Warn if the node's key-value stores would not fit in this host's memory when they are full."""
+    stores = 0 if config.protocol.witness else sum(each.plugin == "kv" for each in config.resource_managers)
+    if warning := check_quota(config.kv.quota_bytes, config.kv.history_bytes, stores, memory_limit_bytes()):
+        click.echo(f"Warning: {warning}", err=True)
 
 
 def warn_if_loopback(node: NodeSpec) -> None:
@@ -304,6 +313,7 @@ class Host:
         :param details: further fields of the JSON output.
         """
         assert config.file is not None
+        warn_about_quota(config)
         is_started = self.has_service and not no_start
         if is_started:
             _systemctl("enable", config, f"{config.file} is written, but the node did not start")
