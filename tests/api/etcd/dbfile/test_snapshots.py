@@ -173,8 +173,15 @@ class WritingTests(SynchronousTestCase):
         roles = {"own": (Permission(Allowed.WRITE, b"", b"\0"), Permission(Allowed.WRITE, b"a", b"\0"))}
         self.assertEqual(restored(encoded(Contents(1, (), roles=role_records(roles)))).users.roles, {"own": ()})
 
+    def test_values_of_any_size_fill_most_of_their_pages(self) -> None:
+        for size_bytes in (1024, 2048, 4096, 8192):
+            data = encoded(Contents(2, [(str(n), StoredValue(bytes(size_bytes), 2)) for n in range(300)]))
+            self.assertLess(len(data), 1.6 * 300 * size_bytes)
+            self.assertEqual(len(restored(data).keys), 300)
+
     def test_each_step_reads_a_limited_number_of_keys(self) -> None:
         self.patch(writer, "RUN_ITEMS", 100)
+        self.patch(writer, "CHUNK_ELEMENTS", 80)
         work: list[Any] = []
         convert = writer.key_value
         self.patch(writer, "key_value", lambda *row: work.append(row) or convert(*row))

@@ -33,10 +33,12 @@ class BoltWriter:
     """An encoder for one database.
 
     :ivar pages: the number of pages so far, including those of :meth:`head`.
+    :ivar elements: the number of elements in those pages.
     """
 
     def __init__(self, page_bytes: int = PAGE_BYTES) -> None:
         self.pages = _FREELIST + 1
+        self.elements = 0
         self._page_bytes = page_bytes
         self._root = 0
 
@@ -72,10 +74,15 @@ class BoltWriter:
         if height == len(levels):
             levels.append(_Level())
         level = levels[height]
+        size_bytes, unused_bytes = _size(item, height), -level.size_bytes % self._page_bytes
+        if height:
+            is_full = level.size_bytes + size_bytes > self._page_bytes
+        else:  # a leaf takes further pages rather than leave more than a quarter of its space unused
+            is_full = size_bytes > unused_bytes and 3 * unused_bytes <= level.size_bytes
         level.items.append(item)
-        level.size_bytes += _size(item, height)
+        level.size_bytes += size_bytes
         least = 2 if height else 1  # bbolt panics when it rebalances the only child of a branch
-        if level.size_bytes > self._page_bytes and len(level.items) >= 2 * least:
+        if is_full and len(level.items) >= 2 * least:
             full, level.items = level.items[:-least], level.items[-least:]
             level.size_bytes = bolt.PAGE.size + sum(_size(each, height) for each in level.items)
             yield from self._close(levels, height, full, flags)
@@ -102,6 +109,7 @@ class BoltWriter:
         count = -(-size // self._page_bytes)
         header = bolt.PAGE.pack(self.pages, bolt.BRANCH_PAGE if height else bolt.LEAF_PAGE, len(items), count - 1)
         self.pages += count
+        self.elements += len(items)
         return b"".join([header, *elements, *contents, bytes(-size % self._page_bytes)])
 
 

@@ -17,8 +17,9 @@ from txvbcast.api.etcd.proto.messages import Lease, Role, User
 from txvbcast.kv.reader import Row
 from txvbcast.runtime.steps import Steps
 
-#: The size of a chunk, and the approximate number of bytes that one step encodes.
-CHUNK_BYTES: Final = 32 << 10
+#: One step encodes about this many bytes or elements. The former is also the maximum size of a chunk.
+CHUNK_BYTES: Final = 256 << 10
+CHUNK_ELEMENTS: Final = 300
 #: The number of keys or leases that one step sorts.
 RUN_ITEMS: Final = 2048
 
@@ -89,16 +90,18 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None
         }
 
     counted, size = BoltWriter(), 0
-    for chunk in _chunks(counted.body(all_buckets())):
-        size += len(chunk)
+    for nodes in _steps(counted, all_buckets()):
+        size += sum(map(len, nodes))
         yield None
     head = counted.head()
     digest = hashlib.sha256(head)
     yield head, size
-    for chunk in _chunks(BoltWriter().body(all_buckets())):
-        digest.update(chunk)
-        size -= len(chunk)
-        yield chunk, size
+    for data in map(b"".join, _steps(BoltWriter(), all_buckets())):
+        for begin in range(0, len(data), CHUNK_BYTES):
+            chunk = data[begin : begin + CHUNK_BYTES]
+            digest.update(chunk)
+            size -= len(chunk)
+            yield chunk, size
     yield from rows.free()
     yield from leases.free()
     yield digest.digest(), 0
@@ -137,12 +140,14 @@ def _lease_records(leases: Iterable[tuple[bytes, int]]) -> Items:
         yield key, Lease(ID=buckets.LEASE_ID.unpack(key)[0], TTL=min(ttl_s, buckets.TTL_S_MAX)).SerializeToString()
 
 
-def _chunks(nodes: Iterable[bytes]) -> Iterator[bytes]:
-    buffer = bytearray()
-    for node in nodes:
-        buffer += node
-        while len(buffer) >= CHUNK_BYTES:
-            yield bytes(buffer[:CHUNK_BYTES])
-            del buffer[:CHUNK_BYTES]
-    if buffer:
-        yield bytes(buffer)
+def _steps(writer: BoltWriter, contents: Mapping[bytes, Items]) -> Iterator[list[bytes]]:
+    """Yield the nodes of a database in groups that fit in a chunk. A larger node is a group of its own."""
+    nodes: list[bytes] = []
+    size_bytes = elements = 0
+    for node in writer.body(contents):
+        if size_bytes + len(node) > CHUNK_BYTES or writer.elements - elements > CHUNK_ELEMENTS:
+            yield nodes
+            nodes, size_bytes, elements = [], 0, writer.elements
+        nodes.append(node)
+        size_bytes += len(node)
+    yield nodes
