@@ -25,6 +25,7 @@ from txvbcast.bench.clusters import LocalNodes
 from txvbcast.bench.etcd_api import BOUNDS, ETCD, EtcdApiResults, targets_of
 from txvbcast.bench.etcd_client import EtcdClient, connected
 from txvbcast.bench.idle_cost import KINDS, IdleCost, measure_held
+from txvbcast.bench.large_reads import TENTH_PAGES, TIME_BOUNDS
 from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import CALLS, keys_of
 from txvbcast.bench.runner import OURS, Measurement, Point
@@ -180,6 +181,7 @@ class CommandTests(CliCase):
         temporary = Path(self.mktemp()).absolute()
         temporary.mkdir(parents=True)
         sizes = ("--keys", "20", "--watchers", "10", "--puts", "3", "--held", "20", "--connections", "2")
+        sizes += ("--listed", "1200")
         child = self.start(
             "bench", "etcd-api", "--rounds", "1", "--seconds", "0.2", *sizes, "--json", TMPDIR=str(temporary)
         )
@@ -192,7 +194,10 @@ class CommandTests(CliCase):
         for point in document["rates"]:
             self.assertEqual(point["failures"], {})
             self.assertGreater(point["committed"], 0)
-        self.assertEqual({target["verdict"] == "not measured" for target in document["targets"]}, {len(systems) == 1})
+        reads = [(each["system"], each["what"]) for each in document["ranges"]]
+        self.assertEqual(reads, [(system, what) for system in systems for what in (TENTH_PAGES, *TIME_BOUNDS)])
+        *compared, growth = [target["verdict"] == "not measured" for target in document["targets"]]
+        self.assertEqual(({*compared}, growth), ({len(systems) == 1}, False))
         self.assertEqual(list(temporary.iterdir()), [])
 
     async def test_connections_group_holds_more_connections_than_the_http_port_could(self) -> None:

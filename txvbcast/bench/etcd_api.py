@@ -11,14 +11,14 @@ import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
-from txvbcast.api.etcd.proto.messages import RequestOp, TxnRequest
 from txvbcast.bench import baselines, host_info
 from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, NODES, PAYLOAD_BYTES, SOME, with_baselines
 from txvbcast.bench.etcd_client import connected
 from txvbcast.bench.idle_cost import KINDS, IdleCost, measure_held
+from txvbcast.bench.large_reads import ALL_PAGES, GROWTH_BOUND, TENTH_PAGES, TIME_BOUNDS, ReadTime, measure_reads
 from txvbcast.bench.load import LoadFailed
-from txvbcast.bench.load_etcd import PUT, READ, SERIALIZABLE_READ, TRANSACTION, keys_of, put
+from txvbcast.bench.load_etcd import PUT, READ, SERIALIZABLE_READ, TRANSACTION, keys_of
 from txvbcast.bench.options import count_option, payload_option, seconds_option, several_option
 from txvbcast.bench.report import latencies, number, progress, show_conditions, show_remarks, write_report
 from txvbcast.bench.runner import OURS, Measurement, Point
@@ -40,12 +40,10 @@ LOADS = (
 BOUNDS = {PUT: 1.0, READ: 0.5, SERIALIZABLE_READ: 0.5}
 #: Maximum time to notify all watchers, relative to etcd.
 WATCHERS_BOUND = 2.0
-DEFAULT_GROUPS = ("rates", "watchers", "held")
+DEFAULT_GROUPS = ("rates", "watchers", "held", "ranges")
 GROUPS = (*DEFAULT_GROUPS, "connections")
 #: The open files that a node needs besides its etcd connections.
 OTHER_FILES = 2500
-#: Limits for one transaction that preloads keys. Neither server accepts much more than 1 MiB.
-FILLING_BYTES, FILLING_KEYS = 500_000, 100
 #: Maximum total size of keys and values, because the load builds all requests in memory first.
 PREBUILT_BYTES_MAX = 1 << 30
 RATE_HEADINGS = (
@@ -54,6 +52,7 @@ RATE_HEADINGS = (
 )
 WATCHER_HEADINGS = ("system", ">watchers", ">median ms", ">worst ms", ">node CPU ms/put", ">client cores")
 HELD_HEADINGS = ("held by one node", "system", ">extra MB", ">KB each", ">% of a core", ">% when idle")
+READ_HEADINGS = ("read", "system", ">ms")
 
 System = LocalNodes | Baseline
 Result = TypeVar("Result")
@@ -67,6 +66,7 @@ class Sizes:
     :ivar puts: the number of puts that watchers are notified of.
     :ivar held: the number of watches or leases that one node holds.
     :ivar connections: the number of connections that watchers or lease holders share.
+    :ivar listed: the number of keys that are counted and listed.
     """
 
     keys: int
@@ -76,6 +76,7 @@ class Sizes:
     puts: int
     held: int
     connections: int
+    listed: int
 
 
 @attrs.define
@@ -85,12 +86,14 @@ class EtcdApiResults:
     rates: list[Measurement] = attrs.field(factory=list)
     watched: list[WatchLatencies] = attrs.field(factory=list)
     held: list[IdleCost] = attrs.field(factory=list)
+    ranges: list[ReadTime] = attrs.field(factory=list)
 
     def to_json(self) -> dict[str, Any]:
         return {
             "rates": [measured.to_json() for measured in self.rates],
             "watchers": [attrs.asdict(watched) for watched in self.watched],
             "held": [attrs.asdict(held) for held in self.held],
+            "ranges": [attrs.asdict(read) for read in self.ranges],
         }
 
 
@@ -104,6 +107,7 @@ class EtcdApiResults:
 @count_option("--puts", 100, 100_000, "Number of sequential puts that the watchers are notified of.")
 @count_option("--held", 10_000, 1_000_000, "Number of watches, leases or connections that one node holds.")
 @count_option("--connections", 50, 1000, "Number of connections that watchers or lease holders share.")
+@count_option("--listed", 150_000, 1_000_000, "Number of values of 1 KiB that are counted and listed.")
 @seconds_option(3.0)
 @json_command
 def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool, **sizes: int) -> int:
@@ -112,7 +116,8 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
     The rates group measures puts, compare-and-put transactions, and linearizable and serializable reads. The watchers
     group measures the time from a put until every watcher is notified. The held group measures the extra memory and CPU
     time that a node needs for many watches, renewed leases or idle leases. The connections group measures the same for
-    many connections with one watch each, and needs a high open file limit.
+    many connections with one watch each, and needs a high open file limit. The ranges group measures counts, lists in
+    pages of 500, and 500 quiet watches that resume far behind.
 
     The exit code is 1 if a target is missed. Ratios require etcd (see scripts/get-tools).
     """
@@ -133,6 +138,8 @@ def etcd_api(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
                 _measure(found, system, groups, wanted, seconds)
     if "held" in groups:
         found.held = [_measure_held(entered, what, wanted, seconds) for what in KINDS for entered in _systems({})]
+    if "ranges" in groups:
+        found.ranges = [read for entered in _systems(conditions["peers"]) for read in _measure_reads(entered, wanted)]
     if "connections" in groups:
         for entered in _systems({}, settings=f"etcd:\n  connections: {wanted.held}\n"):
             held = _measure_held(entered, "watches", attrs.evolve(wanted, connections=wanted.held), seconds)
@@ -195,11 +202,14 @@ def _measure(found: EtcdApiResults, system: System, groups: Sequence[str], sizes
 
 async def _fill(addresses: Sequence[str], keys: Sequence[bytes], value: bytes) -> None:
     """Write every key once, so that there is something to read."""
-    together = max(1, min(FILLING_KEYS, FILLING_BYTES // (len(keys[0]) + len(value))))
     async with connected(addresses, 1) as (client,):
-        for start in range(0, len(keys), together):
-            writes = [RequestOp(request_put=put(key, value)) for key in keys[start : start + together]]
-            await client.call("/etcdserverpb.KV/Txn", TxnRequest(success=writes))
+        await client.put_all(keys, value)
+
+
+def _measure_reads(entered: AbstractContextManager[System], sizes: Sizes) -> list[ReadTime]:
+    with entered as system:
+        progress(f"measuring {system.name}, reads of {sizes.listed} keys")
+        return _run(measure_reads(system.name, next(iter(system.etcd_servers())), sizes.listed, sizes.key_bytes))
 
 
 def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Sizes, seconds: float) -> IdleCost:
@@ -227,6 +237,9 @@ def targets_of(found: EtcdApiResults, groups: Sequence[str]) -> list[Performance
     def notify_ms(system: str) -> list[float]:
         return [watched.median_ms for watched in found.watched if watched.system == system]
 
+    def read_ms(system: str, what: str) -> list[float]:
+        return [read.time_ms for read in found.ranges if (read.system, read.what) == (system, what)]
+
     targets = []
     if "rates" in groups:
         targets += [
@@ -236,6 +249,13 @@ def targets_of(found: EtcdApiResults, groups: Sequence[str]) -> list[Performance
     if "watchers" in groups:
         figure = "time to notify all watchers of a put, times etcd"
         targets.append(ratio_target(figure, notify_ms(OURS), notify_ms(ETCD), WATCHERS_BOUND, is_least=False))
+    if "ranges" in groups:
+        targets += [
+            ratio_target(f"{what}, times etcd", read_ms(OURS, what), read_ms(ETCD, what), bound, is_least=False)
+            for what, bound in TIME_BOUNDS.items()
+        ]
+        times_ms = read_ms(OURS, ALL_PAGES), read_ms(OURS, TENTH_PAGES)
+        targets.append(ratio_target("all pages, times a tenth of the store", *times_ms, GROWTH_BOUND, is_least=False))
     return targets
 
 
@@ -248,6 +268,7 @@ def _show(conditions: Mapping[str, Any], found: EtcdApiResults, targets: Sequenc
         (RATE_HEADINGS, [_rate_row(measured) for measured in _by_case(found.rates)]),
         (WATCHER_HEADINGS, [_watcher_row(watched) for watched in found.watched]),
         (HELD_HEADINGS, [_held_row(held) for held in found.held]),
+        (READ_HEADINGS, [_read_row(read) for read in sorted(found.ranges, key=lambda read: read.what)]),
     ):
         if rows:
             click.echo()
@@ -290,3 +311,7 @@ def _held_row(held: IdleCost) -> list[object]:
         number(held.holding.cores * 100, 1),
         number(held.idle.cores * 100, 1),
     ]
+
+
+def _read_row(read: ReadTime) -> list[object]:
+    return [read.what, read.system, number(read.time_ms, 1)]

@@ -7,10 +7,14 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
+from txvbcast.api.etcd.proto.messages import PutRequest, RequestOp, TxnRequest, TxnResponse
 from txvbcast.api.grpc.framing import PREFIX_BYTES, with_prefix
 from txvbcast.bench.connections import LoadConnections
 from txvbcast.bench.http2 import Http2ClientConnection, grpc_status, header_block
 from txvbcast.bench.load import RESPONSE_TIMEOUT_S, LoadFailed
+
+#: Limits for one transaction that preloads keys. Neither server accepts much more than 1 MiB.
+FILLING_BYTES, FILLING_KEYS = 500_000, 100
 
 MessageHandler = Callable[[bytes], None]
 
@@ -26,7 +30,7 @@ class EtcdClient(Http2ClientConnection):
         super().__init__(slots=0)
         self._authority = authority
         self._handlers: dict[int, MessageHandler] = {}
-        self._parts: dict[int, bytes] = {}
+        self._parts: dict[int, bytearray] = {}
         self._ends: dict[int, asyncio.Future[None]] = {}
         self.stream_error: str | None = None
 
@@ -45,6 +49,15 @@ class EtcdClient(Http2ClientConnection):
         except TimeoutError:
             raise LoadFailed(f"{path} at {self._authority}: no response within {RESPONSE_TIMEOUT_S:.0f} s") from None
         return responses[0]
+
+    async def put_all(self, keys: Sequence[bytes], value: bytes) -> int:
+        """Write keys in large transactions. Return the last revision, or 0 if there are no keys."""
+        together = max(1, min(FILLING_KEYS, FILLING_BYTES // (max(map(len, keys), default=1) + len(value))))
+        response = b""
+        for start in range(0, len(keys), together):
+            writes = [RequestOp(request_put=PutRequest(key=key, value=value)) for key in keys[start : start + together]]
+            response = await self.call("/etcdserverpb.KV/Txn", TxnRequest(success=writes))
+        return TxnResponse.FromString(response).header.revision
 
     def open_stream(self, path: str, request: Any, on_message: MessageHandler) -> int:
         """Start a streaming call, and return its stream ID.
@@ -65,7 +78,11 @@ class EtcdClient(Http2ClientConnection):
     def on_data(self, stream: int, body: bytes) -> None:
         """Pass each complete message to the stream's handler, and buffer the rest."""
         if stream in self._parts:
-            body = self._parts.pop(stream) + body
+            part = self._parts[stream]
+            part += body
+            if len(part) < PREFIX_BYTES + int.from_bytes(part[1:PREFIX_BYTES]):
+                return
+            body = bytes(self._parts.pop(stream))
         while len(body) >= PREFIX_BYTES:
             end = PREFIX_BYTES + int.from_bytes(body[1:PREFIX_BYTES])
             if len(body) < end:
@@ -73,7 +90,7 @@ class EtcdClient(Http2ClientConnection):
             self._handlers[stream](body[PREFIX_BYTES:end])
             body = body[end:]
         if body:
-            self._parts[stream] = body
+            self._parts[stream] = bytearray(body)
 
     def on_end(self, stream: int, block: bytes) -> None:
         """Finish a call according to the gRPC status in its trailers."""
