@@ -27,7 +27,8 @@ TEXTS = [f"k{number:02}" for number in range(60)] + ["é", "\0a"]
 KEYS = [text.encode() for text in TEXTS] + [b"k1\xff", b"k3\x80", b"\xff"]
 LIMITS = (
     (key_index, "LEAF_KEYS", 4),
-    (sorted_keys, "RUN_KEYS", 4),
+    (sorted_keys, "RUN_KEYS", 12),
+    (sorted_keys, "BLOCKS_PER_RUN", 4),
     (executor, "STEP_KEYS", 4),
     (past, "STEP_EVENTS", 8),
     (past, "CACHED_EVENTS", 2),

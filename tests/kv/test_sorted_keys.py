@@ -17,8 +17,8 @@ from txvbcast.kv.sorted_keys import RUN_KEYS, SortedKeys
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 
-#: An upper limit for the comparisons per key when one run is sorted and added to the index.
-COMPARISONS_MAX = 30
+#: An upper limit for the comparisons per key when one run is sorted.
+COMPARISONS_MAX = 20
 
 
 class Counted(str):
@@ -58,7 +58,7 @@ class SortedKeysTests(unittest.TestCase):
 
     def test_no_step_costs_more_than_sorting_one_run(self) -> None:
         steps = work_of_steps(self.order.sort_keys())
-        self.assertEqual(len(steps), 10)
+        self.assertEqual(len(steps), 9 + 10 * sorted_keys.ADDING_COST)
         self.assertLess(max(steps), COMPARISONS_MAX * RUN_KEYS)
         self.assertEqual(list(self.order.index().names(b"", None)), sorted(self.keys))
 
@@ -74,10 +74,13 @@ class SortedKeysTests(unittest.TestCase):
         self.order.on_deleted([self.keys.popitem()[0] for _ in range(len(self.keys) - 100)])
         self.assertEqual(self.order.index().between("", None), [sorted(self.keys)])
 
-    def test_sorting_ends_although_more_than_a_run_is_added_per_step(self) -> None:
+    def test_sorting_ends_although_half_a_run_is_added_per_step(self) -> None:
+        self.keys.clear()
+        self.order = SortedKeys(self.keys)  # type: ignore[arg-type]
+        self.add(*map(str, range(RUN_KEYS)))
         for step, _ in enumerate(self.order.sort_keys()):
-            self.assertLess(step, 10)
-            self.add(*(f"{step}/{number}" for number in range(2 * RUN_KEYS)))
+            self.assertLess(step, sorted_keys.ADDING_COST)
+            self.add(*(f"{step}/{number}" for number in range(RUN_KEYS // 2)))
         self.assertTrue(self.order.is_sorted)
 
 

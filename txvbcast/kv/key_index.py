@@ -10,6 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain
+from math import ceil
 from typing import Final
 
 import attrs
@@ -59,13 +60,20 @@ class KeyIndex:
         self._unshared.clear()
         return other
 
-    def add(self, names: Iterable[str]) -> None:
-        """Add those of the names that are missing. This is fastest if they are sorted."""
+    def add(self, names: list[str]) -> None:
+        """Add those of the sorted names that are missing."""
         leaves, bounds, unshared = self._leaves, self._bounds, self._unshared
-        for name in names:
+        begin, many = 0, ceil(LEAF_KEYS / 16)  # from that many names on, merging is faster than inserting each
+        while begin < len(names):
+            name = names[begin]
             number = bisect_right(bounds, name)
-            leaf = leaves[number]
-            offset = bisect_left(leaf, name)
+            leaf, is_last = leaves[number], number == len(bounds)
+            if begin + many < len(names) and (is_last or names[begin + many] < bounds[number]):
+                end = len(names) if is_last else bisect_left(names, bounds[number], begin)
+                self._replace(number, number + 1, [*dict.fromkeys(sorted(leaf + names[begin:end]))])
+                begin = end
+                continue
+            begin, offset = begin + 1, bisect_left(leaf, name)
             if offset == len(leaf) or leaf[offset] != name:
                 if id(leaf) not in unshared:
                     leaf = self._unshare(number)
@@ -94,9 +102,9 @@ class KeyIndex:
         return leaf
 
     def _replace(self, begin: int, end: int, names: list[str]) -> None:
-        """Replace consecutive leaves with one or two that hold ``names``."""
-        half = len(names) // 2
-        new = [names[:half], names[half:]] if len(names) > LEAF_KEYS else [names]
+        """Replace consecutive leaves with as few as can hold ``names``."""
+        count = max(1, ceil(len(names) / LEAF_KEYS))
+        new = [names[len(names) * each // count : len(names) * (each + 1) // count] for each in range(count)]
         self._unshared.difference_update(map(id, self._leaves[begin:end]))
         self._unshared.update(map(id, new))
         self._leaves[begin:end] = new

@@ -115,7 +115,8 @@ class KeyValueManager:
 
     def sort_keys(self) -> Iterator[None]:
         """Return an iterator that sorts the keys in small steps, so that :meth:`items` does not block later."""
-        return self.store.order.sort_keys()
+        while not self.store.order.is_sorted:  # a snapshot or a sliced entry may replace the order meanwhile
+            yield from self.store.order.sort_keys()
 
     def evaluate_in_slices(self, transaction: TxnCommand) -> Steps[tuple[CommandResult, KvStore]]:
         """Evaluate a read-only transaction against the data as of the first step. Writes may continue meanwhile.
