@@ -20,6 +20,7 @@ from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
 from txvbcast.kv.event_index import EventIndex
+from txvbcast.kv.listing import dict_with_hashes
 from txvbcast.kv.past_cache import PastCache
 from txvbcast.runtime.steps import Steps
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
@@ -158,6 +159,7 @@ class KeyHistory:
     :ivar bytes_max: the size above which fewer events are kept, or 0 for :data:`BYTES_MAX`.
     :ivar cache: the earlier revisions that were read recently.
     :ivar index: the events by key, as far as watches have needed them.
+    :ivar restored: the rows of a snapshot whose keys the store has yet to receive, or None.
     """
 
     row_type = msgspec.Raw  # decoded lazily: most parts on disk were dropped by a later delta
@@ -168,6 +170,7 @@ class KeyHistory:
     bytes_max: int = 0
     cache: PastCache = attrs.field(factory=PastCache)
     index: EventIndex = attrs.field(factory=EventIndex)
+    restored: dict[str, msgspec.Raw] | None = None
     _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
     _garbage: deque[HistoryPart] = attrs.field(factory=deque)  # dropped parts that are not freed yet
@@ -339,24 +342,34 @@ class KeyHistory:
         return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
 
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
-        """Replace the history with the parts from a snapshot. :meth:`complete` must be called before it is used."""
-        parts = [OpenPart(*astuple(_decode(row))) for row in rows.values()]
-        self.parts = sorted(parts, key=_first) or [OpenPart(0)]
-        self.cache, self.index = PastCache(), EventIndex()
-        if self.latest.is_full:  # an empty part is not on disk
-            self.parts.append(OpenPart(self.end))
-        self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])
+        """Keep the parts from a snapshot in :attr:`restored`. They can only be decoded once the keys are known."""
+        self.restored = dict(rows)
 
-    def complete(self, values: Mapping[str, StoredValue]) -> None:
-        """Fill in the event values that a snapshot omitted to save space.
+    def replace(self, parts: list[HistoryPart]) -> None:
+        """Replace the history with the result of :func:`decoded`."""
+        self.parts, self.restored, self.cache, self.index = parts, None, PastCache(), EventIndex()
+        self._changed, self._size_bytes = {}, sum([part.size_bytes for part in parts[:-1]])
 
-        :param values: the values of all keys after the last event.
-        """
-        later: dict[str, StoredValue | None] = {}
-        for part in reversed(self.parts):
-            assert isinstance(part, OpenPart)  # as restore_rows() left it
-            after = part.after
-            for position, name in reversed(list(enumerate(part.names))):
-                after[position] = after[position] or later.get(name) or values[name]
-                later[name] = part.before[position]
-        self.parts[:-1] = [part.copy() for part in self.parts[:-1]]
+
+def decoded(rows: dict[str, msgspec.Raw], values: Mapping[str, StoredValue]) -> Steps[list[HistoryPart]]:
+    """Remove the parts of a key history from a snapshot's ``rows``, and return them with the values that it omitted.
+
+    :param values: the values of all keys after the last event.
+    """
+    parts: list[HistoryPart] = []
+    later: dict[str, StoredValue | None] = dict_with_hashes()
+    size_bytes = 0
+    for first in sorted(rows, key=int, reverse=True):
+        part = OpenPart(*astuple(_decode(rows.pop(first))))
+        after = part.after
+        for offset, name in reversed(list(enumerate(part.names))):
+            after[offset] = after[offset] or later.get(name) or values[name]
+            later[name] = part.before[offset]
+        if not parts and part.is_full:  # an empty part is not on disk
+            parts.append(OpenPart(part.end))
+        parts.append(part.copy() if parts else part)
+        size_bytes += max(part.size_bytes, PART_BYTES)
+        if size_bytes >= STEP_PARTS * PART_BYTES:
+            size_bytes = 0
+            yield
+    return parts[::-1] or [OpenPart(0)]

@@ -36,6 +36,7 @@ from txvbcast.interfaces import (
 from txvbcast.kv.executor import Budget, execute
 from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.past import PartialEntry, view_at
+from txvbcast.kv.staging import StagedStore, stage
 from txvbcast.kv.store import KvStore
 from txvbcast.kv.validation import rejections
 from txvbcast.runtime.sharded_set import KEYS_FREED_PER_STEP
@@ -400,6 +401,14 @@ class KeyValueManager:
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return every key with its current row, for a full snapshot. Later writes do not affect the result."""
         return self.store.all_rows()
+
+    def stage_rows(self, rows: dict[str, StoredValue], tables: Mapping[str, dict[str, Any]]) -> Steps[StagedStore]:
+        """Do the long work of restoring a snapshot's rows in advance, without changing the store."""
+        return stage(rows, tables["history"], tables["leases"], tables["counters"])
+
+    def use_staged(self, staged: StagedStore) -> Steps[None]:
+        """Use the result of :meth:`stage_rows` for the next restore. Return the steps that then free the old data."""
+        return self.store.use_staged(staged)
 
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
         """Replace all data with the snapshot rows ``rows``. Keys reserved by undecided transactions stay reserved."""

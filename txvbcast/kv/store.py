@@ -5,20 +5,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from copy import copy
 from itertools import chain, islice
 from typing import Any, Final
 from weakref import WeakSet
 
 from txvbcast.kv.dirty_keys import STEP_KEYS, DirtyKeys
-from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
+from txvbcast.kv.history import CHANGE_BYTES, STEP_PARTS, HistoryPart, KeyHistory
 from txvbcast.kv.key_index import Names
 from txvbcast.kv.limits import ALARMS_MAX, LimitState, alarm_counter, limit_counters
 from txvbcast.kv.listing import Listing, OpenListing, RangeRows
 from txvbcast.kv.sorted_keys import SortedKeys
+from txvbcast.kv.staging import StagedStore, stage
 from txvbcast.kv.table import Table
-from txvbcast.runtime.steps import Steps
+from txvbcast.runtime.steps import Steps, emptied, finish
 from txvbcast.wire.key_names import FIRST_TEXT, key_of, name_of, name_of_text, prefix_end, text_of
 from txvbcast.wire.kv_limits import Alarm, AlarmKind, BeginStore, StoreLimits
 from txvbcast.wire.kv_operations import LeaseCheckpoint
@@ -70,6 +71,7 @@ class KvStore:
         self.has_kv_limits = self.has_safeguards = False
         self.copied: dict[int, int] = {}
         self.limits = LimitState()
+        self._staged: StagedStore | None = None
 
     @property
     def tables(self) -> Mapping[str, Any]:
@@ -82,27 +84,34 @@ class KvStore:
             "counters": self._counters,
         }
 
+    def use_staged(self, staged: StagedStore) -> Steps[None]:
+        """Spare the next :meth:`restore_rows` its long work. Return the steps that free the old data after it."""
+        self._staged = staged
+        return self._free(self.values, self.history.parts.copy(), self.listings)
+
+    def _free(self, values: dict[str, StoredValue], parts: list[HistoryPart], listings: Sized) -> Steps[None]:
+        while len(parts) > STEP_PARTS:
+            del parts[-STEP_PARTS:]
+            yield
+        if not listings and values is not self.values:  # otherwise the last listing frees them
+            yield from emptied(values)
+
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
         """Replace all keys with the rows of the snapshot at ``seq``.
 
         The history, leases and counters must be restored first.
         """
+        staged = self._staged or finish(stage(rows, self.history.restored or {}, self.leases.now, self._counters.now))
+        if self.history.restored is not None:
+            self.history.replace(staged.history)
+        self.held, self.size_bytes, self._staged = staged.held, staged.size_bytes, None
         self.values, self.changes, self.last_applied = rows, DirtyKeys(rows, seq), seq
         self.order, self.copied = SortedKeys(rows), {}
         self.listings = WeakSet()  # open listings continue with the old data
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
         self.history.origin = self._counters.now.get("history_origin", 0)
-        self.history.complete(rows)
         self._read_limits()
-        if self.has_kv_limits:
-            self.size_bytes = self._counters.now["size"]
-        else:
-            self.size_bytes = sum([self._key_bytes(name) + len(row.value) for name, row in rows.items()])
-        self.held = {int(lease): set() for lease in self.leases.now}
-        for name, value in rows.items() if self.held else ():
-            if value.lease:
-                self.held[value.lease].add(name)
 
     # --- the first revision -------------------------------------------------------------------
 

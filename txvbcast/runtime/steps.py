@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from twisted.internet.task import deferLater
 
 T = TypeVar("T")
+
+#: The number of rows, which may be large, that one step frees.
+FREED_ROWS: Final = 256
 
 #: A computation that yields after each short step, and returns a ``T``.
 Steps = Generator[None, None, T]
@@ -29,6 +32,15 @@ def finish(steps: Steps[T]) -> T:
             next(steps)
     except StopIteration as end:
         return cast(T, end.value)
+
+
+def emptied(rows: dict[Any, Any]) -> Steps[None]:
+    """Empty a dictionary that is too large to free at once."""
+    while len(rows) > FREED_ROWS:
+        for _ in range(FREED_ROWS):
+            rows.popitem()
+        yield
+    rows.clear()
 
 
 async def run(steps: Steps[T], clock: Any) -> T:

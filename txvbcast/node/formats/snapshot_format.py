@@ -267,12 +267,14 @@ class Loaded:
     :ivar decoders: the row decoder of each part. Other parts use ``PLAIN_ROWS``.
     :ivar parts: the rows, by part.
     :ivar wanted: the parts to decode, or None for all.
+    :ivar staged: the data that resource managers have derived from the rows in advance, by manager.
     """
 
     decoders: Mapping[str, msgspec.msgpack.Decoder[dict[str, Row]]] = attrs.field(factory=dict)
     deltas: list[Delta] = attrs.field(factory=list)
     parts: dict[str, dict[str, Row]] = attrs.field(factory=dict)
     wanted: Collection[str] | None = None
+    staged: dict[str, Any] = attrs.field(factory=dict)
     _header: DeltaHeader | None = None
     _frame_ranges: list[FrameRange] = attrs.field(factory=list)
     _begin: int = 0  # the offset of the current delta in its file

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from reprlib import repr as shortened
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import attrs
 import msgspec
@@ -22,6 +23,7 @@ from txvbcast.node.managers.dedup import DedupTable, ForwardDedupTable
 from txvbcast.node.managers.manager_apply import Applier
 from txvbcast.node.managers.manager_calls import CALLS_PART, CallsRow
 from txvbcast.node.managers.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
+from txvbcast.runtime.steps import Steps
 from txvbcast.wire.messages import SnapshotChecksum
 
 log = Logger("txvbcast.node.manager_snapshots")
@@ -46,6 +48,17 @@ class SnapshotPart:
     most: int = FRAME_ROWS
     fields: str = ""
     is_compared: bool = False
+
+
+@runtime_checkable
+class StagingManager(Protocol):
+    """A built-in resource manager that installs a received snapshot without blocking the node."""
+
+    def stage_rows(self, rows: dict[str, Any], tables: Mapping[str, dict[str, Any]], /) -> Steps[Any]:
+        """Do the long work of restoring rows in advance. This may change the rows, but not the manager."""
+
+    def use_staged(self, staged: Any, /) -> Steps[None]:
+        """Use the result of :meth:`stage_rows` for the next restore. Return the steps that then free the old data."""
 
 
 def _changed_rows(name: str, table: Any, is_compared: bool) -> SnapshotPart:
@@ -181,6 +194,21 @@ class ManagerSnapshots:
                 rm=name, reason=reason,
             )  # fmt: skip
         self._disabled_reason = reason
+
+    def stage(self, loaded: Loaded) -> Steps[None]:
+        """Let the managers that support it prepare for restoring a snapshot.
+
+        :raises StoreError: a manager rejects it.
+        """
+        for name, manager in self.incremental.items():
+            if isinstance(manager, StagingManager) and self._held_at_start[name] < loaded.prefix.seq:
+                tables = {part.partition(OF_TABLE)[2]: loaded.parts.get(part, {}) for part in self._tables_of[name]}
+                with _restore_errors(name, loaded.prefix.seq):
+                    loaded.staged[name] = yield from manager.stage_rows(loaded.parts.get(name, {}), tables)
+
+    def use_staged(self, loaded: Loaded) -> Iterator[None]:
+        """Hand the results of :meth:`stage` to the managers. Return the steps to run after :meth:`restore`."""
+        return chain(*[self.incremental[name].use_staged(staged) for name, staged in loaded.staged.items()])
 
     def restore(self, loaded: Loaded) -> None:
         """Replace the managers' data and the deduplication table with those of a snapshot.

@@ -177,6 +177,14 @@ class ResourceManagers:
         lacking = sorted(self._managers.keys() & set(loaded.deltas[-1].header.lacking))
         return f"it was taken without resource manager {lacking[0]}, which this node has now" if lacking else ""
 
+    def stage(self, loaded: Loaded) -> Steps[None]:
+        """Prepare for restoring a snapshot; see :meth:`ManagerSnapshots.stage`."""
+        return self._snapshots.stage(loaded)
+
+    def use_staged(self, loaded: Loaded) -> Iterator[None]:
+        """Begin to restore a staged snapshot; see :meth:`ManagerSnapshots.use_staged`."""
+        return self._snapshots.use_staged(loaded)
+
     def restore(self, loaded: Loaded) -> None:
         """Replace the managers' data and the deduplication table with those of a snapshot.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import attrs
@@ -28,6 +28,7 @@ from txvbcast.node.formats.snapshot_format import (
 from txvbcast.node.pacer import Pacer
 from txvbcast.node.snapshots.snapshot_storage import SnapshotStorage, StoredSnapshot
 from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.runtime.steps import Steps, emptied
 from txvbcast.wire.messages import SnapshotChunk
 
 log = Logger("txvbcast.node.snapshot_transfer")
@@ -155,6 +156,7 @@ class SnapshotReceiver:
     """Stores and decodes the snapshot chunks that another member sends to this node.
 
     :param empty: returns an empty snapshot to decode into.
+    :param stage: prepares a completely decoded snapshot for its installation.
     :param check: raises StoreError if this node cannot use a completely received snapshot.
     :param step: passes an input to the replica.
     :param emit_event: emits an event about this node.
@@ -166,6 +168,7 @@ class SnapshotReceiver:
         storage: SnapshotStorage,
         pacer: Pacer,
         empty: Callable[[], Loaded],
+        stage: Callable[[Loaded], Steps[None]],
         check: Callable[[Loaded], None],
         step: Callable[[Input], None],
         emit_event: Callable[[str, str, Mapping[str, object]], None],
@@ -174,10 +177,12 @@ class SnapshotReceiver:
         self._storage = storage
         self._pacer = pacer
         self._empty = empty
+        self._stage = stage
         self._check = check
         self._step = step
         self._emit_event = emit_event
         self._loading: Deferred[None] | None = None
+        self._garbage: deque[Iterator[None]] = deque()
         self._partial_file = ""  # of an incomplete transfer; the next transfer overwrites it
 
     def stop(self) -> None:
@@ -185,6 +190,25 @@ class SnapshotReceiver:
         if self._loading is not None:
             self._loading.cancel()
         self._loading = None
+        self._garbage.clear()
+
+    def free(self, steps: Iterator[None]) -> None:
+        """Run steps that free replaced or discarded data, one per reactor turn."""
+        self._garbage.append(steps)
+        if len(self._garbage) == 1:
+            self._pacer.start(self._free())
+
+    async def _free(self) -> None:
+        self._pacer.begin_step()
+        while self._garbage:
+            if next(self._garbage[0], True):
+                self._garbage.popleft()
+            else:
+                await self._pacer.pause(0.0)
+
+    def _free_incoming(self) -> None:
+        for rows in self.incoming.read.parts.values() if self.incoming is not None else ():
+            self.free(emptied(rows))
 
     def files_in_use(self) -> set[str]:
         """Return the name of the file that is being received, if any."""
@@ -198,6 +222,7 @@ class SnapshotReceiver:
 
     def _discard(self, incoming: Incoming) -> None:
         self._storage.discard(incoming.file)
+        self._free_incoming()
         self.incoming = self._loading = None
 
     def take(self, chunk: SnapshotChunk) -> None:
@@ -223,6 +248,7 @@ class SnapshotReceiver:
     def _begin_transfer(self, chunk: SnapshotChunk) -> Incoming:
         if self._loading is not None:
             self._loading.cancel()
+        self._free_incoming()
         file = self._partial_file = self._partial_file or f"0-{chunk.seq}-{self._storage.unique_suffix()}-sent"
         self._storage.begin_file(file)
         self.incoming = Incoming(chunk.name, file, chunk.seq, chunk.size, self._empty(), Unpacker(FRAMES))
@@ -242,6 +268,8 @@ class SnapshotReceiver:
             except StoreError as error:
                 self._reject(incoming, str(error), is_intact=False)
                 return
+            if incoming.received + len(data) == incoming.size:
+                await self._prepare(incoming)
             await self._pacer.wait(written)
             incoming.queued.popleft()
             is_more = bool(incoming.queued)  # a chunk that arrives at an empty queue starts its own task
@@ -261,6 +289,11 @@ class SnapshotReceiver:
             await self._pacer.pause(0.0)  # no delay: no client depends on a node that is catching up
         if incoming.received + len(data) == incoming.size:
             incoming.unpacker.finish()
+
+    async def _prepare(self, incoming: Incoming) -> None:
+        for _ in self._stage(incoming.read):
+            self._step(incoming.progress())  # a candidate gives up on a transfer that reports nothing
+            await self._pacer.pause(0.0)
 
     def _on_stored(self, incoming: Incoming, count: int) -> None:
         before, incoming.received = incoming.received, incoming.received + count

@@ -116,7 +116,7 @@ class Snapshotter:
         self._merger = DeltaMerger(self._storage, self._pacer)
         self.sender = SnapshotSender(node_id, self._storage, timeouts or clock, step, self._replace_if_corrupt)
         self.receiver = SnapshotReceiver(
-            self._storage, self._pacer, resource_managers.empty, self._check, step, emit_event
+            self._storage, self._pacer, resource_managers.empty, resource_managers.stage, self._check, step, emit_event
         )
         self._made = 0
         self._last_seq = 0  # the next delta holds the changes after this seq
@@ -126,10 +126,13 @@ class Snapshotter:
 
     def stop(self) -> None:
         """Cancel all background work."""
+        self._stop_using_files()
+        self.receiver.stop()
+
+    def _stop_using_files(self) -> None:
         if self._writing is not None:
             self._writing.cancel()
         self._merger.stop()
-        self.receiver.stop()
         self.sender.stop()
         self._writing = None
 
@@ -192,8 +195,10 @@ class Snapshotter:
     def install(self) -> None:
         """Replace this node's data with the snapshot that was received last."""
         loaded = self.receiver.pop()
-        self.stop()
+        self._stop_using_files()
+        freeing = self._resource_managers.use_staged(loaded)
         self._restore(loaded)
+        self.receiver.free(freeing)
 
     def _restore(self, loaded: Loaded) -> None:
         self._resource_managers.restore(loaded)
