@@ -341,9 +341,9 @@ class KeyHistory:
         """Return all current parts of the history as snapshot rows, unaffected by later writes."""
         return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
 
-    def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
+    def restore_rows(self, rows: dict[str, msgspec.Raw], seq: int) -> None:
         """Keep the parts from a snapshot in :attr:`restored`. They can only be decoded once the keys are known."""
-        self.restored = dict(rows)
+        self.restored = rows
 
     def replace(self, parts: list[HistoryPart]) -> None:
         """Replace the history with the result of :func:`decoded`."""

@@ -13,10 +13,11 @@ from txvbcast.kv.listing import Listing
 from txvbcast.kv.reader import Row
 from txvbcast.wire.key_names import key_of
 
-#: The number of keys scanned per step, and the limits on the keys and bytes in one chunk.
+#: The number of keys scanned per step, and the limits on the keys and bytes in one chunk. The allocator returns the
+#: buffers of larger chunks to the kernel, so each of them would cause page faults.
 ROWS_AT_ONCE: Final = 1000
 CHUNK_KEYS: Final = 500
-CHUNK_BYTES: Final = 1 << 18
+CHUNK_BYTES: Final = 112 << 10
 
 _FIELD_GETTERS: Final[Mapping[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: key_of(row[0]),
