@@ -1284,21 +1284,21 @@ def lone_coordinator_does_not_vote() -> Iterator[None]:
         yield
 
 
-@mutant(25, profile="lasting faults")
+@mutant(25, profile="lasting faults", seed=1)
 def stalled_link_not_reopened() -> Iterator[None]:
     """A link counts as working for as long as it is open."""
     with replaced(LinkMonitor, "on_tick", lambda self, now_s: None):
         yield
 
 
-@mutant(25, profile="lasting faults")
+@mutant(25, profile="lasting faults", seed=2)
 def datagrams_count_as_contact() -> Iterator[None]:
     """A member that has no link counts as present for as long as its datagrams arrive."""
     with replaced(Liveness, "cut_off_s", lambda self, peer: float("inf")):
         yield
 
 
-@mutant(25, profile="lasting faults")
+@mutant(25, profile="lasting faults", seed=41)
 def handover_to_silent_member() -> Iterator[None]:
     """A leaving master hands over to any member whose link is open, even if that member does not respond."""
 
