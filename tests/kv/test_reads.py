@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import msgspec
+from twisted.trial import unittest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kv.test_slices import Node
@@ -200,3 +201,14 @@ class ReadTests(SynchronousTestCase):
         for _ in range(history.CHANGES):
             finish(node.apply([put_payload("a", b"")]))
         self.assertEqual(cache.size_bytes, 0)
+
+
+class WaitingResponseTests(unittest.SynchronousTestCase):
+    def test_response_that_waits_for_its_client_keeps_no_listing_open(self):
+        node = Node()
+        finish(node.apply([put_payload(f"k{number}", bytes(1024)) for number in range(600)]))
+        request = RangeRequest(key=b"k", range_end=b"l", limit=500)
+        chunks = ranges.range_chunks(request, KvReader(node.kv).range(b"k", b"l"), ResponseHeader())
+        first = next(chunk for chunk in chunks if chunk.kvs)
+        self.assertLess(len(first.kvs), 500)
+        self.assertEqual(len(node.kv.store.listings), 0)

@@ -205,7 +205,9 @@ def _fill_op(
     if kind == "request_range":
         request = operation.request_range
         found = yield from reader.range_at(request.key, end_of(request), step.place, request.revision)
-        yield from limit.counted(_merge(response.response_range, range_chunks(request, found, revision)))
+        pages = range_chunks(request, found, revision)
+        del found  # lets the listing close as soon as it has been read
+        yield from limit.counted(_merge(response.response_range, pages))
     elif kind == "request_put":
         response.response_put.MergeFrom(_put_response(reader, operation.request_put, step))
         response.response_put.header.CopyFrom(revision)

@@ -53,7 +53,9 @@ def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) 
     else:
         rows, passed = yield from _select(request, found)
     returned = min(passed, request.limit) if request.limit > 0 else passed
-    rows, remaining = iter(rows), returned
+    # An open listing records every write, so it is closed before the response can wait for its client.
+    rows, remaining = iter((yield from _collect(islice(rows, returned)))), returned
+    del found
     last = _chunk(islice(rows, returned), not request.keys_only)
     if len(last.kvs) < returned:
         while last.kvs:
@@ -63,6 +65,16 @@ def range_chunks(request: RangeRequest, found: Listing, header: ResponseHeader) 
     last.header.CopyFrom(header)
     last.more, last.count = returned < passed, count
     yield last
+
+
+def _collect(rows: Iterator[Row]) -> Generator[RangeResponse, None, list[Row]]:
+    """Return the rows as a list, yielding an empty chunk after each step."""
+    collected: list[Row] = []
+    while run := [*islice(rows, ROWS_AT_ONCE)]:
+        collected += run
+        if len(run) == ROWS_AT_ONCE:
+            yield RangeResponse()
+    return collected
 
 
 def _chunk(rows: Iterator[Row], has_values: bool) -> RangeResponse:

@@ -99,7 +99,8 @@ class Snapshot:
         if not is_current:
             log.warn("the etcd snapshot for {client} may be stale: no quorum confirmed it", client=caller.peer)
         self._header = node.header(reader.revision)
-        self._chunks = encode(Contents(reader.revision, reader.range(b"", None), reader.lease_ttls(), *accounts))
+        rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
+        self._chunks = encode(Contents(reader.revision, rows, reader.lease_ttls(), *accounts))
         self.ready()
 
     def ready(self) -> None:
