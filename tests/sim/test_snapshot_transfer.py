@@ -78,10 +78,9 @@ class MissingManagerTests(SnapshotCase):
         world.restart(node_id)
         world.run_until(world.quiet, 8, "the node is back")
 
-    def use_store_on(self, node_id: int, witnesses: frozenset[int] = frozenset()) -> World:
+    def use_store_on(self, node_id: int) -> World:
         """Return a cluster that has compacted a transaction for a store that only one node has."""
-        world = World(config=small(), witnesses=witnesses)
-        world.run_until(world.quiet, 10, "the cluster has a master")
+        world = self.world()
         self.restart(world, node_id)
         world.nodes[node_id].driver.submit("kv", put_payload("key", b"value"))
         self.write(world, 100)
@@ -97,8 +96,4 @@ class MissingManagerTests(SnapshotCase):
     def test_node_stops_if_no_member_has_the_manager(self) -> None:
         error = self.assertRaises(Violation, self.restart, self.use_store_on(3), 3, wiped=True)
         self.assertIn("taken without resource manager kv, which this node has now; no other member", str(error))
-        self.assertEqual(len(self.flushLoggedErrors(StoreError)), 1)
-
-    def test_node_does_not_wait_for_the_snapshot_of_a_witness(self) -> None:
-        self.assertRaises(Violation, self.restart, self.use_store_on(3, frozenset({2})), 3, wiped=True)
         self.assertEqual(len(self.flushLoggedErrors(StoreError)), 1)

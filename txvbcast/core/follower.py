@@ -187,12 +187,11 @@ class Follower:
     def check_usable(self, source: int, event: SnapshotChunkStored) -> None:
         """Record if member ``source`` has sent an intact snapshot that this node cannot use.
 
-        :raises StoreError: all other members, apart from witnesses, have done so.
+        :raises StoreError: all other members have done so.
         """
         if event.unusable:
             self.unusable.add(source)
-            witnesses = {peer for peer, identity in self.context.links.items() if identity.witness}
-            if (self.unusable | witnesses).issuperset(self.context.others):
+            if self.unusable.issuperset(self.context.others):
                 raise StoreError(f"{event.unusable}; no other member has a usable snapshot")
 
     def _transfer_wanted(self) -> Transfer | None:
