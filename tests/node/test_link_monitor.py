@@ -69,8 +69,13 @@ class LinkMonitorTests(unittest.SynchronousTestCase):
         self.sample = LinkSample(awaits_ack=True)
         self.assertNotIn("reopen", self.advance(60, received=1400))
 
-    def test_backlog_that_loses_packets_extends_the_wait(self):
-        self.sample = LinkSample(awaits_ack=True)
+    def test_packet_loss_on_a_fast_link_does_not_extend_the_wait(self):
+        self.sample = LinkSample(awaits_ack=True, round_trip_s=0.001)
+        self.advance(0.5, acknowledged=1400, losses=3)
+        self.assertIn("reopen", self.advance(0.8, heard=[2]))
+
+    def test_backlog_that_overfills_a_queue_extends_the_wait(self):
+        self.sample = LinkSample(awaits_ack=True, round_trip_s=0.06)
         self.advance(0.5, acknowledged=1400, losses=3)
         self.assertNotIn("reopen", self.advance(2.5, heard=[2]))
         self.assertIn("reopen", self.advance(0.3, heard=[2]))

@@ -66,6 +66,15 @@ class ReopeningTests(LinkCase):
                     self.drop(node_id, directions)
                     self.assert_commits(3, 2.0)
 
+    def test_proxy_announcement_that_was_lost_with_the_links_is_repeated(self):
+        world = self.start()
+        world.network.isolate(3)
+        announced = self.announce(3, member=1)
+        world.run(1.0)
+        world.network.heal()
+        self.assertTrue(self.receipt(announced).confirmed)
+        self.assert_commits(3, 1.0)
+
     def test_link_between_two_idle_followers_is_reopened(self):
         world = self.start()
         world.network.drop_flow(2, 3)

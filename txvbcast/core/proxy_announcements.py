@@ -46,6 +46,7 @@ class ProxyAnnouncement:
     member: int
     key: tuple[int, int]
     overdue_s: float
+    message: Inactive
     stored_by_s: float = 0.0
     is_logged: bool = False
     answered: bool = False
@@ -87,12 +88,11 @@ class ProxyAnnouncements:
             self.context.out.append(ChangeAnswered(change_id, False, reason))
             self.context.out.append(ChangeClosed(change_id, "failed"))
             return
-        announcement = ProxyAnnouncement(change_id, event.member, self._next_key(event.member), overdue_s)
-        self.announcements[change_id] = announcement
+        key = self._next_key(event.member)
         message = Inactive(
             member=event.member,
-            incarnation=announcement.key[0],
-            change_id=announcement.key[1],
+            incarnation=key[0],
+            change_id=key[1],
             revision=REVISION,
             kind=event.kind,
             expected_ms=round(found.expected_s * 1000),
@@ -100,6 +100,7 @@ class ProxyAnnouncements:
             stored=0,
             source=source,
         )
+        self.announcements[change_id] = ProxyAnnouncement(change_id, event.member, key, overdue_s, message)
         self.context.send_datagrams(message)
         self.context.send_all(message)
 
@@ -135,7 +136,10 @@ class ProxyAnnouncements:
             self.ended[member] = core.absence
 
     def on_link(self, peer: int) -> None:
-        """Repeat the end of an absence to a member that is still inactive. It resets its links after a pause."""
+        """Repeat the announcements that are not in the log, and the end of the peer's own absence, over a new link."""
+        for announcement in self.announcements.values():
+            if self.journal.committed_table[announcement.member].absence < announcement.key:
+                self.context.send(peer, announcement.message)
         core = self.peers[peer].core
         if core.standing is not Standing.INACTIVE:
             return

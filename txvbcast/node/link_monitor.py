@@ -31,8 +31,9 @@ RESPONSE_ROUND_TRIPS: Final = 8
 SILENT_RESPONSES: Final = 50
 #: Fewer bytes between two polls may be those of probes, and do not show that a backlog is moving.
 BACKLOG_BYTES_MIN: Final = 500
-#: A backlog that loses several packets while it moves has overfilled a queue, where retransmissions may be lost too.
-#: For this many polls afterwards, a response may take this many times as long.
+#: A backlog that loses several packets while it moves, with round trips of this length, has overfilled a queue.
+#: Retransmissions may be lost there too, so for this many polls a response may take this many times as long.
+CONGESTED_ROUND_TRIP_S: Final = 0.05
 CONGESTED_POLLS: Final = 50
 CONGESTED_FACTOR: Final = 4
 
@@ -97,7 +98,8 @@ class LinkProgress:
         """Account for the time since the previous sample."""
         before, self.sample = self.sample, sample
         received, acknowledged = sample.received - before.received, sample.acknowledged - before.acknowledged
-        is_congested = sample.losses - before.losses > 1 and max(received, acknowledged) >= BACKLOG_BYTES_MIN
+        overflows = sample.losses - before.losses > 1 and sample.round_trip_s >= CONGESTED_ROUND_TRIP_S
+        is_congested = overflows and max(received, acknowledged) >= BACKLOG_BYTES_MIN
         self.congested_polls = CONGESTED_POLLS if is_congested else max(0, self.congested_polls - 1)
         # A node that only receives probes too, because the sender's own probe waits behind its backlog.
         self.quiet_polls = 0 if received and sample.sent != before.sent else self.quiet_polls + 1
