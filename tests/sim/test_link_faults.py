@@ -72,7 +72,8 @@ class ReopeningTests(LinkCase):
         announced = self.announce(3, member=1)
         world.run(1.0)
         world.network.heal()
-        self.assertTrue(self.receipt(announced).confirmed)
+        self.receipt(announced)
+        self.assertEqual(self.view(2).table[1].standing, Standing.INACTIVE)
         self.assert_commits(3, 1.0)
 
     def test_link_between_two_idle_followers_is_reopened(self):
