@@ -97,6 +97,8 @@ def settings_of(config: Config, built_in: Collection[str]) -> tuple[dict[str, An
 
 
 def _plain(instance: object, attribute: object, value: object) -> object:
+    if isinstance(value, float):
+        return float(value)  # the JSON encoder rejects subclasses
     return str(value) if isinstance(value, Path) else value
 
 
