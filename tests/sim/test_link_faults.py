@@ -189,3 +189,14 @@ class FrozenSuccessorTests(LinkCase):
         self.announce(1, holdable=False)
         world.freeze(1, loses_packets=True)
         self.assert_commits(2, 0.5)
+
+    def test_restarted_member_learns_of_an_absence_that_the_log_lacks(self):
+        world = self.start(2, planned_floor=2)
+        world.crash(2)
+        world.run(0.01)
+        self.assertTrue(self.receipt(self.announce(1)).unsafe)
+        world.run(2.0)
+        world.restart(2)
+        world.run(0.1)
+        self.assertIs(self.view(2).standing_of(1), Standing.INACTIVE)
+        check_quorum_commits(world)

@@ -211,6 +211,11 @@ class AbsenceProtocol:
         if self.changes.unanswered and self.own.core.announced:
             self.context.send(master, self._announcement())
 
+    def on_link(self, peer: int) -> None:
+        """Repeat an announcement that the log lacks, because a restarted peer would wait for this node's votes."""
+        if self.changes and self.own.core.announced and self.journal.table[self.context.me].absence < self._key:
+            self.context.send(peer, self._announcement())
+
     def continue_leaving(self) -> None:
         """Become inactive once outstanding flights are complete and mastership is handed over, or after a timeout.
 

@@ -445,6 +445,7 @@ class Replica:
         self.coordinator.on_link(event.peer)
         self.reads.on_link(event.peer)
         self.proxy.on_link(event.peer)
+        self.absence.on_link(event.peer)
         self.follower.on_link(event.peer)
         self.server.end_stream(event.peer)
         candidacy = self.mastership.core.candidacy
