@@ -201,7 +201,8 @@ class Transfer:
         # that shrank without a higher log epoch would look like a disk that has lost data.
         if self.received and self.next_seq > journal.tail:
             self._write(journal)
-        if journal.commit(min(committed, self.match)):
+        # Until a snapshot is installed, the log still has the entries that it replaces, which may differ.
+        if self.snapshot is None and journal.commit(min(committed, self.match)):
             context.signal(Advanced())
         # The request acknowledges the entries, so waiting for the write limits what this node holds in memory.
         journal.when_durable((Send(self.source, self.fetch(context)),))
