@@ -403,7 +403,7 @@ class LinkManager:
         link.probe(on_passed, full_size=True)
 
     def redial(self, peer: int) -> None:
-        """Dial ``peer`` anew, because the packets of a pending attempt may have been lost."""
+        """Dial ``peer`` again, because the packets of a pending attempt may have been lost."""
         if peer in self._diallers and self.is_running:
             self._diallers[peer].retry()
             for link in tuple(self._open):
