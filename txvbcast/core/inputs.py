@@ -242,6 +242,8 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     :ivar ticket: the driver's id for the request.
     :ivar expected_s: the expected duration, or None to estimate it from ``kind`` and ``facts``.
     :ivar holdable: whether the change can be deferred until the cluster has confirmed the absence.
+    :ivar keep_vote: whether the source asks that no member loses its vote while the change lasts.
+    :ivar copying: whether the guest keeps running for all but a moment of the change.
     """
 
     ticket: int
@@ -250,6 +252,8 @@ class ChangeBegan(msgspec.Struct, frozen=True):
     facts: Mapping[str, object]
     holdable: bool
     source: str
+    keep_vote: bool = False
+    copying: bool = False
 
 
 class MemberAbsent(msgspec.Struct, frozen=True):
@@ -264,6 +268,8 @@ class MemberAbsent(msgspec.Struct, frozen=True):
     expected_s: float | None
     facts: Mapping[str, object]
     source: str
+    keep_vote: bool = False
+    copying: bool = False
 
 
 class ChangeUpdated(msgspec.Struct, frozen=True):
