@@ -33,12 +33,11 @@ class FeatureLevelTests(unittest.SynchronousTestCase):
         self.assertEqual(level_mentions(page), ["feature\nlevel", "level 5"])
 
     def test_latest_release_has_the_current_version_and_level(self) -> None:
-        table = rows(UPGRADING.read_text(), "## Feature levels")
-        releases = [release for release, _, _ in table if release != "unreleased"]
-        self.assertEqual((releases[-1], int(table[-1][1])), (__version__, LEVEL))
+        release, level, _ = rows(UPGRADING.read_text(), "## Feature levels")[-1]
+        self.assertEqual((release, int(level)), (__version__, LEVEL))
 
 
 class VersionTests(unittest.SynchronousTestCase):
     def test_package_and_changelog_have_the_current_version(self) -> None:
         self.assertEqual(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"], __version__)
-        self.assertIn(f"\n## {__version__}\n", CHANGELOG.read_text())
+        self.assertEqual(re.findall(r"^## (.*)", CHANGELOG.read_text(), re.MULTILINE)[0], __version__)
