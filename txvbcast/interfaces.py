@@ -425,6 +425,10 @@ class IChangeSink(Interface):
         sequence: int | None = None,
         hold_s: float | None = None,
         member: int | None = None,
+        *,
+        keep_vote: bool = False,
+        copying: bool = False,
+        during_copies: bool = False,
     ) -> Deferred[Clearance]:
         """Report the start of a VM change. If the change is already in progress, it is updated instead.
 
@@ -437,6 +441,10 @@ class IChangeSink(Interface):
             release it.
         :param member: the node ID of the affected member, if that is not this node. This node then announces the
             absence on that member's behalf.
+        :param keep_vote: whether to ask that no member loses its vote while the change lasts. Set it if the platform
+            can operate on several members at once.
+        :param copying: reserved for the built-in adapters.
+        :param during_copies: reserved for the built-in adapters.
         :returns: a Deferred that fires when the platform may proceed: when the absence is confirmed, ``hold_s`` has
             passed, or the change has ended. It fires immediately if the change is not announced, and never fails.
         """

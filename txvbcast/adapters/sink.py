@@ -136,6 +136,10 @@ class ChangeSink:
         sequence: int | None = None,
         hold_s: float | None = None,
         member: int | None = None,
+        *,
+        keep_vote: bool = False,
+        copying: bool = False,
+        during_copies: bool = False,
     ) -> Deferred[Clearance]:
         """See :meth:`txvbcast.interfaces.IChangeSink.begin`."""
         known = self._changes.get(source_id)
@@ -150,8 +154,9 @@ class ChangeSink:
         if not self._reserve_slot():
             self.counters["passed_over"] += 1
             return succeed(Clearance(confirmed=False))
+        notice = Notice(kind, facts, self.source, holdable, hold_s, member, None, keep_vote, copying, during_copies)
         try:
-            held = self._node.absences.hold(Notice(kind, facts, self.source, holdable, hold_s, member))
+            held = self._node.absences.hold(notice)
         except ValueError as error:
             self._report_rejection(str(error))
             return succeed(Clearance(confirmed=False))

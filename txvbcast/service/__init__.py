@@ -263,6 +263,7 @@ class Service(service.Service):
         holdable: bool = True,
         source: str = "application",
         wait: float = WAIT_S,
+        keep_vote: bool = False,
     ) -> Deferred[DeferrableChange]:
         """Announce that a VM change is about to make this node inactive. End it with :meth:`end_change`.
 
@@ -272,6 +273,7 @@ class Service(service.Service):
         :param holdable: whether the change can be deferred until the cluster can tolerate another absence.
         :param source: the name of the announcer, as shown in the status and the absence history.
         :param wait: the longest deferral in seconds. After that, the change is announced regardless.
+        :param keep_vote: whether to ask that no member loses its vote while the change lasts.
         :return: a Deferred that fires with the change when it may proceed. The change's ``confirmed`` and ``unsafe``
             hold the cluster's response, and its ``change_id`` identifies it.
         :raises TypeError: if an argument has the wrong type.
@@ -279,7 +281,8 @@ class Service(service.Service):
         """
         check_thread(_THIS)
         known = arguments.mapping("facts", facts or {})
-        notice = Notice(kind, known, source, holdable, arguments.wait("wait", wait), expected_s=expected)
+        hold_s = arguments.wait("wait", wait)
+        notice = Notice(kind, known, source, holdable, hold_s, expected_s=expected, keep_vote=bool(keep_vote))
         held = self.driver.absences.hold(notice)
         return held.go.addCallback(lambda go: held)
 
@@ -301,6 +304,7 @@ class Service(service.Service):
         expected: float | None = None,
         facts: Mapping[str, object] | None = None,
         wait: float = WAIT_S,
+        keep_vote: bool = False,
     ) -> AsyncIterator[DeferrableChange]:
         """Announce an absence that lasts for the duration of an ``async with`` block.
 
@@ -311,7 +315,7 @@ class Service(service.Service):
         :return: an asynchronous context manager that yields the change.
         :raises Unsafe: if the cluster cannot tolerate the absence within ``wait`` seconds. The block is not entered.
         """
-        change = await self.begin_change(kind, expected, facts, wait=wait)
+        change = await self.begin_change(kind, expected, facts, wait=wait, keep_vote=keep_vote)
         if change.unsafe:
             change.end("cancelled")
             raise errors.Unsafe(change.unsafe)

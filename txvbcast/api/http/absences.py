@@ -79,7 +79,17 @@ class AbsenceRequests:
             if body.dry_run:
                 return respond(request, _admission(self._node.absences.refusal(member, expected_s)))
             hold_s = body.wait_ms / 1000
-            notice = Notice(body.kind, body.facts, source, True, hold_s, member, expected_s)
+            notice = Notice(
+                body.kind,
+                body.facts,
+                source,
+                True,
+                hold_s,
+                member,
+                expected_s,
+                body.keep_vote,
+                during_copies=body.during_copies,
+            )
             handle = self._node.absences.hold(notice)
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error

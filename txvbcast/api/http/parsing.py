@@ -52,6 +52,8 @@ class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     member: int | str | None = None
     dry_run: bool = False
     wait_ms: TimeoutMs = TIMEOUT_MS_DEFAULT
+    keep_vote: bool = False
+    during_copies: bool = False
 
 
 class EstimateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from txvbcast.admin_client.announcing import post_announcement
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.absences.absence_end import end_change, run_command
 from txvbcast.cli.child.kill_after import kill_after_option
@@ -32,6 +33,9 @@ fact_option = click.option(
 )
 wait_option = click.option(
     "--wait", type=DURATION, default="5s", show_default=True, help="Time to wait for the cluster to confirm."
+)
+keep_vote_option = click.option(
+    "--keep-vote", is_flag=True, help="Let all members keep their votes, as in a platform's announcement."
 )
 
 
@@ -64,6 +68,7 @@ def inactive() -> None:
 @wait_option
 @member_option
 @source_option
+@keep_vote_option
 @click.option("--force", is_flag=True, help="Keep the announcement even if it is unsafe or not confirmed.")
 @click.option("--dry-run", is_flag=True, help="Only check whether the absence would be safe now.")
 @single_node_command
@@ -75,6 +80,7 @@ def begin(
     wait: float,
     member: int | str | None,
     source: str | None,
+    keep_vote: bool,
     force: bool,
     dry_run: bool,
 ) -> None:
@@ -86,7 +92,7 @@ def begin(
     if dry_run:
         _dry_run(session, kind, expect, member)
         return
-    change = announce(session, kind, expect, facts, wait, force, member, source)
+    change = announce(session, kind, expect, facts, wait, force, member, source, keep_vote)
     expected = format_duration(change["expected_ms"] / 1000)
     verdict = "confirmed" if change["confirmed"] else "NOT confirmed"
     who = "" if member is None else f" of node {change.get('member', member)}"
@@ -187,6 +193,7 @@ def history(session: CommandSession, last: int) -> None:
 @wait_option
 @member_option
 @source_option
+@keep_vote_option
 @click.option("--force", is_flag=True, help="Run the command even if the absence is unsafe or not confirmed.")
 @kill_after_option
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
@@ -199,6 +206,7 @@ def run(
     wait: float,
     member: int | str | None,
     source: str | None,
+    keep_vote: bool,
     force: bool,
     kill_after: float,
     command: tuple[str, ...],
@@ -210,7 +218,7 @@ def run(
     Exits with CMD's exit code if CMD ran. Without --force, CMD is not run if the absence is unsafe (exit code 1) or the
     cluster does not respond (3). With --json, CMD's output goes to stderr.
     """
-    change = announce(session, kind, expect, facts, wait, force, member, source)
+    change = announce(session, kind, expect, facts, wait, force, member, source, keep_vote)
     code = run_command(session, change["change_id"], command, kill_after)
     if session.json:
         session.emit({**change, "command": list(command), "exit_code": code}, "")
@@ -226,6 +234,7 @@ def announce(
     force: bool,
     member: int | str | None = None,
     source: str | None = None,
+    keep_vote: bool = False,
 ) -> dict[str, Any]:
     """Announce a VM change. Cancel it if the cluster does not confirm it, unless ``force`` is set.
 
@@ -234,8 +243,9 @@ def announce(
     """
     body: dict[str, Any] = {"kind": kind, "facts": dict(map(_fact, facts)), "wait_ms": max(to_ms(wait_s), 1)}
     body |= _optional_fields(expect_s, member) | ({} if source is None else {"source": source})
+    body |= {"keep_vote": True} if keep_vote else {}
     try:
-        response = session.api.send("POST", "/v1/inactive", body=body, wait_s=wait_s)
+        response = post_announcement(session.api, body, wait_s)
     except CommandError as failed:
         if failed.code is not ExitCode.UNKNOWN:
             raise

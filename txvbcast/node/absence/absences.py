@@ -136,6 +136,8 @@ class Absences:
         wait_s: float = WAIT_S,
         member: int | None = None,
         opened: Callable[[int], None] = lambda change_id: None,
+        keep_vote: bool = False,
+        copying: bool = False,
     ) -> Deferred[ChangeReceipt]:
         """Announce immediately that a VM change makes a member inactive.
 
@@ -160,9 +162,9 @@ class Absences:
         self._opening[ticket] = _Opening(deferred, wait_s, opened)
         facts = dict(facts or {})
         if node == self._view.node_id:
-            self._step(inputs.ChangeBegan(ticket, kind, expected_s, facts, holdable, source))
+            self._step(inputs.ChangeBegan(ticket, kind, expected_s, facts, holdable, source, keep_vote, copying))
         else:
-            self._step(inputs.MemberAbsent(ticket, node, kind, expected_s, facts, source))
+            self._step(inputs.MemberAbsent(ticket, node, kind, expected_s, facts, source, keep_vote, copying))
         return deferred
 
     def update(self, change_id: int, expected_s: float | None, facts: Mapping[str, object] | None = None) -> None:

@@ -31,6 +31,9 @@ class Notice:
     :ivar hold_s: the longest deferral. A negative value or NaN counts as 0.
     :ivar member: the affected member, or None for this node.
     :ivar expected_s: the duration that an operator gave, or None to use the estimator.
+    :ivar keep_vote: whether to ask that no member loses its vote while the change lasts.
+    :ivar copying: whether the guest is only being copied, and keeps running for all but a moment.
+    :ivar during_copies: whether responsive members that are only being copied occupy no slot for this change.
     """
 
     kind: str
@@ -40,6 +43,9 @@ class Notice:
     hold_s: float | None = None
     member: int | None = None
     expected_s: float | None = None
+    keep_vote: bool = False
+    copying: bool = False
+    during_copies: bool = False
 
 
 class Announcer(Protocol):
@@ -73,6 +79,8 @@ class Announcer(Protocol):
         wait_s: float,
         member: int,
         opened: Callable[[int], None],
+        keep_vote: bool,
+        copying: bool,
         /,
     ) -> Deferred[ChangeReceipt]:
         """Announce a change immediately."""
@@ -223,6 +231,8 @@ class DeferrableChange:
             wait_s if in_time else WAIT_S,
             self.member,
             self._on_opened,
+            notice.keep_vote,
+            notice.copying,
         )
         begun.addCallbacks(self._on_receipt, self._on_stopped)
 
