@@ -20,7 +20,8 @@ from tests.store.samples import absence
 from tests.tiers import extended
 from txvbcast.adapters.pause import Clocks
 from txvbcast.cli.diagnostics import doctor
-from txvbcast.cli.diagnostics.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
+from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
+from txvbcast.cli.diagnostics.security_checks import RECENT_MS
 from txvbcast.core.estimator import PAST_MIN
 from txvbcast.kv.manager import KeyValueManager
 

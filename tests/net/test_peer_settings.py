@@ -7,7 +7,7 @@ from twisted.trial import unittest
 
 from tests.config.test_reloading import LEAST
 from tests.net.samples import PAIR, MemoryCase, hello
-from txvbcast.cli.diagnostics.doctor import of_settings
+from txvbcast.cli.diagnostics.cluster_checks import of_settings
 from txvbcast.config.file import parse
 from txvbcast.config.shared import compared_settings
 from txvbcast.net.peer_settings import SettingsComparison

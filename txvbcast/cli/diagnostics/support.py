@@ -18,7 +18,9 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import Api, ApiResponse
 from txvbcast.admin_client.status_fields import complete
 from txvbcast.cli.atomic_file import atomic_write
-from txvbcast.cli.diagnostics.doctor import Finding, lines, of_history, of_machine, of_status
+from txvbcast.cli.diagnostics.doctor import of_machine, of_status
+from txvbcast.cli.diagnostics.finding import Finding, lines
+from txvbcast.cli.diagnostics.history_checks import of_history
 from txvbcast.cli.output.status_text import others
 from txvbcast.cli.session import CommandSession, node_command
 from txvbcast.wire.status import NodeStatus

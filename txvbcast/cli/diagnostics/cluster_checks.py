@@ -1,0 +1,154 @@
+"""The doctor's checks of the master, the quorum, the members and their settings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
+from txvbcast.cli.output.status_text import (
+    absence_text,
+    differences,
+    diverged,
+    master_of,
+    needed,
+    refusals,
+)
+from txvbcast.cli.output.tables import standing_text
+from txvbcast.config.reloading import RELOADABLE
+from txvbcast.wire.status import (
+    MemberStatus,
+    NodeStatus,
+    QuorumStatus,
+    SettingValue,
+)
+
+_COMPARE = "compare the two configurations, correct the wrong one, and restart that node"
+
+
+def of_cluster(status: NodeStatus) -> list[Finding]:
+    """Check the master, the quorum and the members.
+
+    The members are skipped if there is no master to report their status.
+    """
+    master, refused = master_of(status), refusals(status)
+    findings = [_refusal(node_id, reason, node_id in diverged(status)) for node_id, reason in refused.items()]
+    findings += [_difference(node_id, reason) for node_id, reason in differences(status).items()]
+    if status["configuration_differs"]:
+        advice = "update members in the configuration: if this node loses its disk, it finds the others only from there"
+        findings.append(Finding(WARNING, "members", status["configuration_differs"], advice))
+    if master is None:
+        return [_no_master(status), *findings]
+    master_finding = Finding(OK, "master", f"node {master}, epoch {status['epoch_text']}")
+    known = {status["node_id"], *refused}
+    others = [member for member in status["members"] if member["node_id"] not in known]
+    return [master_finding, _quorum(status["quorum"]), _own(status), *findings, *map(_member, others)]
+
+
+def _refusal(node_id: object, reason: str, has_diverged: bool) -> Finding:
+    advice = (
+        "keep both data directories, since acknowledged writes may be lost; see docs/operations/recovery.md"
+        if has_diverged
+        else _COMPARE
+    )
+    return Finding(PROBLEM, f"node {node_id}", f"no link to this node: {reason}", advice)
+
+
+def _difference(node_id: object, reason: str) -> Finding:
+    return Finding(WARNING, f"settings of node {node_id}", reason, _COMPARE)
+
+
+def _no_master(status: NodeStatus) -> Finding:
+    quorum = status["quorum"]
+    if quorum["hindrance"]:
+        advice = "start the missing nodes"
+        if status["epoch"]:  # this node has a log
+            advice += "; if one has permanently lost its disk, run against this node: vbcast members replace ID"
+        return Finding(PROBLEM, "master", f"no master can be elected: {quorum['hindrance']}", advice)
+    if status["master"] is None:
+        advice = "check that a majority of the voters are running and can reach this node; see vbcast events"
+        return Finding(PROBLEM, "master", "this node knows of no master, so it cannot commit", advice)
+    detail = f"no quorum: {needed(quorum)}"
+    return Finding(PROBLEM, "quorum", detail, "start the missing voters, or restore their network")
+
+
+def _quorum(quorum: QuorumStatus) -> Finding:
+    if quorum["needed"] == len(quorum["voters"]):
+        advice = "bring back the absent members; a cluster of three or more tolerates one failure"
+        return Finding(WARNING, "quorum", f"{needed(quorum)}: the cluster cannot tolerate another failure", advice)
+    return Finding(OK, "quorum", needed(quorum))
+
+
+def _own(status: NodeStatus) -> Finding:
+    state = status["state"] or status["standing"]
+    if state == "normal":
+        return Finding(OK, "standing", "this node is normal")
+    advice = "if this persists, find the change with vbcast inactive list, and end it with vbcast inactive end"
+    return Finding(WARNING, "standing", f"this node is {standing_text(state)}", advice)
+
+
+def _member(member: MemberStatus) -> Finding:
+    about = f"node {member['node_id']}"
+    standing, activity = member["standing"], absence_text(member)
+    detail = f"{member['name']} is {standing_text(standing)}{f': {activity}' if activity else ''}"
+    if not member["has_joined"]:
+        advice = f"start it with an empty data directory, or remove it: vbcast members remove {member['node_id']}"
+        return Finding(WARNING, about, f"{member['name']} is a member, but has not joined yet", advice)
+    if not member["has_named_disk"]:
+        advice = (
+            "it is re-admitted automatically once all nodes are up and run the same version; until then it cannot vote"
+        )
+        return Finding(WARNING, about, f"{member['name']} is not running on its registered disk", advice)
+    if member["link_fault"]:
+        advice = f"check the firewall and the MTU for TCP between this node and {member['peer']}"
+        return Finding(WARNING, about, f"{detail}; it is running, but there is no working link to it", advice)
+    if standing == "failed":
+        return Finding(WARNING, about, detail, "start it, or check its machine and network")
+    if not member["linked"] and standing != "inactive":
+        return Finding(
+            WARNING, about, f"{detail}, but there is no link to it", "check the network between the two nodes"
+        )
+    if not member["voter"] and standing != "inactive" and member["role"] != "learner":
+        advice = "it becomes a voter once it has the whole log; if that takes long, see that node's log file"
+        return Finding(WARNING, about, f"{detail}, and is not a voter", advice)
+    return Finding(OK, about, detail)
+
+
+# --- cluster-wide settings ---------------------------------------------------------------------
+
+
+def of_settings(status: NodeStatus) -> Iterator[Finding]:
+    """Check that the members have the same settings, resource managers and actions. Older versions do not compare."""
+    if status["settings"] is None:
+        return
+    compared, found = status["settings"]["compared"], status["settings"]["differences"]
+    yield from (_differing_setting(each["key"], each["values"]) for each in found)
+    unknown = [each for each in status["members"] if each["node_id"] not in compared and each["role"] != "witness"]
+    if older := [each["node_id"] for each in unknown if each["linked"]]:
+        detail = f"not compared with {_nodes(older)}: older versions do not report their settings"
+        yield Finding(WARNING, "settings", detail, "finish the upgrade, or compare the configuration files")
+    elif compared and not found:
+        yield Finding(OK, "settings", f"no difference in the cluster-wide settings of {_nodes(compared)}")
+    for name in status["missing_managers"]:
+        may_be_used = unknown or any(each["key"] == f"resource_managers.{name}" for each in found)
+        detail = "the log or snapshot has data for it, which this node ignores because it is not in resource_managers"
+        advice = "unless it was removed on purpose, add it; see docs/development/resource-managers.md"
+        yield Finding(PROBLEM if may_be_used else WARNING, f"resource manager {name}", detail, advice)
+
+
+def _differing_setting(key: str, values: list[SettingValue]) -> Finding:
+    by_value: dict[str, list[int]] = {}
+    for each in values:
+        by_value.setdefault(each["value"] or "missing", []).append(each["node_id"])
+    detail = f"{key} differs: " + "; ".join(f"{value} on {_nodes(ids)}" for value, ids in by_value.items())
+    section, _, name = key.partition(".")
+    then = "run vbcast reload there" if key in RELOADABLE or section in RELOADABLE else "restart those nodes"
+    advice = f"correct the configurations that are wrong, and {then}"
+    if section == "actions":
+        return Finding(PROBLEM, f"action {name}", detail, f"a host vetoes the runs that it does not know: {advice}")
+    if section == "resource_managers":
+        return Finding(PROBLEM, f"resource manager {name}", detail, f"the nodes' data can diverge: {advice}")
+    return Finding(WARNING, "settings", detail, advice)
+
+
+def _nodes(ids: list[int]) -> str:
+    return f"node{'s' * (len(ids) > 1)} {', '.join(map(str, ids))}"
