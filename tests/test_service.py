@@ -23,6 +23,7 @@ from zope.interface import implementer
 
 from tests import ROOT
 from tests.api.native.test_protocol import Client
+from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
 from txvbcast import Aborted, IObserver, IResourceManager, NoQuorum, Refused, Service, Tx, Unsafe
 from txvbcast.config import Config, HookConfig, SecurityConfig
@@ -124,12 +125,8 @@ class EmbeddedCase(unittest.TestCase):
             await deferLater(reactor, POLL_INTERVAL_S)
 
     def settled(self) -> bool:
-        """Return whether every node sees all members as normal, with node 1 as master."""
-        documents: list[Any] = [service.status() for service in self.services]
-        standings = [member["standing"] for document in documents for member in document["members"]]
-        masters = {document["master"] for document in documents}
-        own = {document["state"] for document in documents}
-        return set(standings) == {"normal"} and own == {"normal"} and masters == {1}
+        """Return whether every node sees all members as normal, and node 1 serves clients as master."""
+        return is_settled_on_lowest([service.status() for service in self.services])
 
 
 class ManagerOrderTests(EmbeddedCase):

@@ -82,7 +82,7 @@ class JoinCase(unittest.TestCase):
         service.startService()
         self.addCleanup(lambda: service.running and service.stopService())
         await service.listening
-        await until(lambda: service.status()["master"] and service.status()["kv_stores"][0]["quota_bytes"])
+        await until(lambda: service.status()["quorum"]["ok"] and service.status()["kv_stores"][0]["quota_bytes"])
         await until(lambda: service.status()["state"] == "normal")  # until then, it denies no request
         return service
 

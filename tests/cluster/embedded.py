@@ -15,13 +15,14 @@ from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
+from tests.cluster.forked import is_settled_on_lowest
 from tests.cluster.running import set_long_heartbeat_timeout
 from tests.test_service import Register
 from txvbcast import Service
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
-from txvbcast.deploy.local_cluster import claim_base_port, is_settled
+from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.kv.manager import KeyValueManager
 
 reactor: Any = default_reactor
@@ -56,8 +57,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def settle(nodes: list[EmbeddedNode]) -> None:
-    """Wait until all nodes are normal, agree on the master and have applied the same entries."""
-    await until(lambda: is_settled([node.service.status() for node in nodes]))
+    """Wait until all nodes are normal, follow the lowest one and have applied the same entries."""
+    await until(lambda: is_settled_on_lowest([node.service.status() for node in nodes]))
 
 
 async def stop(nodes: list[EmbeddedNode]) -> None:

@@ -16,14 +16,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import attrs
 
 from tests import ROOT
 from tests.tiers import THOROUGH
-from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
+from txvbcast.deploy.local_cluster import LocalCluster, LocalNode, is_settled
 
 #: The interval is long enough that polling adds no noticeable load to the cluster.
 POLL_INTERVAL_S: Final = 0.1
@@ -135,12 +135,26 @@ class ForkedNode(LocalNode):
             raise ChildProcessError(f"node {self.node_id} exited unexpectedly; its log is {self.log}")
 
 
+def is_settled_on_lowest(documents: Sequence[Any]) -> bool:
+    """Return whether nodes with these statuses are settled, and no handback to the lowest of them is still to come.
+
+    Any node may win an election, because one slow fsync outlasts the lowest node's head start.
+    """
+    return is_settled(documents) and documents[0]["master"] == min(each["node_id"] for each in documents)
+
+
 class ForkedCluster(LocalCluster):
     """A local cluster of :class:`ForkedNode`, whose waits tolerate a busy machine."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.nodes = {k: ForkedNode(**attrs.asdict(node, recurse=False)) for k, node in self.nodes.items()}
+
+    def start(self) -> None:
+        """Start every node, and wait until all are normal and the lowest is master."""
+        super().start()
+        nodes = self.nodes.values()
+        self.wait("the lowest node is master", lambda: is_settled_on_lowest([node.status() for node in nodes]))
 
     def wait(
         self, what: str, condition: Callable[[], bool], timeout_s: float = WAIT_S, interval_s: float = POLL_INTERVAL_S

@@ -104,12 +104,12 @@ def load_on(
 def common_master(nodes: Iterable[LocalNode]) -> int | None:
     """Return the master if all nodes agree on it and see every member as normal and linked, otherwise None.
 
-    The cluster need not be idle.
+    The master must already serve clients. The cluster need not be idle.
     """
     masters = set()
     for node in nodes:
         document = node.status()
-        if document is None or document["state"] != "normal":
+        if document is None or document["state"] != "normal" or not document["quorum"]["ok"]:
             return None
         if not all(member["standing"] == "normal" and member["linked"] for member in document["members"]):
             return None

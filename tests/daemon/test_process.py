@@ -95,7 +95,7 @@ class ProcessTests(unittest.TestCase):
 
     def serves(self) -> bool:
         try:
-            return self.api.get("/v1/status").to_json()["master"] == 1
+            return self.api.get("/v1/status").to_json()["quorum"]["ok"]
         except CommandError:
             return False
 

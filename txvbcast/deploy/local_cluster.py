@@ -194,6 +194,8 @@ class LocalNode:
 def is_settled(documents: Sequence[NodeStatus | None]) -> bool:
     """Return whether all nodes see each other as normal, agree on a master, and have applied the same entries.
 
+    A new master is known before it serves clients, so each node must also report a quorum.
+
     :param documents: the status of each node, or None for a node that did not respond.
     """
     states = [document for document in documents if document is not None]
@@ -201,7 +203,7 @@ def is_settled(documents: Sequence[NodeStatus | None]) -> bool:
         len(states) == len(documents)
         and len({(state["master"], state["applied"], state["committed"]) for state in states}) == 1
         and states[0]["master"] is not None
-        and all(state["state"] == "normal" for state in states)
+        and all(state["state"] == "normal" and state["quorum"]["ok"] for state in states)
         and all(member["standing"] == "normal" for state in states for member in state["members"])
     )
 
