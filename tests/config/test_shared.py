@@ -7,7 +7,8 @@ from twisted.trial import unittest
 
 from tests.config.test_reloading import LEAST
 from txvbcast.config.file import parse
-from txvbcast.config.shared import shared_settings
+from txvbcast.config.reloading import differences
+from txvbcast.config.shared import compared_settings, shared_settings
 
 SHARED = """\
 heartbeat: {interval: 100ms, timeout: 2s}
@@ -38,3 +39,14 @@ class SharedSettingsTests(unittest.TestCase):
         self.assertFalse(parse(LEAST + "master: {handback: true}", "node1.yaml").protocol.master.has_handback_delay)
         shared = shared_settings(parse(LEAST + "master: {handback_delay: 1s}", "node1.yaml"))
         self.assertTrue(parse(LEAST + yaml.safe_dump(shared), "node1.yaml").protocol.master.has_handback_delay)
+
+    def test_unset_floor_differs_from_one_after_a_join(self) -> None:
+        for section, is_set in (("{planned_floor: 1}", True), ("{last_man_standing: true}", False)):
+            shared = shared_settings(parse(f"{LEAST}quorum: {section}", "node1.yaml"))
+            self.assertIs(parse(LEAST + yaml.safe_dump(shared), "node1.yaml").protocol.quorum.has_planned_floor, is_set)
+
+    def test_stating_a_default_counts_in_a_reload_and_between_members(self) -> None:
+        unset = parse(LEAST, "node1.yaml")
+        stated = parse(LEAST + "quorum: {planned_floor: 1}\nmaster: {handback_delay: 1s}", "node1.yaml")
+        self.assertEqual(sorted(differences(unset, stated)), ["master", "quorum"])
+        self.assertNotEqual(compared_settings(unset, []), compared_settings(stated, []))

@@ -17,7 +17,7 @@ from txvbcast.kv.lessor import Lessor
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.event_log import EventLog
 from txvbcast.wire.kv_operations import Command, encode_command
-from txvbcast.wire.messages import LEVEL, LeaseMessage, Mode, Standing
+from txvbcast.wire.messages import LEVEL, NO_TRAITS, LeaseMessage, Mode, Standing
 
 #: The heartbeat timeout.
 TIMEOUT_S = 0.4
@@ -42,6 +42,7 @@ class Node:
         self.view.members = [SimpleNamespace(id=member) for member in cluster.peers]
         self.view.standing_of = lambda member: cluster.peers[member].core.standing
         self.view.absence_kind_of = lambda member: cluster.peers[member].core.kind
+        self.view.absence_traits_of = lambda member: NO_TRAITS
         self.lessor = Lessor(self, self.kv, self, self._send, node_id, hold_max_s)
         self.lessor.start()
 

@@ -22,6 +22,7 @@ from txvbcast.core import (
     master_term,
     mastership,
     member_entries,
+    member_monitor,
     reads,
 )
 from txvbcast.core import membership_table as table
@@ -67,6 +68,7 @@ from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.wire.messages import (
     NEW_DISK,
     AbsenceOver,
+    AbsenceTraits,
     ChangeMember,
     Claim,
     Entry,
@@ -156,6 +158,8 @@ PROFILES: Mapping[str, Options] = {
     "queued absences": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_confirmed_absences(),
     "evacuations": attrs.evolve(QUIET, seconds=10.0, disk_s=(0.0002, 0.002)).with_evacuations(),
     "lasting faults": attrs.evolve(QUIET, planned_floor=2, disk_s=(0.0002, 0.002)).with_lasting_faults(),
+    "platforms": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(),
+    "platforms and a rollback": attrs.evolve(QUIET, disk_s=(0.0002, 0.002)).with_platform_operations(rolls_back=True),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
     "unregistered disks": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
     "clones": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "isolated"), fault_every_s=0.6),
@@ -1309,4 +1313,25 @@ def handover_to_silent_member() -> Iterator[None]:
         replaced(Liveness, "is_reachable", lambda self, peer, now_s: peer in self.working),
         replaced(RollCall, "begin", staticmethod(all_present)),
     ):
+        yield
+
+
+@mutant(26, profile="platforms")
+def platform_takes_votes() -> Iterator[None]:
+    """A platform's announcement takes votes like any other."""
+    with replaced(member_monitor, "are_votes_kept", lambda *arguments: False):
+        yield
+
+
+@mutant(27, profile="platforms")
+def copied_member_never_campaigns() -> Iterator[None]:
+    """Only a member without a VM change starts an election."""
+    with replaced(Election, "_may_campaign", property(lambda self: not self.own.is_away and self.disks.may_lead)):
+        yield
+
+
+@mutant(28, profile="platforms and a rollback")
+def traits_not_announced() -> Iterator[None]:
+    """An absence has no traits, so a VM's image can be that of a sole voter."""
+    with replaced(AbsenceTraits, "__bool__", lambda self: False):
         yield

@@ -15,8 +15,16 @@ T = TypeVar("T")
 REQUIRED: Final[Any] = object()
 
 
-class Unconfigured(float):
+class Unconfigured:
     """The default of a setting for which it matters whether a configuration states it, even with the same value."""
+
+
+class UnconfiguredFloat(Unconfigured, float):
+    """An :class:`Unconfigured` duration or number."""
+
+
+class UnconfiguredInt(Unconfigured, int):
+    """An :class:`Unconfigured` whole number."""
 
 
 @attrs.frozen

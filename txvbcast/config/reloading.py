@@ -13,6 +13,7 @@ import attrs
 
 from txvbcast.config.declaration import Entry, Section
 from txvbcast.config.settings import CONFIG, Config
+from txvbcast.config.shared import stated_defaults
 
 
 def _units(section: Section[Any]) -> Iterator[tuple[Entry, bool]]:
@@ -62,7 +63,10 @@ def with_reloadable(before: Config, fresh: Config) -> Config:
 def differences(one: Config, other: Config) -> tuple[str, ...]:
     """Return the YAML keys of the settings that differ between two configurations."""
     paths = {**RELOADABLE, **RESTART_REQUIRED}
-    return tuple(key for key, path in paths.items() if attrgetter(path)(one) != attrgetter(path)(other))
+    stated = {key.partition(".")[0] for key, _ in stated_defaults(one).items() ^ stated_defaults(other).items()}
+    return tuple(
+        key for key, path in paths.items() if key in stated or attrgetter(path)(one) != attrgetter(path)(other)
+    )
 
 
 def _with(part: Any, path: str, value: object) -> Any:

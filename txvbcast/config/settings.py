@@ -15,7 +15,17 @@ import attrs
 
 from txvbcast.config.actions import ACTION_NAME, ACTION_NAME_WANTED, HOOK_TIMEOUT_S_MIN, ActionConfig
 from txvbcast.config.addresses import is_loopback
-from txvbcast.config.declaration import REQUIRED, Section, Setting, Unconfigured, declared, section, setting
+from txvbcast.config.declaration import (
+    REQUIRED,
+    Section,
+    Setting,
+    Unconfigured,
+    UnconfiguredFloat,
+    UnconfiguredInt,
+    declared,
+    section,
+    setting,
+)
 from txvbcast.config.etcd import DRAIN_MODES as DRAIN_MODES
 from txvbcast.config.etcd import EtcdConfig as EtcdConfig
 from txvbcast.config.value_types import (
@@ -227,9 +237,9 @@ class QuorumConfig:
     planned_floor: int = setting(
         "planned_floor",
         WHOLE,
-        1,
+        UnconfiguredInt(1),
         "Minimum number of voters that must remain when absent members give up their votes. A value of 2 prevents a "
-        "single node from committing alone.",
+        "single node from committing alone. If this is set, even to 1, a platform's announcements take votes too.",
         minimum=1,
         reloadable=True,
         cluster_wide=True,
@@ -243,6 +253,11 @@ class QuorumConfig:
         reloadable=True,
         cluster_wide=True,
     )
+
+    @property
+    def has_planned_floor(self) -> bool:
+        """Whether the configuration states the floor, which lets a platform's announcements take votes."""
+        return not isinstance(self.planned_floor, Unconfigured)
 
 
 @attrs.frozen
@@ -260,7 +275,7 @@ class MasterConfig:
     handback_delay_s: float = setting(
         "handback_delay",
         DURATION,
-        Unconfigured(1.0),
+        UnconfiguredFloat(1.0),
         "Delay before mastership is returned to that voter. Unless it is set, the delay "
         "[grows](../design/elections.md#handback) for a voter that is paused repeatedly without an announcement.",
         reloadable=True,

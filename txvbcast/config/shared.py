@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import reduce
+from operator import attrgetter
 from typing import Any, Final
 
 import attrs
 
+from txvbcast.config.declaration import Unconfigured
 from txvbcast.config.settings import CONFIG, Config
 
 #: The cluster-wide settings.
@@ -38,6 +40,15 @@ _DEFAULTS: Final = {
 }
 
 
+def stated_defaults(config: Config) -> dict[str, bool]:
+    """Return whether the configuration states each setting for which even its default value has an effect."""
+    return {
+        entry.key: not isinstance(attrgetter(entry.attribute)(config), Unconfigured)
+        for entry in CLUSTER_WIDE
+        if isinstance(entry.setting.default, Unconfigured)
+    }
+
+
 def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
     """Return the cluster-wide sections that differ from their defaults, by top-level YAML key.
 
@@ -46,13 +57,12 @@ def shared_settings(config: Config | Mapping[str, Any]) -> dict[str, Any]:
     :param config: a configuration, or its fields as for :func:`cluster_wide_values`.
     """
     values = cluster_wide_values(attrs.asdict(config) if isinstance(config, Config) else config)
-    changed = {key.partition(".")[0] for key, value in values.items() if value != _DEFAULTS.get(key)}
-    if isinstance(config, Config) and config.protocol.master.has_handback_delay:
-        changed.add("master")  # stating the default has an effect too
+    stated = stated_defaults(config) if isinstance(config, Config) else {}
+    changed = {key.partition(".")[0] for key, value in values.items() if value != _DEFAULTS.get(key) or stated.get(key)}
     settings: dict[str, Any] = {}
     for key, value in values.items():
         section, _, name = key.partition(".")
-        if section in changed:
+        if section in changed and stated.get(key, True):
             settings[section] = {**settings.get(section, {}), name: value} if name else value
     return settings
 
@@ -72,6 +82,8 @@ def compared_settings(config: Config, managers: Iterable[str]) -> dict[str, str]
         for key, value in cluster_wide_values(attrs.asdict(config)).items()
         if not key.startswith(("heartbeat", *NAMED_SECTIONS))
     }
+    if config.protocol.quorum.planned_floor == 1:  # a separate key, which older versions do not report
+        settings["quorum"] = f"{'with' if config.protocol.quorum.has_planned_floor else 'without'} planned_floor"
     modes = {each.name: each.required_mode for each in config.resource_managers}
     stores = {each.name for each in config.resource_managers if each.plugin == "kv"}
     for name in managers:  # one application may be a plugin on one node, and embedded or external on another

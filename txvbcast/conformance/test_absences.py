@@ -32,6 +32,7 @@ from txvbcast.wire.client_messages import Value
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import (
     AbsenceOver,
+    AbsenceTraits,
     Confirmed,
     Decide,
     Forward,
@@ -539,3 +540,16 @@ class RemainingVoterTests(ConformanceCase):
 
         expect_standing(absent, remaining.id, Standing.FAILED)
         absent.expect_none(Order, standing__voter=False)
+
+    @checks("ABS-26")
+    def test_no_vote_is_taken_while_an_absence_keeps_the_votes(self) -> None:
+        second, first = self.start_master().followers
+        traits = AbsenceTraits(keeps_votes=True)
+        first.announce(_LONG_MS, traits=traits)
+        expect_standing(second, first.id, Standing.INACTIVE, voter=True, traits=traits)
+        first.expect(Confirmed)
+
+        second.announce(_LONG_MS)
+
+        second.expect(Unsafe)
+        second.expect_none(Order, standing__voter=False)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 import attrs
+from msgspec import UNSET
 
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.core.context import ReplicaContext
@@ -22,13 +23,14 @@ from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.member_monitor import Departure, MemberMonitor
-from txvbcast.core.membership_table import leave_step
 from txvbcast.core.participant import Participant
 from txvbcast.core.signals import OwnStandingChanged
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
 from txvbcast.core.vm_changes import VmChanges, is_from
 from txvbcast.wire.messages import (
+    NO_TRAITS,
+    PROGRESS_LEVEL,
     AbsenceOver,
     Confirmed,
     EndChanges,
@@ -110,7 +112,7 @@ class AbsenceProtocol:
 
     # --- proxy announcements about this node -------------------------------------------
 
-    def on_proxy_announcement(self, kind: str, expected_ms: int, source: str, key: tuple[int, int]) -> bool:
+    def on_proxy_announcement(self, message: Inactive | StandingEntry) -> bool:
         """Adopt an absence that another node has announced on this node's behalf, as if this node had announced it.
 
         The announcement is ignored if it is already known, or if this node is returning from an absence, because the
@@ -118,7 +120,7 @@ class AbsenceProtocol:
 
         :returns: whether the announcement was adopted.
         """
-        incarnation, number = key
+        incarnation, number = key = (message.incarnation, message.change_id)
         if incarnation != self.context.incarnation or number <= self.changes.last_number:
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)
             return False
@@ -127,7 +129,8 @@ class AbsenceProtocol:
             self._skip_to(key)
             return False
         self.context.reach(CoverageProbe.PROXY_ADOPTED)
-        began = ChangeBegan(0, kind, max(expected_ms, 1) / 1000, {}, holdable=False, source=source)
+        expected_s, traits = max(message.expected_ms, 1) / 1000, message.traits or NO_TRAITS
+        began = ChangeBegan(0, message.kind, expected_s, {}, False, message.source, traits.keeps_votes, traits.copying)
         self.on_change_began(began, number)
         return True
 
@@ -204,11 +207,16 @@ class AbsenceProtocol:
             epoch=self.journal.log_epoch,
             stored=max(0, self.journal.stored),
             source=self.changes.source,
+            traits=self.changes.traits or UNSET,
         )
 
     def resend_announcement(self, master: int) -> None:
-        """Resend this node's absence announcement if the master has not replied, in case a message was lost."""
-        if self.changes.unanswered and self.own.core.announced:
+        """Resend this node's absence announcement until the master has replied and recorded its traits."""
+        if not self.own.core.announced:
+            return
+        table = self.journal.table
+        differs = table.level >= PROGRESS_LEVEL and (table[self.context.me].traits or NO_TRAITS) != self.changes.traits
+        if self.changes.unanswered or differs:
             self.context.send(master, self._announcement())
 
     def on_link(self, peer: int) -> None:
@@ -257,7 +265,7 @@ class AbsenceProtocol:
 
     def _answer_unsafe(self) -> None:
         """Report that the cluster will stall during this node's absence, because no member has taken over."""
-        step = leave_step(self.journal.table, self.context.me, self.context.config.quorum.planned_floor)
+        step = self.monitor.leave_step(self.context.me)
         self.changes.answer(self.own.core.announced_number, step.unsafe or "no normal voter can take over as master")
 
     def on_answer(self, peer: int, message: Confirmed | Unsafe) -> None:
@@ -316,7 +324,7 @@ class AbsenceProtocol:
         if key < self._key or not self.disks.is_self_registered:
             return
         is_news = key > self._key and standing is Standing.INACTIVE
-        if is_news and self.on_proxy_announcement(entry.kind, entry.expected_ms, entry.source, key):
+        if is_news and self.on_proxy_announcement(entry):
             return
         self._skip_to(key)
         if standing is Standing.NORMAL:

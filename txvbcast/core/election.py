@@ -403,13 +403,22 @@ class Election:
     # --- planned handovers ---------------------------------------------------------
 
     def successor(self) -> int:
-        """Return the normal voter with the lowest id that can take over mastership, or 0 if there is none."""
-        return min(filter(self.can_take_over, self.context.others), default=0)
+        """Return the voter with the lowest ID that can take over, preferring normal ones, or 0 if there is none."""
+        able = filter(self.can_take_over, self.context.others)
+        return min(able, key=lambda node_id: (not self._is_eligible(node_id), node_id), default=0)
 
     def can_take_over(self, node_id: int) -> bool:
         """Return whether mastership can be handed over to ``node_id`` now."""
         is_reachable = self.liveness.is_reachable(node_id, self.context.now_s)
-        return self._is_eligible(node_id) and is_reachable and self.disks.is_registered(node_id)
+        is_better = self._is_eligible(node_id) or self._is_better_stand_in(node_id)
+        return is_better and is_reachable and self.disks.is_registered(node_id)
+
+    def _is_better_stand_in(self, node_id: int) -> bool:
+        """Return whether a voter is only being copied, while this node's own pause is imminent."""
+        member, own = self.journal.table[node_id], self.peers[self.context.me].core
+        is_pausing = self.own.is_away and own.standing is Standing.INACTIVE and not own.is_copying
+        is_copying = member.is_copying and self.peers[node_id].core.is_copying
+        return is_pausing and is_copying and member.voter and member.role is not Role.WITNESS
 
     def plan_handover(self, to: int, why: HandoverWhy) -> None:
         """Plan a leadership transfer: stop appending entries, and hand over once node ``to`` has the whole log."""

@@ -117,7 +117,9 @@ class Heartbeats:
         """
         present = self.peers[peer].core.standing in (Standing.NORMAL, Standing.CATCHING_UP)
         silence_s, timeout_s = self.liveness.silence_s(peer, self.context.now_s), self.liveness.timeout_s
-        return silence_s > timeout_s / 2 and (present or silence_s <= timeout_s)
+        # The silence of a member that is being copied suspends the leases, so it must not come from lost datagrams.
+        after_s = self.context.config.heartbeat.interval_s if self.peers[peer].core.is_copying else timeout_s / 2
+        return silence_s > after_s and (present or silence_s <= timeout_s)
 
     def _make(self, term: MasterTerm, peer: int) -> Heartbeat:
         member = self.journal.table[peer]

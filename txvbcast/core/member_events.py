@@ -136,7 +136,7 @@ class MemberEvents:
         if not self.context.is_member(message.member) or (proxy and message.revision != REVISION):
             return
         if proxy and message.member == self.context.me:
-            self.absence.on_proxy_announcement(message.kind, message.expected_ms, message.source, key)
+            self.absence.on_proxy_announcement(message)
             return
         deadline_s = self.context.now_s + silence_timeout_s(self.context.config, message.expected_ms / 1000)
         self.peers[message.member].on_announcement(message, deadline_s)

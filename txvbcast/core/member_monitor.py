@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 import attrs
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
@@ -19,12 +20,23 @@ from txvbcast.core.journal import Journal, members_of
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.member_entries import next_members_entry
-from txvbcast.core.membership_table import LeaveStep, Member, is_quorum, leave_step, unsafe_now
+from txvbcast.core.membership_table import LeaveStep, Member, are_votes_kept, is_quorum, leave_step, unsafe_now
 from txvbcast.core.reads import QuorumChecks
+from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
-from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingEntry, Unsafe
+from txvbcast.core.vm_changes import VmChanges
+from txvbcast.wire.messages import (
+    PROGRESS_LEVEL,
+    AbsenceTraits,
+    Confirmed,
+    Resumed,
+    Role,
+    Standing,
+    StandingEntry,
+    Unsafe,
+)
 
 
 @attrs.frozen
@@ -44,6 +56,7 @@ class MemberMonitor:
 
     :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
     :ivar departing: the master's own absence, once it is about to leave.
+    :ivar has_stood_in: whether the log has that absence only from standing in, which leaves the voter flags alone.
     :ivar roll_calls: by member, an absence and the check that the other members have responded since it was announced.
     :ivar unconfirmed: the absences that are confirmed as soon as the remaining voters have responded, by member.
     :ivar tail_before: the last seq as of the previous tick. A member that has stored it counts as caught up.
@@ -56,8 +69,11 @@ class MemberMonitor:
     own: OwnStanding
     disks: DiskRegistry
     checks: QuorumChecks
+    changes: VmChanges
+    responsiveness: Responsiveness
     resumed: dict[int, Resumed] = attrs.field(factory=dict)
     departing: Departure | None = None
+    has_stood_in: bool = False
     roll_calls: dict[int, tuple[tuple[int, int], RollCall]] = attrs.field(factory=dict)
     unconfirmed: dict[int, tuple[int, int]] = attrs.field(factory=dict)
     tail_before: int = 0
@@ -68,7 +84,7 @@ class MemberMonitor:
         self.resumed.clear()
         self.roll_calls.clear()
         self.unconfirmed.clear()
-        self.departing = None
+        self.departing, self.has_stood_in = None, False
         self.tail_before = self.tail_now = self.journal.tail
 
     def on_tick(self) -> None:
@@ -103,6 +119,8 @@ class MemberMonitor:
                 continue
             if about:
                 self.context.reach(CoverageProbe.MORE_STANDINGS_OF_ONE_MEMBER)
+            if wanted.node_id == self.context.me:
+                self.has_stood_in = wanted.standing is Standing.INACTIVE and self.departing is None
             term.order_standing(wanted)
             if wanted.standing is not Standing.INACTIVE:
                 self.resumed.pop(wanted.node_id, None)
@@ -133,14 +151,40 @@ class MemberMonitor:
             # An elected master has the most up-to-date log, so it does not need to catch up.
             key = max(key, member.absence)
             return self._entry(member, Standing.NORMAL, "is the master, so its log is complete", key, voter=True)
-        return None
+        if self.own.state is not OwnState.INACTIVE or any(map(self._is_unrecorded, self.context.others)):
+            return None
+        traits = self._traits(member, term)
+        if traits == member.traits and (not traits or member.absence >= key):
+            return None
+        # A stand-in records its traits too, because they protect the votes and order the turns.
+        departure = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
+        return self._absence_entry(member, max(key, member.absence), departure, traits, member.voter)
 
     @property
     def has_departed(self) -> bool:
         """Whether this node's own absence is in the log."""
         member = self.journal.table[self.context.me]
         key = (self.context.incarnation, self.own.core.announced_number)
-        return member.standing is Standing.INACTIVE and member.absence >= key
+        return member.standing is Standing.INACTIVE and member.absence >= key and not self.has_stood_in
+
+    def _is_unrecorded(self, node_id: int) -> bool:
+        """Return whether another member has announced an absence for which the log still lists it as normal."""
+        member = self.journal.table[node_id]
+        is_announced = self._is_excused(member) and self.peers[node_id].core.absence > member.absence
+        return is_announced and member.standing is Standing.NORMAL
+
+    def _traits(self, member: Member, term: MasterTerm) -> AbsenceTraits | UnsetType:
+        """Return the traits to record for a member's absence. A copy counts as one only while the member responds."""
+        node_id = member.node_id
+        if self.journal.table.level < PROGRESS_LEVEL:
+            return UNSET
+        if node_id == self.context.me:
+            return self.changes.traits or UNSET
+        traits = self.peers[node_id].core.traits
+        was_running = member.standing is Standing.NORMAL or member.is_copying
+        is_current = was_running or term.stored.get(node_id, -1) >= max(member.since, self.tail_before)
+        responds = self.responsiveness.stalled_s(node_id, self.context.now_s) <= self.liveness.timeout_of(node_id)
+        return (traits if is_current and responds else AbsenceTraits(traits.keeps_votes)) or UNSET
 
     def _wanted_absent(self, member: Member, term: MasterTerm) -> StandingEntry | None:
         peer = self.peers[member.node_id].core
@@ -150,9 +194,13 @@ class MemberMonitor:
         if back is not None and (back.incarnation, back.change_id) >= peer.absence:
             self.context.reach(CoverageProbe.BACK_WHILE_STILL_ANNOUNCED)
             return None
-        if member.absence >= peer.absence:
-            return None  # the log already records this absence
-        return self._leave(member, peer.absence, Departure(peer.kind, peer.expected_ms, peer.source), term)
+        departure = Departure(peer.kind, peer.expected_ms, peer.source)
+        if member.absence < peer.absence:
+            return self._leave(member, peer.absence, departure, term)
+        traits = self._traits(member, term)
+        if member.standing is not Standing.INACTIVE or member.absence > peer.absence or traits == member.traits:
+            return None
+        return self._absence_entry(member, member.absence, departure, traits, member.voter)
 
     def _leave(
         self, member: Member, key: tuple[int, int], departure: Departure, term: MasterTerm
@@ -170,11 +218,26 @@ class MemberMonitor:
             self.context.reach(CoverageProbe.UNSAFE_AT_PLANNED_FLOOR if at_floor else CoverageProbe.UNSAFE_FOR_QUORUM)
         elif member.voter and not step.voter:
             self.context.reach(CoverageProbe.VOTE_TAKEN)
-        reason = step.unsafe or f"announced an absence ({departure.kind})"
-        entry = self._entry(member, Standing.INACTIVE, reason, key, voter=step.voter)
+        entry = self._absence_entry(member, key, departure, self._traits(member, term), step.voter)
+        return msgspec.structs.replace(entry, reason=step.unsafe or entry.reason)
+
+    def _absence_entry(
+        self, member: Member, key: tuple[int, int], departure: Departure, traits: AbsenceTraits | UnsetType, voter: bool
+    ) -> StandingEntry:
+        entry = self._entry(member, Standing.INACTIVE, f"announced an absence ({departure.kind})", key, voter)
         return msgspec.structs.replace(
-            entry, kind=departure.kind, expected_ms=departure.expected_ms, source=departure.source
+            entry, kind=departure.kind, expected_ms=departure.expected_ms, source=departure.source, traits=traits
         )
+
+    def leave_step(self, node_id: int, keep_vote: bool = False) -> LeaveStep:
+        """Return the next step towards a member's absence, given all announcements that this node has received.
+
+        :param keep_vote: whether that absence, which is not announced yet, asks that no member loses its vote.
+        """
+        table, config = self.journal.table, self.context.config
+        announced = [peer.core.traits for peer in self.peers.values() if peer.core.standing is Standing.INACTIVE]
+        is_requested = keep_vote or any(traits.keeps_votes for traits in (self.changes.traits, *announced))
+        return leave_step(table, node_id, config.quorum.planned_floor, are_votes_kept(table, config, is_requested))
 
     def _leave_step(self, member: Member, key: tuple[int, int], term: MasterTerm) -> LeaveStep | None:
         """Return the next step towards a member's absence, or None while the remaining voters have yet to respond.
@@ -183,10 +246,9 @@ class MemberMonitor:
         majority without each other anyway, and their master may be paused before a response could arrive.
         """
         table = self.journal.table
-        step = leave_step(table, member.node_id, self.context.config.quorum.planned_floor)
-        is_pair = sum(each.role is not Role.LEARNER for each in table.members) <= 2
+        step = self.leave_step(member.node_id)
         staying = [each for each in table.voters_of(Standing.NORMAL) if each not in (member.node_id, self.context.me)]
-        if step.voter == table[step.node_id].voter or is_pair or not staying:
+        if step.voter == table[step.node_id].voter or table.is_pair or not staying:
             return step
         roll_call = self._roll_call(term, member.node_id, key)
         missing = roll_call.missing(staying)
@@ -264,6 +326,7 @@ class MemberMonitor:
             expected_ms=member.expected_ms if standing is member.standing else 0,
             source="master",
             reason=reason,
+            traits=member.traits if standing is member.standing else UNSET,
         )
 
     # --- the answer to an announcement ---------------------------------------------

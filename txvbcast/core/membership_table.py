@@ -16,7 +16,18 @@ import attrs
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from txvbcast.wire.messages import NEW_DISK, Addresses, MemberRow, MembersEntry, Role, Standing, StandingEntry
+from txvbcast.config import ProtocolConfig
+from txvbcast.wire.messages import (
+    NEW_DISK,
+    PROGRESS_LEVEL,
+    AbsenceTraits,
+    Addresses,
+    MemberRow,
+    MembersEntry,
+    Role,
+    Standing,
+    StandingEntry,
+)
 
 #: The disk id of a member that has no registered disk. No real disk has this id.
 NO_DISK = f"{NEW_DISK}none"
@@ -53,6 +64,8 @@ class Member:
     :ivar name: the member's name; empty until the log records it.
     :ivar peer: the member's peer address; empty until the log records it.
     :ivar advertised: the addresses in the member's configuration. Until the log records them, snapshots omit the field.
+    :ivar traits: the traits of the member's absence, if it has any.
+    :ivar traits_since: the seq from which the absence has had these traits, which orders the members' turns.
     """
 
     node_id: int
@@ -70,6 +83,18 @@ class Member:
     peer: str = ""
     role: Role = Role.MEMBER
     advertised: Addresses | UnsetType = UNSET
+    traits: AbsenceTraits | UnsetType = UNSET
+    traits_since: int | UnsetType = UNSET
+
+    @property
+    def keeps_votes(self) -> bool:
+        """Whether the member is in an absence which asks that no member loses its vote."""
+        return self.traits is not UNSET and self.traits.keeps_votes
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the member is absent only because it is being copied, and responds to the master."""
+        return self.traits is not UNSET and self.traits.copying
 
     @property
     def absence(self) -> tuple[int, int]:
@@ -88,6 +113,7 @@ class Member:
             kind=self.kind,
             expected_ms=self.expected_ms,
             source=self.source,
+            traits=self.traits,
         )
 
     def row(self, **changes: Any) -> MemberRow:
@@ -121,6 +147,8 @@ class Member:
             peer=row.peer or self.peer,
             role=row.role or self.role,
             advertised=row.advertised or self.advertised,
+            traits=UNSET if begins else self.traits,
+            traits_since=UNSET if begins else self.traits_since,
         )
 
     @property
@@ -202,6 +230,11 @@ class MembershipTable:
         """The cluster's feature level: the highest that all members support. It limits which entries may be written."""
         return min(member.level for member in self.members)
 
+    @cached_property
+    def is_pair(self) -> bool:
+        """Whether at most two members are not learners, so that no majority remains without one of them."""
+        return sum(member.role is not Role.LEARNER for member in self.members) <= 2
+
     def can_lead(self, node_ids: Iterable[int]) -> bool:
         """Return whether any of these members could be master, which a witness cannot."""
         return any(self[node_id].role is not Role.WITNESS for node_id in node_ids)
@@ -235,6 +268,8 @@ def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> Mem
         expected_ms=entry.expected_ms,
         source=entry.source,
         since=seq,
+        traits=entry.traits,
+        traits_since=before.traits_since if entry.traits == before.traits else seq if entry.traits else UNSET,
     )
     if table.get(entry.node_id) is None:
         return attrs.evolve(table, strangers=_with(table.strangers, after))
@@ -324,11 +359,28 @@ class LeaveStep:
     unsafe: str = ""
 
 
-def leave_step(table: MembershipTable, node_id: int, planned_floor: int) -> LeaveStep:
+def are_votes_kept(table: MembershipTable, config: ProtocolConfig, is_requested: bool = False) -> bool:
+    """Return whether a platform's absence forbids clearing any voter flag.
+
+    Such an absence lasts for minutes, and often overlaps with others. A smaller quorum would then let one crash stop
+    the cluster, and one rolled-back VM commit alone.
+
+    :param is_requested: whether an announcement that the log does not record yet asks for that.
+    """
+    quorum = config.quorum
+    shrinks = quorum.has_planned_floor or quorum.last_man_standing or config.inactivity.at_once > 1
+    if shrinks or table.is_pair or table.level < PROGRESS_LEVEL:
+        return False
+    return is_requested or any(member.keeps_votes for member in table.members)
+
+
+def leave_step(table: MembershipTable, node_id: int, planned_floor: int, keeps_votes: bool = False) -> LeaveStep:
     """Return the next log entry needed for ``node_id`` to be absent while the remaining members keep a quorum.
 
     The voter set shrinks only as far as needed, and never below ``planned_floor``. The member with the longest absence
     loses its vote first, and ``node_id`` loses its vote last.
+
+    :param keeps_votes: the result of :func:`are_votes_kept`.
     """
     member = table[node_id]
     staying = {
@@ -344,7 +396,7 @@ def leave_step(table: MembershipTable, node_id: int, planned_floor: int) -> Leav
     removable = [other_id for _, other_id in absent] + ([node_id] if member.voter else [])
     left = set(table.voters)
     losing: list[int] = []
-    for candidate in removable:
+    for candidate in () if keeps_votes else removable:
         if is_quorum(left, staying):
             break
         left.discard(candidate)

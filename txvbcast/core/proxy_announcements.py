@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 import attrs
+from msgspec import UNSET
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
@@ -19,7 +20,16 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
 from txvbcast.core.vm_changes import estimate_of, is_from, proxy_source
-from txvbcast.wire.messages import SAFEGUARDS_LEVEL, SELF, AbsenceOver, EndChanges, Inactive, Standing, StandingEntry
+from txvbcast.wire.messages import (
+    SAFEGUARDS_LEVEL,
+    SELF,
+    AbsenceOver,
+    AbsenceTraits,
+    EndChanges,
+    Inactive,
+    Standing,
+    StandingEntry,
+)
 
 #: The ``revision`` of a proxy announcement. A member's own revisions start at 1, so they take precedence.
 REVISION = 0
@@ -99,6 +109,7 @@ class ProxyAnnouncements:
             epoch=self.journal.log_epoch,
             stored=0,
             source=source,
+            traits=AbsenceTraits(event.keep_vote, event.copying) or UNSET,
         )
         self.announcements[change_id] = ProxyAnnouncement(change_id, event.member, key, overdue_s, message)
         self.context.send_datagrams(message)

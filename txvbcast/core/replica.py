@@ -50,6 +50,7 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.proxy_announcements import ProxyAnnouncements
 from txvbcast.core.reads import QuorumChecks, Reads
 from txvbcast.core.reconfiguration import Reconfiguration
+from txvbcast.core.responsiveness import Responsiveness
 from txvbcast.core.roll_call import RollCall
 from txvbcast.core.standing import OwnStanding, Peers
 from txvbcast.core.states import MastershipRole, OwnState
@@ -81,7 +82,18 @@ class Replica:
         self.follower = Follower(context, journal, self.participant)
         self.mastership = Mastership.make(context, journal, self.disks)
         self.checks = QuorumChecks(context, journal)
-        self.monitor = MemberMonitor(context, journal, self.liveness, self.peers, self.own, self.disks, self.checks)
+        self.responsiveness = Responsiveness(self.liveness)
+        self.monitor = MemberMonitor(
+            context,
+            journal,
+            self.liveness,
+            self.peers,
+            self.own,
+            self.disks,
+            self.checks,
+            self.changes,
+            self.responsiveness,
+        )
         self.election = Election(
             context,
             journal,
@@ -506,6 +518,7 @@ class Replica:
         self.proxy.on_tick()
         for node_id, peer in self.peers.items():
             peer.on_tick(self.journal.table[node_id].standing)
+        self.responsiveness.on_tick(self.term, self.peers)
         self.monitor.on_tick()
         self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()

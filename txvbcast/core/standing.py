@@ -16,7 +16,7 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.states import OwnState
-from txvbcast.wire.messages import SELF, AbsenceOver, Inactive, Standing, StandingEntry
+from txvbcast.wire.messages import NO_TRAITS, SELF, AbsenceOver, AbsenceTraits, Inactive, Standing, StandingEntry
 
 # --- a member as others see it -----------------------------------------------------------
 
@@ -57,6 +57,7 @@ class PeerCore:
     :ivar deadline_s: when the current announcement becomes overdue, or None.
     :ivar since_s: when the member entered this standing.
     :ivar seq: the seq of the latest entry about the member.
+    :ivar traits: the traits of the latest absence, as announced. Those in the log may differ.
     """
 
     context: ReplicaContext
@@ -72,6 +73,12 @@ class PeerCore:
     deadline_s: float | None = None
     since_s: float = 0.0
     seq: int = 0
+    traits: AbsenceTraits = NO_TRAITS
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the member has announced nothing but a copy of its guest."""
+        return self.standing is Standing.INACTIVE and self.traits.copying
 
     def enter(self, standing: Standing, entry: StandingEntry | None) -> None:
         """Set the member's standing, and signal if it has changed. All standing changes go through this method."""
@@ -124,7 +131,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
         elif core.standing is Standing.INACTIVE:
             core.context.reach(CoverageProbe.ANNOUNCED_AGAIN)
         core.absence = (message.incarnation, message.change_id)
-        core.revision = message.revision
+        core.revision, core.traits = message.revision, message.traits or NO_TRAITS
         core.kind, core.source, core.expected_ms = message.kind, message.source, message.expected_ms
         core.announced_s = core.context.now_s
         core.deadline_s = deadline_s
@@ -142,6 +149,8 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
             core.expected_ms = entry.expected_ms
             core.announced_s = core.context.now_s
             core.deadline_s = deadline_s
+        if core.revision < 0:
+            core.traits = entry.traits or NO_TRAITS
         core.enter(Standing.INACTIVE, entry)
 
     @normal.upon(PeerInputs.ordered_catching_up).to(catching_up)

@@ -13,7 +13,7 @@ from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.replica import Replica
 from txvbcast.core.states import OwnState
 from txvbcast.core.status import absence_of
-from txvbcast.wire.messages import SELF, Addresses, FlightId, MemberLine, Standing
+from txvbcast.wire.messages import SELF, AbsenceTraits, Addresses, FlightId, MemberLine, Standing
 
 
 class ReplicaView:
@@ -230,6 +230,23 @@ class ReplicaView:
     def absence_kind_of(self, member: int) -> str:
         """Return the kind of VM change of a member's latest absence, or an empty string."""
         return self._replica.peers[member].core.kind
+
+    def absence_traits_of(self, member: int) -> AbsenceTraits:
+        """Return the traits of a member's latest absence, as it was announced."""
+        return self._replica.peers[member].core.traits
+
+    def is_absence_applied(self, member: int) -> bool:
+        """Return whether this node has applied the entry that records a member's latest announcement."""
+        row = self.applied_table[member]
+        return row.standing is Standing.INACTIVE and row.absence >= self._replica.peers[member].core.absence
+
+    def stalled_s(self, member: int) -> float:
+        """Return, on the master, how long a member that is being copied has lacked a working link or disk."""
+        return self._replica.responsiveness.stalled_s(member, self._replica.context.now_s)
+
+    def unsafe_without(self, member: int, keep_vote: bool) -> str:
+        """Return why the normal voters would be no quorum during a member's absence, or an empty string."""
+        return self._replica.monitor.leave_step(member, keep_vote).unsafe
 
     def absence_source_of(self, member: int) -> str:
         """Return the source of a member's latest absence: ``self``, or that of a proxy announcement."""

@@ -15,7 +15,7 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened
 from txvbcast.core.estimator import Estimate, estimate
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
-from txvbcast.wire.messages import SELF
+from txvbcast.wire.messages import SELF, AbsenceTraits
 
 #: The estimation methods that take a change's progress into account. Other methods always return the same duration, so
 #: their results are not announced again.
@@ -60,6 +60,8 @@ class VmChange:
     explicit: bool
     proxy: bool
     began_s: float
+    keep_vote: bool = False
+    copying: bool = False
     ends_s: float = 0.0
     overdue_s: float = 0.0
     answered: bool = False
@@ -109,6 +111,8 @@ class VmChanges:
             explicit=began.expected_s is not None,
             proxy=proxy_number is not None,
             began_s=self.context.now_s,
+            keep_vote=began.keep_vote,
+            copying=began.copying,
         )
         found = self._estimate(change, began.expected_s)
         self._expect(change, found.expected_s)
@@ -207,6 +211,14 @@ class VmChanges:
     def holdable(self) -> bool:
         """Whether every VM change in progress can be deferred until the cluster has confirmed the absence."""
         return all(change.holdable for change in self.in_progress.values())
+
+    @property
+    def traits(self) -> AbsenceTraits:
+        """The traits of the absence that the changes form together."""
+        changes = self.in_progress.values()
+        copying = bool(changes) and all(change.copying for change in changes)
+        has_turn = copying and any(change.holdable for change in changes)
+        return AbsenceTraits(any(change.keep_vote for change in changes), copying, has_turn)
 
     @property
     def remaining_ms(self) -> int:

@@ -25,10 +25,11 @@ class LeaseClock:
 
     :ivar now_ms: the time as of the last call of :meth:`advance`, counted from 0.
     :ivar absent_ms: the part of that time during which a member was absent.
+    :ivar unsure_ms: the latest stretch of that time that :meth:`backdate` may yet count as an absence.
     """
 
     def __init__(self, real_s: float) -> None:
-        self.now_ms = self.absent_ms = 0
+        self.now_ms = self.absent_ms = self.unsure_ms = 0
         self._real_s = self._resumes_s = real_s
         self._now_s = self._absent_s = self._absent_until_s = 0.0
 
@@ -47,6 +48,12 @@ class LeaseClock:
             self._absent_until_s = self._now_s + GRACE_S
         self._absent_s += max(0.0, min(self._now_s, self._absent_until_s) - before_s)
         self.now_ms, self.absent_ms = int(self._now_s * 1000), int(self._absent_s * 1000)
+
+    def backdate(self, seconds: float) -> None:
+        """Count the last ``seconds`` as an absence, because a pause was noticed only now."""
+        self._absent_s += max(0.0, min(seconds, self._now_s - self._absent_until_s))
+        self._absent_until_s = self._now_s + GRACE_S
+        self.absent_ms = int(self._absent_s * 1000)
 
 
 class Deadlines:
@@ -98,7 +105,7 @@ class Deadlines:
         leases = self._running.pop_before(self._clock.now_ms, count_max)
         for lease in leases:
             due_ms = self.due_ms[lease]
-            if self.left_ms(lease) < 0:
+            if self.left_ms(lease) + self._clock.unsure_ms < 0:
                 self._limits.set(lease, due_ms)
             else:
                 self._limits.set(lease, due_ms + self._hold_max_ms)
@@ -110,7 +117,8 @@ class Deadlines:
         at_limit = self._limits.pop_before(self._clock.now_ms, count_max)
         for lease in at_limit:
             self.held.discard(lease)
-        others = self.held.pop_before(self._clock.now_ms - self._clock.absent_ms, count_max - len(at_limit))
+        aged_ms = self._clock.now_ms - self._clock.absent_ms - self._clock.unsure_ms
+        others = self.held.pop_before(aged_ms, count_max - len(at_limit))
         for lease in others:
             self._limits.discard(lease)
         return at_limit + others

@@ -20,8 +20,8 @@ keeps its deadline for a lease at or after that time, and only its own commands 
 Below ``KV_LIMITS_LEVEL`` there are no checkpoints and no carried deadlines. An expiry then names only IDs, so it can
 hit a lease that is granted again with the same ID while the command is under way.
 
-An announced absence holds all leases, because any holder may run on the absent member's machine. See
-:mod:`txvbcast.kv.lease_deadlines`.
+An announced absence holds all leases, because any holder may run on the absent member's machine. A member that
+is only being copied holds them only while it does not respond. See :mod:`txvbcast.kv.lease_deadlines`.
 """
 
 from __future__ import annotations
@@ -62,6 +62,9 @@ KEYS_NAMED: Final = 10
 #: Kinds of absence that end the processes on the member's machine. Their leases should expire so that other clients can
 #: take over, so none is held.
 TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
+#: A member that is being copied counts as paused after this many heartbeat intervals, but no sooner than that time.
+PAUSED_AFTER_INTERVALS: Final = 3
+PAUSED_AFTER_S_MIN: Final = 0.3
 #: The events that cannot wait for the next check: a master that has handed over may be paused or stopped at once.
 _URGENT_EVENTS: Final = frozenset({"mastership", "master_changed", "node_inactive"})
 
@@ -381,10 +384,18 @@ class Lessor:
     def _follow_absences(self, state: MasterState) -> None:
         """Note which members hold leases: from their announcement until they have caught up or failed."""
         absent = {}
-        view = self._node.view
+        view, clock = self._node.view, state.term.clock
+        paused_after_s = max(PAUSED_AFTER_INTERVALS * view.config.heartbeat.interval_s, PAUSED_AFTER_S_MIN)
+        clock.unsure_ms = 0
         for member in (line.id for line in view.members):
             standing, kind = view.standing_of(member), view.absence_kind_of(member)
             if standing is Standing.INACTIVE and kind not in TAKEOVER_KINDS:
+                if view.absence_traits_of(member).copying:
+                    stalled_s = view.stalled_s(member)
+                    if stalled_s <= paused_after_s:
+                        clock.unsure_ms = max(clock.unsure_ms, round(stalled_s * 1000))
+                        continue
+                    clock.backdate(stalled_s)
                 absent[member] = kind
             elif member in state.absent and standing not in (Standing.NORMAL, Standing.FAILED):
                 absent[member] = state.absent[member]

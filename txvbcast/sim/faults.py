@@ -66,9 +66,13 @@ class FaultInjector:
     """Injects faults into a simulated cluster. Each fault ends automatically after a while.
 
     :param pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
+    :param has_traits: whether some announcements come from a platform.
     """
 
-    def __init__(self, world: World, random: Random, pauses_lose_packets: bool = False) -> None:
+    def __init__(
+        self, world: World, random: Random, pauses_lose_packets: bool = False, has_traits: bool = False
+    ) -> None:
+        self.has_traits = has_traits
         self.pauses_lose_packets = pauses_lose_packets
         self.world = world
         self.random = random
@@ -147,6 +151,10 @@ class FaultInjector:
         """Return the IDs of all nodes except ``node_id``."""
         return [peer for peer in self.world.nodes if peer != node_id]
 
+    def draw_trait(self) -> bool:
+        """Return whether an announcement gets one of the traits of a platform's."""
+        return self.has_traits and self.random.random() < 0.6
+
     def announce(
         self,
         node_id: int,
@@ -158,7 +166,13 @@ class FaultInjector:
         """Make a running node announce an absence, its own or that of ``member``, and call ``then`` with the result."""
         if self.knows(node_id, member or node_id) and not self.faults_stopped:
             begun = self.world.nodes[node_id].driver.absences.begin(
-                "migrate_out", expected_s, holdable=holdable, wait_s=1.0, member=member
+                "migrate_out",
+                expected_s,
+                holdable=holdable,
+                wait_s=1.0,
+                member=member,
+                keep_vote=self.draw_trait(),
+                copying=self.draw_trait(),
             )
             begun.addCallback(then)
             begun.addErrback(_swallow, NoQuorum)

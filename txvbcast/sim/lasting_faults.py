@@ -92,7 +92,8 @@ class LastingFaults:
         ]
 
     def _announce(self, node_id: int) -> None:
-        notice = Notice("migrate_out", {}, "operator", holdable=False, expected_s=QUEUED_S)
+        draw = self._injector.draw_trait
+        notice = Notice("migrate_out", {}, "operator", False, expected_s=QUEUED_S, keep_vote=draw(), copying=draw())
         self._absences[node_id] = self._world.nodes[node_id].driver.absences.hold(notice)
 
     def _evacuate(self, node_id: int) -> None:

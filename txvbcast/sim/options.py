@@ -43,6 +43,9 @@ LINK_FAULTS = ("connections_dropped", "small_mtu", "tcp_blocked")
 LINK_SHARE = 0.3
 #: The fraction of runs whose faults last until the cluster's progress has been checked.
 LASTING_SHARE = 0.15
+#: The share of runs with overlapping operations of a platform, and of the other runs whose absences have traits.
+PLATFORM_SHARE = 0.1
+TRAITS_SHARE = 0.4
 #: Maximum transactions per second by minimum cluster size, since transactions cost more in larger clusters.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -70,6 +73,8 @@ class Options:
     :ivar witness: whether the last node is a witness.
     :ivar pauses_lose_packets: whether a pause stops a node's whole machine, and not only its process.
     :ivar lasting: whether the faults of :mod:`~txvbcast.sim.lasting_faults` take the place of ``faults``.
+    :ivar platforms: whether those of :mod:`~txvbcast.sim.platform_operations` do.
+    :ivar traits: whether announcements have random traits. A ``planned_floor`` of 1 then counts as unset.
     """
 
     nodes: int
@@ -102,6 +107,8 @@ class Options:
     witness: bool = False
     pauses_lose_packets: bool = False
     lasting: bool = False
+    platforms: bool = False
+    traits: bool = False
 
     @classmethod
     def draw(cls, seed: int, soak: bool = False) -> Options:
@@ -143,6 +150,7 @@ class Options:
             comings=Random(f"members {seed} {soak}").random() < 0.25,
             queue_bytes=Random(f"queue {seed} {soak}").choice([1000, 10_000, QueueConfig().max_bytes]),
             pauses_lose_packets=Random(f"pauses {seed} {soak}").random() < 0.5,
+            traits=Random(f"traits {seed} {soak}").random() < TRAITS_SHARE,
         )
         if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE:
             return options.with_lossy_disks()
@@ -152,9 +160,17 @@ class Options:
             return options.with_evacuations()
         if not soak and Random(f"lasting faults {seed}").random() < LASTING_SHARE:
             return options.with_lasting_faults()
+        if not soak and (platforms := Random(f"platforms {seed}")).random() < PLATFORM_SHARE:
+            return options.with_platform_operations(rolls_back=platforms.random() < 0.2)
         if (links := Random(f"link faults {seed} {soak}")).random() < LINK_SHARE:
             return attrs.evolve(options, faults=(*options.faults, *links.sample(LINK_FAULTS, links.randint(1, 3))))
         return options
+
+    def with_platform_operations(self, rolls_back: bool = False) -> Options:
+        """Return a copy of these options with three nodes, the default quorum rules and overlapping operations."""
+        calm = attrs.evolve(self.with_confirmed_absences(), faults=(), platforms=True, seconds=25.0, rate=5.0)
+        usual = attrs.evolve(calm, nodes=3, planned_floor=1, last_man_standing=False, traits=True, upgraded=False)
+        return usual.with_lossy_disks() if rolls_back else usual
 
     def with_lasting_faults(self) -> Options:
         """Return a copy of these options in which faults persist, and nothing else can make a write fail."""
@@ -207,12 +223,13 @@ class Options:
 
     def config(self) -> ProtocolConfig:
         """Return the protocol configuration that all nodes share."""
+        floor = QuorumConfig().planned_floor if self.traits and self.planned_floor == 1 else self.planned_floor
         return ProtocolConfig(
             node_id=1,
             members=(),
             heartbeat=HEARTBEAT_PRESETS[self.preset],
             response_timeout=ResponseTimeoutConfig(inactive_s=self.inactive_s),
-            quorum=QuorumConfig(self.planned_floor, self.last_man_standing),
+            quorum=QuorumConfig(floor, self.last_man_standing),
             master=MasterConfig(handback=self.handback),
             limits=LimitsConfig(flights=self.flights, flight_bytes=self.flight_bytes, pending=self.pending),
             queue=QueueConfig(max_bytes=self.queue_bytes),

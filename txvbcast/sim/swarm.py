@@ -19,6 +19,7 @@ from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.lasting_faults import LastingFaults
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
+from txvbcast.sim.platform_operations import PlatformOperations
 from txvbcast.sim.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.slices import SlowApplies
 from txvbcast.sim.watch import Watcher
@@ -90,7 +91,9 @@ class Swarm:
             lossy=options.lossy,
         )
         self.world.refuse = self._refuse
-        self._injector = FaultInjector(self.world, Random(f"faults {seed}"), options.pauses_lose_packets)
+        self._injector = FaultInjector(
+            self.world, Random(f"faults {seed}"), options.pauses_lose_packets, options.traits
+        )
         self._faults_stopped = False
 
     def run(self) -> World:
@@ -102,6 +105,8 @@ class Swarm:
         self._remote.begin()
         if self.options.lasting:
             LastingFaults(self._injector).run(self.options.seconds)
+        elif self.options.platforms:
+            PlatformOperations(self._injector).run(self.options.seconds)
         else:
             world.clock.post(1.5, self._inject)
             world.run(self.options.seconds)

@@ -46,7 +46,8 @@ OPERATIONS_LEVEL = 10
 SAFEGUARDS_LEVEL = 11
 #: From this feature level on, a node streams its log and its snapshots to a peer that asks for it.
 STREAMS_LEVEL = 11
-#: From this feature level on, nodes probe quiet links, and the log deduplicates all forwarded transactions.
+#: From this feature level on, nodes probe quiet links, and the log deduplicates all forwarded transactions and records
+#: the traits of absences.
 PROGRESS_LEVEL = 12
 
 
@@ -192,6 +193,26 @@ class Flight(msgspec.Struct, frozen=True):
             )
 
 
+class AbsenceTraits(msgspec.Struct, frozen=True):
+    """The properties of an absence that a platform has announced.
+
+    :ivar keeps_votes: whether one of its VM changes asks that no member loses its vote.
+    :ivar copying: whether all of its VM changes only copy the running guest.
+    :ivar has_turn: whether ``copying`` holds, and one of the changes has waited for an absence slot.
+    """
+
+    keeps_votes: bool = False
+    copying: bool = False
+    has_turn: bool = False
+
+    def __bool__(self) -> bool:
+        return self.keeps_votes or self.copying
+
+
+#: The traits of any other absence, which messages and entries omit.
+NO_TRAITS = AbsenceTraits()
+
+
 class StandingEntry(msgspec.Struct, frozen=True):
     """A log entry that changes a member's standing (normal, inactive, catching up or failed) or its voter flag.
 
@@ -204,6 +225,7 @@ class StandingEntry(msgspec.Struct, frozen=True):
     :ivar expected_ms: the expected duration of the absence.
     :ivar source: who reported the change: ``self``, ``master``, or the name of a proxy announcer.
     :ivar reason: a human-readable explanation.
+    :ivar traits: the traits of the absence; absent if it has none, and below feature level 12.
     """
 
     node_id: NodeId
@@ -215,6 +237,7 @@ class StandingEntry(msgspec.Struct, frozen=True):
     expected_ms: Count = 0
     source: str = ""
     reason: str = ""
+    traits: AbsenceTraits | UnsetType = UNSET
 
 
 class MemberLine(msgspec.Struct, frozen=True):
@@ -1021,6 +1044,7 @@ class Inactive(msgspec.Struct, frozen=True):
     :ivar epoch: the epoch of the master whose log the sender holds.
     :ivar stored: the last seq that the sender has on disk.
     :ivar source: ``self``, or the name of the source of a proxy announcement.
+    :ivar traits: the traits of the absence; absent if it has none.
     """
 
     member: NodeId
@@ -1032,6 +1056,7 @@ class Inactive(msgspec.Struct, frozen=True):
     epoch: Count
     stored: Count
     source: str = SELF
+    traits: AbsenceTraits | UnsetType = UNSET
 
 
 class Confirmed(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from txvbcast.api.http.redaction import REDACTED, Redactor
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import respond
 from txvbcast.config import Config
+from txvbcast.config.declaration import UnconfiguredFloat, UnconfiguredInt
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.requirements import ADMIN
 
@@ -97,8 +98,8 @@ def settings_of(config: Config, built_in: Collection[str]) -> tuple[dict[str, An
 
 
 def _plain(instance: object, attribute: object, value: object) -> object:
-    if isinstance(value, float):
-        return float(value)  # the JSON encoder rejects subclasses
+    if isinstance(value, UnconfiguredFloat | UnconfiguredInt):
+        return value.real  # the JSON encoder rejects subclasses
     return str(value) if isinstance(value, Path) else value
 
 

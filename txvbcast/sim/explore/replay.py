@@ -147,6 +147,7 @@ class ReplayNode:
     def __init__(self, world: Replay, node_id: int, durable: Durable) -> None:
         scope = world.scope
         self.node_id = node_id
+        self._copied = scope.copied
         self.notes: list[Note] = []
         self.error = ""
         self._scope = scope
@@ -280,7 +281,9 @@ class ReplayNode:
 
     def on_leave(self, holdable: int) -> None:
         """Make this node announce an absence, as if a VM freeze were imminent."""
-        self.driver.absences.begin("freeze", FAR_S, holdable=bool(holdable))
+        self.driver.absences.begin(
+            "freeze", FAR_S, holdable=bool(holdable), keep_vote=bool(self._copied), copying=self.node_id in self._copied
+        )
 
     def on_end(self, change_id: int) -> None:
         """End this node's announced absence."""

@@ -107,6 +107,7 @@ class Scope:
     :ivar silent: the nodes that may time out their peers without a matching timeout on any other node.
     :ivar crashing: the nodes that may crash.
     :ivar leaving: the nodes that may announce an absence.
+    :ivar copied: if not empty, all absences are a platform's, and those of these nodes are copies.
     :ivar frozen: the nodes that may be paused.
     :ivar moves_to: the nodes to which an operator may move mastership.
     :ivar joining: the nodes that are initially not members, and may start at any time.
@@ -131,13 +132,14 @@ class Scope:
     silent: tuple[int, ...] = ()
     crashing: tuple[int, ...] = ()
     leaving: tuple[int, ...] = ()
+    copied: tuple[int, ...] = ()
     frozen: tuple[int, ...] = ()
     moves_to: tuple[int, ...] = ()
     joining: tuple[int, ...] = ()
     added: tuple[int, ...] = ()
     removed: tuple[int, ...] = ()
     disks: tuple[str, ...] = ()
-    planned_floor: int = 1
+    planned_floor: int = QuorumConfig().planned_floor
     last_man_standing: bool = False
     handback: bool = False
     prompt: frozenset[type[messages.Message]] = PROMPT
@@ -374,6 +376,16 @@ SCOPES: Mapping[str, Scope] = _named(
         claiming=(2,),
         leaving=(1, 2, 3),
         planned_floor=3,
+        prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored},
+        lost=LOST | {messages.Committed},
+    ),
+    Scope(
+        "platform",
+        "three nodes, a platform copies two and freezes the master, one returns",
+        nodes=3,
+        budgets={"leaves": 3, "ends": 1},
+        leaving=(1, 2, 3),
+        copied=(2, 3),
         prompt=PROMPT_ABSENCES | {messages.Start, messages.Stored},
         lost=LOST | {messages.Committed},
     ),

@@ -1,0 +1,159 @@
+"""Tests of the absences that platforms announce: their votes, leases and turns."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import attrs
+from twisted.trial import unittest
+
+from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
+from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.sim.lease_holders import TTL_S, Holders
+from txvbcast.sim.network import Conditions
+from txvbcast.sim.options import Options
+from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.world import World
+
+OPERATOR = Notice("snapshot", {}, "operator", holdable=False, expected_s=300.0)
+COPY = attrs.evolve(OPERATOR, source="vcenter", keep_vote=True, copying=True)
+HOOK = attrs.evolve(OPERATOR, source="hook", holdable=True, hold_s=100.0, keep_vote=True, during_copies=True)
+VMOTION = attrs.evolve(HOOK, source="vmware", copying=True)
+
+
+class PlatformCase(unittest.SynchronousTestCase):
+    def start(self, nodes=3, seed=1, udp=True, witnesses=(), watchers=(), **settings):
+        conditions = Conditions(datagram_loss=0.0 if udp else 1.0)
+        config = ProtocolConfig(1, (), **settings)
+        world = self.world = World(
+            seed, nodes, conditions, config=config, watchers=watchers, witnesses=frozenset(witnesses)
+        )
+        world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master", 0.05)
+        return world
+
+    def begin(self, notice, *node_ids, gap_s=0.2):
+        absences = {}
+        for node_id in node_ids:
+            absences[node_id] = self.world.nodes[node_id].driver.absences.hold(notice)
+            self.world.run(gap_s)
+        return absences
+
+    def voters(self):
+        return self.world.nodes[self.world.master()].driver.view.table.voters
+
+
+class VoteTests(PlatformCase):
+    def test_overlapping_announcements_take_no_vote(self):
+        for order in permutations((1, 2, 3)):
+            self.start()
+            self.begin(COPY, *order)
+            self.assertEqual(self.voters(), (1, 2, 3))
+
+    def test_other_absences_take_no_vote_meanwhile(self):
+        for first, second in permutations((COPY, OPERATOR)):
+            self.start()
+            self.begin(first, 1)
+            self.begin(second, 2)
+            self.assertEqual(self.voters(), (1, 2, 3))
+
+    def test_master_that_knows_the_absence_only_from_its_log_takes_no_vote(self):
+        world = self.start(state_bytes=1)
+        self.begin(COPY, 3)
+        world.freeze(3)
+        for node_id in (1, 2):
+            world.crash(node_id)
+            world.restart(node_id)
+        world.run(3.0)
+        self.begin(OPERATOR, 2, gap_s=1.0)
+        self.assertEqual(self.voters(), (1, 2, 3))
+
+    def test_proxy_announcement_takes_no_vote(self):
+        self.start()
+        for member in (2, 3):
+            self.begin(attrs.evolve(COPY, member=member), 1)
+        self.assertEqual(self.voters(), (1, 2, 3))
+
+    def test_witness_counts_as_a_third_member(self):
+        self.start(witnesses=[3])
+        self.begin(COPY, 3, 2)
+        self.assertEqual(self.voters(), (1, 2, 3))
+
+    def test_votes_are_taken_again_after_the_platform_has_finished(self):
+        world = self.start()
+        copies = self.begin(COPY, 3)
+        self.begin(OPERATOR, 3)
+        copies[3].end("done")
+        world.run(0.2)
+        self.begin(OPERATOR, 2)
+        self.assertEqual(self.voters(), (1,))
+
+    def test_configured_quorum_rules_still_take_votes(self):
+        for settings in (
+            {"quorum": QuorumConfig(planned_floor=1)},
+            {"quorum": QuorumConfig(last_man_standing=True)},
+            {"inactivity": InactivityConfig(at_once=2)},
+        ):
+            self.start(**settings)
+            self.begin(COPY, 3, 2)
+            self.assertEqual(self.voters(), (1,), settings)
+
+    def test_stand_in_of_a_pair_gives_up_its_vote_when_the_other_returns(self):
+        world = self.start(nodes=2)
+        copies = self.begin(COPY, 2, 1)
+        self.assertEqual(self.voters(), (1,))
+        copies[2].end("done")
+        world.run(1.0)
+        self.assertEqual(self.voters(), (2,))
+
+    def test_random_operations_keep_the_invariants(self):
+        for seed in range(4):
+            options = Options.draw(seed).with_platform_operations(rolls_back=seed == 0)
+            world = Swarm(seed, attrs.evolve(options, seconds=12.0)).run()
+            self.assertIn("node_inactive", [event["kind"] for _, _, event in world.events])
+
+
+class LeaseTests(PlatformCase):
+    def start_with_leases(self, **options):
+        self.holders = Holders()
+        self.start(watchers=[self.holders], **options).run(2.0)
+        return self.world
+
+    def test_dead_holder_loses_its_lease_on_time(self):
+        for udp in (True, False):
+            world = self.start_with_leases(udp=udp)
+            self.begin(COPY, 3, 1)
+            world.crash(2)
+            world.restart(2)
+            world.run(TTL_S + 2.0)
+            self.assertEqual(self.holders.ended, 1)
+
+    def test_overlapping_absence_of_another_source_suspends_the_leases(self):
+        world = self.start_with_leases()
+        self.begin(COPY, 3)
+        others = self.begin(OPERATOR, 3)
+        world.crash(2)
+        world.run(TTL_S + 1.0)
+        self.assertEqual(self.holders.ended, 0)
+        others[3].end("done")
+        world.run(TTL_S + 1.0)
+        self.assertEqual(self.holders.ended, 1)
+
+    def test_paused_holder_keeps_its_lease(self):
+        for copied in ((3,), (1, 2, 3), (3, 2, 1)):
+            for loses_packets in (False, True):
+                world = self.start_with_leases()
+                self.begin(COPY, *copied)
+                world.freeze(3, loses_packets)
+                world.run(2 * TTL_S)
+                world.thaw(3, clock_stood=loses_packets)
+                world.run(TTL_S)
+                self.assertEqual(self.holders.ended, 0)
+
+    def test_frozen_disk_suspends_the_leases(self):
+        world = self.start_with_leases()
+        self.begin(COPY, 3)
+        world.disk_factor[3] = 1e6
+        world.crash(2)
+        world.restart(2)
+        world.run(2 * TTL_S)
+        self.assertEqual(self.holders.ended, 0)
