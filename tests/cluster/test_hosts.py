@@ -1,4 +1,4 @@
-"""Run the commands of ``docs/getting-started.md`` on hosts that share nothing but a network.
+"""Run the manual's commands for set-up, membership and restoring on hosts that share nothing but a network.
 
 Each host has its own network, mount and PID namespaces, and the Debian package's directories, user and unit.
 """
@@ -139,7 +139,8 @@ class HostTests(unittest.TestCase):
             cable = f"ip link add v{k} type veth peer name eth0 netns {host.pid}; ip link set v{k} master switch up"
             self.assertEqual(switch.attempt(cable, ("--net",)).stderr, "")
             self.on(k, f"ip address add 192.0.2.{k}/24 dev eth0; ip link set eth0 up")
-        self.steps = iter(blocks((DOCS / "getting-started.md").read_text(), "console"))
+        pages = "getting-started.md", "operations/membership.md", "operations/backup-restore.md"
+        self.steps = (block for page in pages for block in blocks((DOCS / page).read_text(), "console"))
 
     def logs(self) -> str:
         return "".join(f"\n--- host {k} ---\n{host.read('*.log')[-3000:]}" for k, host in self.hosts.items())

@@ -8,7 +8,6 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.docs.pages import DOCS, PAGES, anchors, code
-from txvbcast.adapters import BUILT_IN
 
 #: Text in backticks that matches this pattern must be a path in the repository.
 _PATH = re.compile(
@@ -39,8 +38,17 @@ class PathTests(unittest.TestCase):
                     broken.append(f"{page.name}: {target}")
         self.assertEqual(broken, [])
 
+    def test_pages_and_headings_that_the_code_names_exist(self) -> None:
+        """A message names a heading as in ``see 'The signer' in docs/operations/certificates.md``."""
+        source = "".join(path.read_text() for path in (ROOT / "txvbcast").rglob("*.py"))
+        joined = re.sub(r'"\n +f?"', "", source)
+        named = re.findall(r"(?:'([\w -]+)' in )?(docs/[\w/-]+\.md)", joined)
+        self.assertIn(("The signer", "docs/operations/certificates.md"), named)
+        for heading, page in named:
+            self.assertTrue(f"# {heading}" in (ROOT / page).read_text(), (page, heading))
+
     def test_index_links_to_every_page(self) -> None:
-        """The adapters' pages are listed in their own index."""
+        """The site's navigation is made from the index."""
         index = (DOCS / "README.md").read_text()
-        names = [str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md") if page.stem not in BUILT_IN]
+        names = [str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")]
         self.assertEqual([name for name in names if f"]({name})" not in index], ["README.md"])

@@ -30,7 +30,9 @@ class GettingStartedTests(unittest.TestCase):
     def test_commands_run_in_order_and_read_back_their_writes(self) -> None:
         """The commands run unchanged in an empty directory, except that they use free ports."""
         run, stop = [text for text in blocks((ROOT / "README.md").read_text()) if "cluster/node$k" in text]
-        text = "".join([run, *blocks((DOCS / "getting-started.md").read_text())])
+        *tutorial, last = blocks((DOCS / "getting-started.md").read_text())
+        self.assertEqual(last, stop)
+        text = "".join([run, *tutorial])
         base, claim = claim_base_port(3)
         self.addCleanup(claim.close)
         text = re.sub(r"127\.0\.0\.1:84(\d\d)", lambda found: f"127.0.0.1:{base + int(found[1])}", text)
@@ -42,7 +44,7 @@ class GettingStartedTests(unittest.TestCase):
             "PYTHONPATH": str(ROOT),
             "VBCAST_NODE": f"127.0.0.1:{base + 12}",
         }
-        script = f"trap '{stop}' EXIT\n{text}"
+        script = f"trap 'kill -CONT $(cat cluster/node1.pid); {stop}' EXIT\n{text}"
         ran = subprocess.run(["bash", "-ec", script], cwd=folder, env=environment, capture_output=True, text=True)
         self.assertEqual(ran.returncode, 0, ran.stdout + ran.stderr)
         self.assertIn("\nhello", ran.stdout)

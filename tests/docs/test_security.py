@@ -68,7 +68,7 @@ if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
 
 
 class SecurityTests(unittest.SynchronousTestCase):
-    """``docs/reference/permissions.md`` and ``docs/operations/security.md``."""
+    """The pages on permissions, access control and its limits."""
 
     def test_permissions_page_is_up_to_date(self) -> None:
         """The page lists every request with its required permission."""
@@ -81,7 +81,7 @@ class SecurityTests(unittest.SynchronousTestCase):
 
     def test_documented_limits_match_the_code(self) -> None:
         """The table states the current value of each limit."""
-        table = dict(rows((DOCS / "operations/security.md").read_text(), "### Limits"))
+        table = dict(rows((DOCS / "reference/security.md").read_text(), "## Limits"))
         self.assertEqual(users.USERS_MAX, users.ROLES_MAX)
         for name, limit in (
             ("users, roles", f"{users.USERS_MAX:,} each"),

@@ -17,7 +17,7 @@ from txvbcast.sim import __main__ as command
 from txvbcast.sim.cost import MASTER, OTHER, SIZES, QuietCluster, beat_messages, flight_messages, table
 from txvbcast.wire.messages import Mode
 
-PAGE = ROOT / "docs" / "reference/performance.md"
+PAGE = ROOT / "docs" / "design/cost.md"
 TABLE = re.compile(r"(?<=\n)\| nodes \|.*\Z", re.DOTALL)
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":

@@ -59,7 +59,7 @@ class EtcdConfig:
         "cert",
         FILE,
         None,
-        "Server certificate of the [etcd port](../operations/security.md#existing-etcd-clients) only.",
+        "Server certificate of the [etcd port](security.md#existing-etcd-clients) only.",
         default_doc="the node's own",
         reloadable=True,
     )

@@ -597,7 +597,7 @@ class SecurityConfig:
         "ca_key",
         FILE,
         None,
-        "The CA's private key. It makes this node a [signer](../operations/security.md#the-signer), which admits "
+        "The CA's private key. It makes this node a [signer](../operations/certificates.md#the-signer), which admits "
         "invited hosts.",
         reloadable=True,
     )
@@ -613,7 +613,7 @@ class SecurityConfig:
         "auto_renew",
         BOOLEAN,
         True,
-        "Whether this node's certificate is [renewed](../operations/security.md#renewing-certificates) automatically.",
+        "Whether this node [renews](../operations/certificates.md#renewing-certificates) its own certificate.",
         reloadable=True,
     )
     cert_lifetime_s: float | None = setting(
@@ -853,7 +853,7 @@ class Config:
         "cluster.generation",
         WHOLE,
         0,
-        "[Generation](../operations/recovery.md#generations) of a recovered cluster. `vbcast restore --host` and"
+        "[Generation](recovery.md#generations) of a recovered cluster. `vbcast restore --host` and"
         " `vbcast members force-quorum` set it.",
         minimum=0,
         maximum=GENERATION_MAX,

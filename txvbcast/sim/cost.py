@@ -18,7 +18,7 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Message, Mode
 
-#: The cluster sizes in the table in docs/reference/performance.md.
+#: The cluster sizes in the table in docs/design/cost.md.
 SIZES = (2, 3, 5, 7, 15, 31, 51, 101)
 #: Number of transactions to average over, each in its own flight (log entry), and their payload size.
 FLIGHTS, PAYLOAD_BYTES = 4, 128

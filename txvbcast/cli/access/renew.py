@@ -102,7 +102,7 @@ def _from_signer(
     if end < now():
         raise ConfigError(
             f"{files.cert} expired on {format_time(end)}, so the signer cannot identify this node; see 'Expired "
-            "certificates' in docs/operations/security.md"
+            "certificates' in docs/operations/certificates.md"
         )
     credentials = ClientCredentials(files.ca, files.cert, files.key)
     signer = signer or find_signer(_known_addresses(config) + _guessed_addresses(config), read_authorities(files.ca))

@@ -100,7 +100,7 @@ def remove(session: CommandSession, node_id: int) -> None:
     if is_last_signer:
         click.echo(
             f"Warning: node {node_id} was the only signer that responded. Keep its CA key, and give it to another "
-            "node, or no host can join or renew its certificate: see 'The signer' in docs/operations/security.md",
+            "node, or no host can join or renew its certificate: see 'The signer' in docs/operations/certificates.md",
             err=True,
         )
     _print(session, response, f"node {node_id} is no longer a member; its data directory can be deleted")

@@ -107,7 +107,7 @@ def find_signer(addresses: Iterable[str], authorities: Sequence[x509.Certificate
     raise CommandError(
         "no-signer",
         f"no signer responds ({'; '.join(reasons) or 'no address is known'}); start the node that has security.ca_key, "
-        "or give another node the CA key: see 'The signer' in docs/operations/security.md",
+        "or give another node the CA key: see 'The signer' in docs/operations/certificates.md",
         code=ExitCode.UNREACHABLE,
     )
 

@@ -34,12 +34,14 @@ def of_security(document: SecurityStatus | None) -> list[Finding]:
     if valid_ms is not None and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
         has_expired = valid_ms <= 0
         detail = f"{'expired' if has_expired else 'expires'} on {document['valid_until']}"
-        advice = "run vbcast cert renew on the node's host; see docs/operations/security.md"
+        advice = "run vbcast cert renew on the node's host; see docs/operations/certificates.md"
         if document["expiring_ca"]:
             detail, advice = f"its CA, {document['expiring_ca']}, {detail}", REPLACE_CA
         found.append(Finding(PROBLEM if has_expired else WARNING, "certificate", detail, advice))
     for problem in document["problems"]:
-        found.append(Finding(WARNING, "certificate", problem, "the node keeps trying; see docs/operations/security.md"))
+        found.append(
+            Finding(WARNING, "certificate", problem, "the node keeps trying; see docs/operations/certificates.md")
+        )
     if missing := document["missing_hosts"]:
         detail = f"lacks the address {', '.join(missing)}, so clients that check host names reject this node"
         found.append(Finding(WARNING, "certificate", detail, renewal_advice(missing)))

@@ -18,7 +18,7 @@ from txvbcast.errors import ConfigError
 
 SETUP: Final = "vbcast platform setup"
 RUN_SETUP: Final = f"run '{SETUP}'"
-MANUAL: Final = "docs/operations/platforms.md"
+MANUAL: Final = "docs/operations/planned-pauses.md"
 
 _MARK: Final = f"# Written by '{SETUP}'."
 _SCRIPT: Final = f"""\
