@@ -12,7 +12,8 @@ RUN --mount=type=bind,from=build,source=/package,target=/package \
     apt-get update \
     && apt-get install --yes --no-install-recommends /package/*.deb \
     && rm -rf /var/lib/apt/lists/*
-USER txvbcast
+# Kubernetes can verify runAsNonRoot only for a numeric user.
+USER 840
 VOLUME /var/lib/txvbcast
 HEALTHCHECK --start-period=10m CMD ["vbcast", "status"]
 # The node runs as PID 1: it handles SIGTERM and reaps orphaned processes.

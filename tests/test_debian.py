@@ -116,6 +116,7 @@ class DebianTests(unittest.TestCase):
         self.check_container_image()
         self.check_removal_and_reinstallation()
         self.check_purge()
+        self.check_service_without_the_package()
 
     def check_installation(self) -> None:
         run = self.host.run
@@ -159,7 +160,7 @@ class DebianTests(unittest.TestCase):
         self.assertIn("NoNewPrivs:\t1\n", run(f"cat /proc/{self.service('MainPID')}/status"))
         run("systemd-analyze security --threshold=30 txvbcast@node1")
         self.host.wait("systemd-inhibit --list | grep txvbcast")
-        run("systemctl reload txvbcast@node1")
+        run("rm -f /bin/kill; systemctl reload txvbcast@node1")
         self.host.wait("journalctl --unit txvbcast@node1 | grep 'reloaded the configuration'")
 
     def check_clone(self) -> None:
@@ -177,7 +178,8 @@ class DebianTests(unittest.TestCase):
         self.assertEqual(self.service("Result"), "success")
         stage = last_stage((ROOT / "Containerfile").read_text())
         command = [*json.loads(stage["ENTRYPOINT"]), *json.loads(stage["CMD"])]
-        as_user = ["setpriv", f"--reuid={stage['USER']}", f"--regid={stage['USER']}", "--init-groups"]
+        self.assertRegex((ROOT / "Containerfile").read_text(), f"useradd .*--uid {stage['USER']} .* txvbcast\n")
+        as_user = ["setpriv", "--reuid=txvbcast", "--regid=txvbcast", "--init-groups"]
         as_first = shlex.join(["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", *as_user, *command])
         node = subprocess.Popen(self.host.command(f"exec {as_first} >/tmp/log 2>&1"))
         self.host.wait(shlex.join([*as_user, *json.loads(stage["HEALTHCHECK"].partition("CMD ")[2])]))
@@ -197,5 +199,25 @@ class DebianTests(unittest.TestCase):
 
     def check_purge(self) -> None:
         run = self.host.run
+        run("vbcast backup /tmp/backup; cp -a /usr/lib/txvbcast /opt/environment")
         run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
         self.assertEqual(run("find /etc/systemd/system -lname '*txvbcast*'; pgrep --uid txvbcast || true"), "")
+
+    def check_service_without_the_package(self) -> None:
+        """With only a virtual environment, ``--systemd`` installs the account and the units."""
+        run = self.host.run
+        run("userdel txvbcast; ln -s /opt/environment/bin/vbcast /usr/bin")
+        run("sed -i 1s,/usr/lib/txvbcast,/opt/environment, /opt/environment/bin/{twistd,vbcast}")
+        restore = "vbcast restore /tmp/backup --host 127.0.0.1 --systemd"
+        self.assertIn("belongs to another user", run(f"chown 1234 /opt/environment; ! {restore}"))
+        self.assertIn("cannot run txvbcast", run(f"chown 0 /opt/environment; chmod 700 /opt/environment; ! {restore}"))
+        run("test ! -e /etc/txvbcast; chmod 755 /opt/environment")
+        self.assertIn("Started the service txvbcast@node1", run(f"umask 077; {restore}"))
+        self.assert_serves()
+        self.assertEqual((self.service("User"), self.service("UnitFileState")), ("txvbcast", "enabled"))
+        self.assertIn("/var/lib/txvbcast/node1", self.service("RequiresMountsFor"))
+        run("systemctl start txvbcast-renew@node1.service; vbcast reset --yes")
+        self.assertEqual((self.service("ActiveState"), self.service("UnitFileState")), ("inactive", "disabled"))
+        create = "vbcast create --host 127.0.0.1 --systemd --home '/srv/a %n $b'"
+        self.assertIn("remove it if it is unused", run(f"! {create}"))
+        run(f"rm /etc/systemd/system/txvbcast@.service; {create}; test -e /srv/a*/node1/log.sqlite")

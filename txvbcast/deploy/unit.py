@@ -1,4 +1,4 @@
-"""Systemd units: the per-node units of ``vbcast init --systemd``, and the template unit of the Debian package."""
+"""Systemd units: the per-node units of ``vbcast init --systemd``, and the template units of a host's service."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from txvbcast.errors import ConfigError
 #: The system user that the per-node units run as.
 USER: Final = "vbcast"
 
+TEMPLATE_NAME: Final = "txvbcast@.service"
+
 
 def unit_name(node_name: str) -> str:
     """Return the file name of a node's unit."""
@@ -26,12 +28,6 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
     :param keys: key files that the service user must own, in addition to ``data_dir``.
     :raises ConfigError: if twistd is not installed next to this Python interpreter.
     """
-    twistd = Path(sys.executable).with_name("twistd")
-    if not twistd.exists():
-        raise ConfigError(
-            f"cannot write a systemd unit: {twistd} does not exist; install txvbcast in this Python environment"
-        )
-    words = [str(twistd), "-n", "vbcast", "--config", str(config)]
     head = _HEAD.format(
         name=node_name,
         user=USER,
@@ -39,14 +35,54 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
         owned=shlex.join(map(str, [data_dir, *keys])),
         unit=shlex.quote(str(config.with_name(unit_name(node_name)))),
     )
-    command = " ".join([_quoted(words[0]), *(_quoted(word).replace("$", "$$") for word in words[1:])])
-    return head + _UNIT.format(name=node_name, user=USER, command=command, removed=REMOVED, wants="")
+    command = f"{_quoted(str(installed_program('twistd')))} -n vbcast --config {_argument(config)}"
+    mounts = f"{_quoted(str(config.parent))} {_quoted(str(data_dir))}"
+    return head + _UNIT.format(name=node_name, user=USER, command=command, removed=REMOVED, wants="", mounts=mounts)
 
 
-def package_unit(twistd: Path, configs: Path, user: str) -> str:
+def installed_program(name: str) -> Path:
+    """Return the path of a program of this Python environment.
+
+    :raises ConfigError: if it is not installed next to the interpreter.
+    """
+    path = Path(sys.executable).with_name(name)
+    if not path.exists():
+        raise ConfigError(
+            f"cannot write a systemd unit: {path} does not exist; install txvbcast in this Python environment"
+        )
+    return path
+
+
+def package_unit(twistd: Path, configs: Path, user: str, data: Path = Path("/var/lib/txvbcast")) -> str:
     """Return the text of a template unit, whose instance NAME runs the node configured in ``configs/NAME.yaml``."""
-    command = f"{twistd} -n vbcast --config {configs}/%i.yaml"
-    return _UNIT.format(name="%i", user=user, command=command, removed=REMOVED, wants=" txvbcast-renew@%i.timer")
+    return _UNIT.format(
+        name="%i",
+        user=user,
+        command=f"{_quoted(str(twistd))} -n vbcast --config {_inside(_argument(configs), '%i.yaml')}",
+        removed=REMOVED,
+        wants=" txvbcast-renew@%i.timer",
+        mounts=f"{_quoted(str(configs))} {_inside(_quoted(str(data)), '%i')}",
+    )
+
+
+def service_units(programs: Path, configs: Path, data: Path, user: str) -> dict[str, str]:
+    """Return the template unit and the units that renew its certificate, by file name."""
+    config = _inside(_argument(configs), "%i.yaml")
+    renew = f"{_quoted(str(programs / 'vbcast'))} cert renew --if-due --config {config}"
+    return {
+        "txvbcast-renew@.service": _RENEW_SERVICE.format(command=renew),
+        "txvbcast-renew@.timer": _RENEW_TIMER,
+        TEMPLATE_NAME: package_unit(programs / "twistd", configs, user, data),
+    }
+
+
+def _inside(directory: str, name: str) -> str:
+    """Append a file name with specifiers to a directory that may be quoted."""
+    return f'{directory[:-1]}/{name}"' if directory.endswith('"') else f"{directory}/{name}"
+
+
+def _argument(path: Path) -> str:
+    return _quoted(str(path)).replace("$", "$$")
 
 
 def _quoted(word: str) -> str:
@@ -72,6 +108,7 @@ _UNIT: Final = """\
 Description=txvbcast {name}
 Wants=network-online.target{wants}
 After=network-online.target
+RequiresMountsFor={mounts}
 
 [Service]
 Type=notify
@@ -82,7 +119,7 @@ RuntimeDirectoryMode=0700
 ExecStartPre=-+/bin/sh -c 'umask 022; test ! -e $$0 || dd if=$$0 of=$$1 conv=excl status=none' \\
     /sys/class/dmi/id/product_uuid %t/%N/product_uuid
 ExecStart={command}
-ExecReload=/bin/kill -HUP $MAINPID
+ExecReload=/bin/sh -c 'kill -HUP $$0' $MAINPID
 Restart=on-failure
 RestartSec=2
 # A node that was removed from its cluster can never start again.
@@ -98,4 +135,26 @@ WatchdogSec=15min
 
 [Install]
 WantedBy=multi-user.target
+"""
+
+_RENEW_SERVICE: Final = """\
+# The node cannot write its certificate, so this unit renews it as root. The node then picks up the new file.
+[Unit]
+Description=Renew the certificate of txvbcast %i if it is due
+
+[Service]
+Type=oneshot
+ExecStart={command}
+TimeoutStartSec=10min
+"""
+
+_RENEW_TIMER: Final = """\
+# The node's service starts and stops this timer.
+[Unit]
+Description=Check hourly whether the certificate of txvbcast %i is due for renewal
+PartOf=txvbcast@%i.service
+
+[Timer]
+OnActiveSec=1min
+OnUnitActiveSec=1h
 """

@@ -34,6 +34,7 @@ from txvbcast.cli.hosts.host import (
     listen_option,
     refusing,
     start_option,
+    systemd_option,
     warn_about_quota,
     warn_if_loopback,
 )
@@ -108,6 +109,7 @@ def backup(session: CommandSession, file: str) -> None:
 @listen_option
 @port_option
 @home_option
+@systemd_option
 @start_option
 @click.option(
     "--node", "node_id", metavar="ID", type=NODE_ID, help="With DIR: node to restore to. Default: the lowest id."
@@ -128,6 +130,7 @@ def restore(
     listen: str,
     port: int | None,
     home: Path | None,
+    systemd: bool,
     no_start: bool,
     node_id: int | None,
     skip_hash_check: bool,
@@ -153,15 +156,15 @@ def restore(
     names any directory that you must remove first.
     """
     takeover = read_takeover(etcd_file, admit_certificates, admit_plaintext, dry_run)
-    if directory is not None and not (address or certs or listen or port or no_start or takeover):
+    if directory is not None and not (address or certs or listen or port or systemd or no_start or takeover):
         _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
         return
     if directory is not None or address is None or node_id is not None:
         raise click.UsageError(
-            "give either DIR or --host H; --node needs DIR, and --from-etcd, --certs, --listen, --port and --no-start "
-            "need --host"
+            "give either DIR or --host H; --node needs DIR, and --from-etcd, --certs, --listen, --port, --systemd "
+            "and --no-start need --host"
         )
-    host = Host.at(home)
+    host = Host.at(home, systemd)
     check_node = partial(first_node, host, address, port, listen=listen, takeover=takeover, dry_run=dry_run)
     node, defaults = check_node()
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None

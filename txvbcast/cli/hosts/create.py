@@ -17,6 +17,7 @@ from txvbcast.cli.hosts.host import (
     Host,
     home_option,
     if_missing_option,
+    keeping_owner,
     listen_option,
     node_at,
     other_node,
@@ -25,6 +26,7 @@ from txvbcast.cli.hosts.host import (
     report_existing,
     set_aside,
     start_option,
+    systemd_option,
     warn_if_loopback,
 )
 from txvbcast.cli.session import json_command
@@ -57,6 +59,7 @@ port_option: Final = click.option(
 @port_option
 @if_missing_option
 @home_option
+@systemd_option
 @start_option
 @platform_option
 @json_command
@@ -68,6 +71,7 @@ def create(
     port: int | None,
     if_missing: bool,
     home: Path | None,
+    systemd: bool,
     no_start: bool,
     setup_platform: bool,
     as_json: bool,
@@ -84,7 +88,7 @@ def create(
         check_name(name)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--name") from error
-    host = Host.at(home)
+    host = Host.at(home, systemd)
     if if_missing and (existing := host.existing_node(address, port, listen)):
         if existing.cluster_name != name:
             raise other_node(existing, f"of the cluster {existing.cluster_name} instead of {name}")
@@ -121,7 +125,10 @@ def create_from_backup(
     """
     header, chunks = _peek(iter(chunks))
     cluster = restored_cluster(header, host, node, kept, takeover)
-    restore(chunks, host.plan(node, cluster), small_jump)
+    config = host.plan(node, cluster)
+    host.make_data_directory(config)
+    with keeping_owner(config.data_dir):
+        restore(chunks, config, small_jump)
     if takeover is not None and takeover.certificates is not None:
         host.copy_certificates(takeover.certificates)
     return _install(host, node, cluster, kept), header

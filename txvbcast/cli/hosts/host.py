@@ -1,7 +1,7 @@
 """The files and the service of a host's node, as ``vbcast create``, ``vbcast join`` and ``vbcast restore`` set them up.
 
-With the Debian package, the configuration and the certificates belong to root, the service's group can read the keys
-that the node needs, and only the data directory belongs to the service's user.
+With the Debian package or ``--systemd``, the configuration and the certificates belong to root, the service's group can
+read the keys that the node needs, and only the data directory belongs to the service's user.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from txvbcast.config import Config
 from txvbcast.config.addresses import check_host
 from txvbcast.config.file import load, parse
 from txvbcast.config.quota import check_quota
+from txvbcast.deploy import system_service
 from txvbcast.deploy.init_files import (
     CERTS,
     DEFAULT_PORT,
@@ -68,11 +69,14 @@ home_option: Final = click.option(
     metavar="DIR",
     type=click.Path(path_type=Path),
     envvar="VBCAST_HOME",
-    help="Directory of this host's node. Default: $VBCAST_HOME; /etc/txvbcast with the Debian package; otherwise "
-    "~/.local/share/txvbcast.",
+    help="Directory of this host's node. Default: $VBCAST_HOME; /etc/txvbcast with the Debian package or --systemd; "
+    "otherwise ~/.local/share/txvbcast.",
 )
 start_option: Final = click.option(
-    "--no-start", is_flag=True, help="Do not start the Debian package's service, for example to edit the configuration."
+    "--no-start", is_flag=True, help="Do not start the service, for example to edit the configuration."
+)
+systemd_option: Final = click.option(
+    "--systemd", is_flag=True, help="With pip, as root: install and start the same service as the Debian package."
 )
 platform_option: Final = click.option(
     "--setup-platform", is_flag=True, help="Also run vbcast platform setup, so that this host's pauses are announced."
@@ -151,19 +155,32 @@ class Host:
     Methods raise ConfigError, StoreError or OSError; see :func:`refusing`.
 
     :ivar home: the directory with the configuration file and the certificates.
-    :ivar is_packaged: whether the node runs as the Debian package's service.
+    :ivar is_packaged: whether the node runs as the Debian package's service, or as that of ``--systemd``.
+    :ivar installs_service: whether the service's account and units are installed with the node.
     """
 
     home: Path
     is_packaged: bool = False
+    installs_service: bool = False
 
     @classmethod
-    def at(cls, home: Path | None) -> Host:
-        """Return the host whose directory is ``home``, or the default one."""
-        if PACKAGE_UNIT.exists() and (home is None or home.absolute() == PACKAGE_HOME):
+    def at(cls, home: Path | None, systemd: bool = False) -> Host:
+        """Return the host whose directory is ``home``, or the default one.
+
+        :param systemd: whether a new node must run as a service, even without the Debian package.
+        """
+        directory, has_package = (home or PACKAGE_HOME).absolute(), PACKAGE_UNIT.exists()
+        if systemd and os.geteuid() != 0:
+            raise ConfigError("only root can install a service: use sudo, or omit --systemd")
+        if systemd and not has_package:
+            system_service.check(directory, PACKAGE_USER)
+            return cls(directory, is_packaged=True, installs_service=True)
+        if (has_package and directory == PACKAGE_HOME) or system_service.is_installed(directory):
             if os.geteuid() != 0:
-                raise ConfigError(f"only root can change {PACKAGE_HOME}: use sudo, or specify a directory with --home")
-            return cls(PACKAGE_HOME, is_packaged=True)
+                raise ConfigError(f"only root can change {directory}: use sudo, or specify a directory with --home")
+            return cls(directory, is_packaged=True)
+        if systemd:
+            raise ConfigError(f"the Debian package's service uses {PACKAGE_HOME}; omit --home or --systemd")
         default = Path(os.environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")) / "txvbcast"
         return cls((home or default).absolute())
 
@@ -202,6 +219,8 @@ class Host:
         if not self._config_files():
             return None
         config = self.config()
+        if self.installs_service and not system_service.is_installed(self.home):
+            raise other_node(config, "without --systemd")
         peer = next(member.peer for member in config.members if member.id == config.node_id)
         for option, wanted, found in (
             ("--host", address and bare(address), peer.host),
@@ -246,6 +265,8 @@ class Host:
 
     def make_directories(self) -> list[Path]:
         """Create the certificate directory and its parents. Return the new directories, innermost first."""
+        if self.installs_service:
+            system_service.add_account(PACKAGE_USER, PACKAGE_DATA)
         missing = [path for path in (self.certs.path, *self.certs.path.parents) if not path.exists()]
         for path in reversed(missing):
             path.mkdir()
@@ -253,13 +274,19 @@ class Host:
                 path.chmod(0o755)
         return missing
 
+    def make_data_directory(self, config: Config) -> None:
+        """Create the data directory, unless it exists."""
+        if self.is_packaged:
+            self.make_directories()
+        make_directory(config.data_dir)
+
     def install(self, node: NodeSpec, cluster: ClusterSpec) -> Config:
         """Create the data directory and the configuration of a node whose certificate is in place.
 
         The configuration is written last, because it marks the host as having a node.
         """
         config = self.plan(node, cluster)
-        make_directory(config.data_dir)
+        self.make_data_directory(config)
         if cluster.is_new and config.bootstrap_permit is not None:
             config.bootstrap_permit.write_text(PERMIT_TEXT)
         if self.is_packaged:
@@ -267,6 +294,8 @@ class Host:
             hand_over(config.data_dir, account.pw_uid, account.pw_gid)
             for key in [self.certs.files(node.name).key, *([self.certs.ca_key] if node.is_signer else [])]:
                 _share_key(key)
+        if self.installs_service:
+            system_service.install(self.home, config.data_dir.parent, PACKAGE_USER)
         with atomic_write(str(self._path(node))) as file:
             file.write(self._text(node, cluster).encode())
             os.fchmod(file.fileno(), 0o644)
@@ -286,7 +315,8 @@ class Host:
         return self.home / f"{node.name}.yaml"
 
     def _text(self, node: NodeSpec, cluster: ClusterSpec) -> str:
-        return config_text(node, cluster, PACKAGE_DATA if self.is_packaged else None, needs_permit=True)
+        data = PACKAGE_DATA if self.is_packaged and self.home == PACKAGE_HOME else None
+        return config_text(node, cluster, data, needs_permit=True)
 
     # --- the service ---------------------------------------------------------------------
 

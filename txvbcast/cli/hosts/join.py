@@ -27,6 +27,7 @@ from txvbcast.cli.hosts.host import (
     refusing,
     report_existing,
     start_option,
+    systemd_option,
     warn_if_loopback,
 )
 from txvbcast.cli.hosts.takeover import describe, print_dry_run, read_takeover, takeover_options
@@ -97,6 +98,7 @@ class _Retries:
 )
 @if_missing_option
 @home_option
+@systemd_option
 @start_option
 @platform_option
 @json_command
@@ -114,6 +116,7 @@ def join(
     wait_s: float | None,
     if_missing: bool,
     home: Path | None,
+    systemd: bool,
     no_start: bool,
     setup_platform: bool,
     as_json: bool,
@@ -132,7 +135,7 @@ def join(
     """
     takeover = read_takeover(etcd_file, admit_certificates, admit_plaintext, dry_run)
     if takeover is not None and dry_run:
-        host = Host.at(home)
+        host = Host.at(home, systemd)
         host.check_no_node()
         node = node_at(1, bare(address or DEFAULT_HOST), port or FIRST_PORT, listen=listen)
         host.check_free(attrs.evolve(node, etcd=takeover.port), takeover.etcd_ports)
@@ -142,7 +145,7 @@ def join(
         token = parse_token(read_input(text, file, "token").decode(errors="replace"))
     except ValueError as error:
         raise CommandError("bad-request", f"{error}; copy it again from 'vbcast members invite'") from None
-    host = Host.at(home)
+    host = Host.at(home, systemd)
     kinds = _BUSY if wait_s is None else (*_BUSY, "unreachable")
     retries = _Retries(kinds, time.monotonic() + (WAIT_S if wait_s is None else wait_s))
     if if_missing and (existing := host.existing_node(address, port, listen)):
