@@ -30,6 +30,7 @@ LIMITS = (
     (key_index, "LEAF_KEYS", 4),
     (sorted_keys, "RUN_KEYS", 12),
     (sorted_keys, "BLOCKS_PER_RUN", 4),
+    (sorted_keys, "SCATTERED_COST", 6),
     (executor, "STEP_KEYS", 4),
     (past, "STEP_EVENTS", 8),
     (past, "CACHED_EVENTS", 2),

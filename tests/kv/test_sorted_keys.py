@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import weakref
 from collections.abc import Iterator
 
 from hypothesis import strategies as st
@@ -56,9 +57,29 @@ class SortedKeysTests(unittest.TestCase):
         self.keys.update(dict.fromkeys(map(Counted, names), (b"", 2)))
         self.order.added += len(names)
 
+    def delete(self, count: int) -> None:
+        self.order.on_deleted([self.keys.popitem()[0] for _ in range(count)])
+
+    def test_scattered_changes_reach_the_index_in_short_steps_of_the_next_read(self) -> None:
+        self.order.index()
+        Counted.compared = 0
+        self.delete(500)
+        self.add(*(f"{number * 160:06}a" for number in range(500)))
+        self.assertEqual(Counted.compared, 0)
+        self.assertEqual(len(work_of_steps(self.order.sort_keys())), 4)
+        self.assertEqual(list(self.order.index().names(b"", None)), sorted(self.keys))
+
+    def test_deleted_names_are_freed_without_a_read(self) -> None:
+        self.order.index()
+        names = [*map(weakref.ref, self.keys)]
+        for _ in range(5):
+            self.delete(RUN_KEYS)
+        self.assertEqual(sum(name() is not None for name in names), len(self.keys))
+        self.assertEqual(list(self.order.index().names(b"", None)), sorted(self.keys))
+
     def test_no_step_costs_more_than_sorting_one_run(self) -> None:
         steps = work_of_steps(self.order.sort_keys())
-        self.assertEqual(len(steps), 9 + 10 * sorted_keys.ADDING_COST)
+        self.assertLess(len(steps), 100)
         self.assertLess(max(steps), COMPARISONS_MAX * RUN_KEYS)
         self.assertEqual(list(self.order.index().names(b"", None)), sorted(self.keys))
 
@@ -71,15 +92,18 @@ class SortedKeysTests(unittest.TestCase):
 
     def test_deleted_keys_and_their_leaves_are_dropped(self) -> None:
         self.order.index()
-        self.order.on_deleted([self.keys.popitem()[0] for _ in range(len(self.keys) - 100)])
+        while len(self.keys) > 50:
+            self.delete(min(RUN_KEYS, len(self.keys) - 50))
+            self.order.index()
         self.assertEqual(self.order.index().between("", None), [sorted(self.keys)])
 
-    def test_sorting_ends_although_half_a_run_is_added_per_step(self) -> None:
+    def test_sorting_ends_although_half_a_run_is_added_and_deleted_per_step(self) -> None:
         self.keys.clear()
         self.order = SortedKeys(self.keys)  # type: ignore[arg-type]
         self.add(*map(str, range(RUN_KEYS)))
         for step, _ in enumerate(self.order.sort_keys()):
-            self.assertLess(step, sorted_keys.ADDING_COST)
+            self.assertLess(step, sorted_keys.SCATTERED_COST)
+            self.delete(RUN_KEYS // 2)
             self.add(*(f"{step}/{number}" for number in range(RUN_KEYS // 2)))
         self.assertTrue(self.order.is_sorted)
 

@@ -18,7 +18,7 @@ import attrs
 from txvbcast.wire.key_names import key_of, name_ranges
 
 #: A leaf is split above this many names, and joined with a neighbour at a quarter of it.
-LEAF_KEYS: Final = 512
+LEAF_KEYS: Final = 256
 
 _Leaves = Sequence[Sequence[str]]
 
@@ -53,6 +53,11 @@ class KeyIndex:
         self._bounds: list[str] = []  # the lower bound of each leaf but the first
         self._unshared: set[int] = set()  # the IDs of the leaves that may be changed in place
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the index has no names."""
+        return not (self._bounds or self._leaves[0])
+
     def copy(self) -> KeyIndex:
         """Return an independent copy, which costs two references per leaf."""
         other = KeyIndex()
@@ -84,7 +89,7 @@ class KeyIndex:
     def discard(self, names: Iterable[str]) -> None:
         """Remove those of the names that are present."""
         leaves, bounds, unshared = self._leaves, self._bounds, self._unshared
-        for name in names if bounds or leaves[0] else ():
+        for name in names:
             number = bisect_right(bounds, name)
             leaf = leaves[number]
             offset = bisect_left(leaf, name)

@@ -283,10 +283,21 @@ class KvStore:
         """Delete an existing key, and increment the revision."""
         if self.revision:
             self.revision += 1
-        self.delete((name,), seq, self.revision)
+        self._delete_one(name, seq, self.revision)
+
+    def _delete_one(self, name: str, seq: int, revision: int) -> None:
+        row = self.values.pop(name)
+        self.order.on_deleted((name,))
+        self.size_bytes -= self._key_bytes(name) + len(row.value)
+        self.detach_lease(name, row)
+        self._record_event(name, StoredValue(b"", seq, 0, revision, 0), row)
+        self.changes.period.hidden.add(name)
 
     def delete(self, names: Sequence[str], seq: int, revision: int) -> None:
         """Delete existing keys at the given revision."""
+        if len(names) == 1:  # the code below is faster only for several keys
+            self._delete_one(names[0], seq, revision)
+            return
         rows = [*map(self.values.pop, names)]
         self.order.on_deleted(names)
         value_bytes = sum([len(row.value) for row in rows])
