@@ -273,6 +273,13 @@ class SnapshotTests(CatchupCase):
         (write,) = only(Persist, out)
         self.assertEqual((write.truncate_from, write.begin, len(write.entries)), (7, 6, 2))
 
+    def test_conflicting_entries_are_not_applied_while_their_snapshot_is_pending(self) -> None:
+        self.own(8)
+        self.take(1, Start(THIRD, 0, (Run(1, SECOND),), 10))
+        self.take(1, Committed(THIRD, 10, 0))
+        out = self.load_snapshot(self.snapshot(6, SECOND))
+        self.assertEqual((only(Apply, out), self.journal.committed), ([], 0))
+
     def test_snapshot_is_not_installed_after_a_higher_promise(self) -> None:
         state = self.snapshot(6, SECOND)
         chunks = [msgspec.structs.replace(self.chunk(state, at), epoch=SECOND, log_epoch=SECOND) for at in (0, 1)]

@@ -172,9 +172,6 @@ class RandomRunTests(unittest.SynchronousTestCase):
     def test_invariants_hold_under_faults(self) -> None:
         self.run_seeds(range(1, 4), rate_max=20)
 
-    def test_deposed_master_applies_no_entry_that_a_pending_snapshot_replaces(self) -> None:
-        self.run_seeds([5], rate_max=100)
-
     @extended
     @cpu_bound
     def test_invariants_hold_in_many_runs(self) -> None:

@@ -1323,14 +1323,14 @@ def platform_takes_votes() -> Iterator[None]:
         yield
 
 
-@mutant(27, profile="platforms")
+@mutant(27, profile="platforms", seed=1)
 def copied_member_never_campaigns() -> Iterator[None]:
     """Only a member without a VM change starts an election."""
     with replaced(Election, "_may_campaign", property(lambda self: not self.own.is_away and self.disks.may_lead)):
         yield
 
 
-@mutant(28, profile="platforms and a rollback")
+@mutant(28, profile="platforms and a rollback", seed=9)
 def traits_not_announced() -> Iterator[None]:
     """An absence has no traits, so a VM's image can be that of a sole voter."""
     with replaced(AbsenceTraits, "__bool__", lambda self: False):
