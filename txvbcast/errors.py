@@ -145,6 +145,8 @@ class RemoteProtocolError(VbcastError):
 
 #: The reason given to every call that is still waiting when its node stops.
 NODE_STOPPED = "this node has stopped"
+#: The reason that the requester of an absence receives if the absence is ended while it waits.
+CHANGE_ENDED = "the change has ended"
 
 
 def reason_of(error: BaseException | None) -> str:

@@ -83,7 +83,7 @@ class FakeAbsences:
             "actual_ms": None,
         }  # fmt: skip
         self.records.append(absence)
-        return FakeHeld(change_id, who, expected_s, succeed(Clearance(confirmed, unsafe)))
+        return FakeHeld(self, change_id, who, expected_s, Clearance(confirmed, unsafe))
 
     def update(self, change_id: int, expected_s: float | None) -> None:
         assert expected_s is not None
@@ -106,7 +106,10 @@ class FakeAbsences:
     def in_progress(self) -> list[dict[str, Any]]:
         return [record for record in self.records if record["outcome"] is None]
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None) -> str:
+    def queued(self) -> list[dict[str, Any]]:
+        return []
+
+    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False) -> str:
         self.known(member)
         return "" if self.node.answer == "confirmed" else self.node.answer
 
@@ -115,10 +118,17 @@ class FakeAbsences:
 class FakeHeld:
     """The handle that ``FakeAbsences.hold`` returns."""
 
+    absences: FakeAbsences
     change_id: int
     member: int
     announced_s: float
-    go: Deferred[Clearance]
+    clearance: Clearance
+
+    def wait(self, ends_if_cancelled: bool) -> Deferred[Clearance]:
+        return succeed(self.clearance)
+
+    def end(self, outcome: str) -> None:
+        self.absences.records[self.change_id - 1].update(outcome=outcome, actual_ms=7)
 
 
 class FakeEvents:

@@ -597,7 +597,7 @@ class InactiveTests(CliCase):
         self.assertEqual(shown[0].split()[:3], ["id", "node", "kind"])
         self.assertEqual(shown[1].split()[:3], ["1", "1", "memory"])
         self.assertIn("in progress", shown[1])
-        self.assertEqual(await self.to_json("inactive", "list"), {"changes": self.node.absences.records})
+        self.assertEqual(await self.to_json("inactive", "list"), {"changes": self.node.absences.records, "queued": []})
         expected = {"change_id": 1, "outcome": "cancelled"}
         self.assertEqual(await self.to_json("inactive", "end", "1", "--outcome", "cancelled"), expected)
         self.assertIn("cancelled", await self.text("inactive", "list"))

@@ -32,23 +32,28 @@ class ChangesTests(unittest.TestCase):
         kind: str = "freeze",
         holdable: bool = True,
         facts: Mapping[str, object] | None = None,
-        ticket: int = 7,
     ) -> VmChange:
         """Begin a VM change now."""
-        return self.changes.begin(ChangeBegan(ticket, kind, expected_s, facts or {}, holdable, "operator"))
+        return self.changes.begin(ChangeBegan(0, kind, expected_s, facts or {}, holdable, "operator"))
 
     def replies(self) -> list[Any]:
         """Return the effects since the last call."""
         return list(effects(self.context))
 
     def test_changes_are_numbered_from_one_and_reported_with_their_estimate(self) -> None:
-        self.assertEqual((bool(self.changes), self.changes.last_id, self.changes.revision), (False, 0, 0))
-        change = self.begin(ticket=3)
-        self.assertEqual(self.replies(), [ChangeOpened(3, 1, 1, "freeze", "operator", 10.0, "told")])
+        self.assertEqual((bool(self.changes), self.changes.id_count, self.changes.revision), (False, 0, 0))
+        change = self.begin()
+        self.assertEqual(self.replies(), [ChangeOpened(1, 1, "freeze", "operator", 10.0, "told")])
         self.assertEqual((change.kind, change.source, change.began_s, change.ends_s), ("freeze", "operator", 1e3, 1010))
-        self.begin(ticket=4)
-        self.assertEqual(self.replies(), [ChangeOpened(4, 2, 1, "freeze", "operator", 10.0, "told")])
-        self.assertEqual((bool(self.changes), self.changes.last_id, self.changes.revision), (True, 2, 2))
+        self.begin()
+        self.assertEqual(self.replies(), [ChangeOpened(2, 1, "freeze", "operator", 10.0, "told")])
+        self.assertEqual((bool(self.changes), self.changes.id_count, self.changes.revision), (True, 2, 2))
+
+    def test_ids_differ_between_starts_and_disks_and_are_exact_in_json(self) -> None:
+        incarnations = (1, 2, 3, 2**32 + 1, 2**32 + 2, 2**33 + 1, 2**63 - 1)
+        ids = [VmChanges(context(incarnation=each)).next_id() for each in incarnations]
+        self.assertEqual((ids[:2], len(set(ids))), ([1, 10_000_001], len(ids)))
+        self.assertLess(max(ids), 2**53)
 
     def test_missing_duration_is_estimated_and_every_duration_is_capped(self) -> None:
         self.assertEqual(self.begin(None, "reboot").ends_s, 1040.0)

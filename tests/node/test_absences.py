@@ -10,7 +10,7 @@ from twisted.trial import unittest
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absences import Absences
-from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.sim.world import World
 
 
@@ -31,7 +31,7 @@ class AbsencesCase(unittest.SynchronousTestCase):
     def absences(self, node_id: int) -> Absences:
         return self.world.nodes[node_id].driver.absences
 
-    def hold(self, node_id: int, hold_s: float = 10.0, **more: Any) -> DeferrableChange:
+    def hold(self, node_id: int, hold_s: float = 10.0, **more: Any) -> Absence:
         """Report a deferrable change, and store its clearance in ``clearances``."""
         driver = self.world.nodes[node_id].driver
         held = driver.absences.hold(Notice("migrate_out", {}, "test", True, hold_s, expected_s=2.0, **more))
@@ -121,7 +121,7 @@ class AbsenceSlotTests(AbsencesCase):
         self.assertAlmostEqual(self.world.clock.seconds() - asked_s, 1.5, 1)
         self.assertFalse(self.clearances[3].confirmed)
         self.assertIn("node 2 is inactive", self.clearances[3].unsafe)
-        self.assertIsNotNone(held.change_id)
+        self.assertTrue(held.is_in_effect)
         self.until(lambda: self.standing(1, 3) == "inactive", "the announcement")
 
     def test_change_whose_deadline_has_passed_is_still_announced(self) -> None:
@@ -139,7 +139,7 @@ class AbsenceSlotTests(AbsencesCase):
         self.until(lambda: 3 in self.clearances, "the answer")
         self.assertFalse(self.clearances[3].confirmed)
         self.world.run(5.0)
-        self.assertEqual((held.change_id, self.absences(3).documents()), (None, []))
+        self.assertEqual((held.record, self.absences(3).documents()), (None, []))
 
     def test_clearance_is_kept_for_later_callers(self) -> None:
         held = self.hold(2)
@@ -154,7 +154,7 @@ class AbsenceSlotTests(AbsencesCase):
 
     def test_changes_begun_during_a_core_step_get_their_own_ids_and_can_end(self) -> None:
         driver = self.world.nodes[2].driver
-        begun: list[DeferrableChange] = []
+        begun: list[Absence] = []
 
         def begin(event: object) -> None:
             unsubscribe()
@@ -241,7 +241,7 @@ class RefusalTests(AbsencesCase):
 
 
 class ProxyAnnouncementTests(AbsencesCase):
-    def announce_for(self, announcer: int, member: int, expected_s: float = 3.0) -> DeferrableChange:
+    def announce_for(self, announcer: int, member: int, expected_s: float = 3.0) -> Absence:
         """Announce on node ``announcer`` that ``member`` is frozen."""
         driver = self.world.nodes[announcer].driver
         held = driver.absences.hold(Notice("freeze", {}, "test", False, None, member, expected_s))
@@ -445,4 +445,4 @@ class EndBySourceTests(AbsencesCase):
         self.begin(3, "backup")
         queued = self.hold(2)
         self.assertIs(self.absences(2).end_from(None, "test", "cancelled"), True)
-        self.assertEqual((queued.over, self.absences(2).held, self.absences(2).documents()), (True, [], []))
+        self.assertEqual((queued.over, self.absences(2).queued(), self.absences(2).documents()), (True, [], []))

@@ -15,7 +15,7 @@ from twisted.trial import unittest
 from tests.cluster.ledger import Ledger, flight_with, item
 from tests.core.samples import config, context, entry, standing, stored
 from txvbcast.config import LimitsConfig
-from txvbcast.core import effects, inputs
+from txvbcast.core import effects, inputs, vm_changes
 from txvbcast.core.effects import Effect, SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.journal import Journal
@@ -26,7 +26,7 @@ from txvbcast.core.view import ReplicaView
 from txvbcast.core.vm_changes import VmChanges
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node.absence import absence_records, absences
-from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.node.admin import no_details
 from txvbcast.node.driver import Driver
 from txvbcast.node.managers.resource_managers import ResourceManagers
@@ -422,22 +422,25 @@ class ReadBarrierTests(ScriptedCase):
 
 
 class ChangesCase(ScriptedCase):
-    """A scripted replica that numbers VM changes from 1, and estimates 10 s for each."""
+    """A scripted replica that estimates 10 s for each VM change."""
 
     def setUp(self) -> None:
         super().setUp()
-        self.numbers = 0
+        self.patch(vm_changes, "IDS_PER_START", 0)  # number the changes from 1
         self.core.script[inputs.ChangeBegan] = self.open
 
     def open(self, began: inputs.ChangeBegan) -> list[Effect]:
         """Return the effect with which the core would open the change."""
-        self.numbers += 1
         length_s = began.expected_s or 10.0
-        return [effects.ChangeOpened(began.ticket, self.numbers, 1, began.kind, began.source, length_s, "fixed")]
+        return [effects.ChangeOpened(began.change_id, 1, began.kind, began.source, length_s, "fixed")]
 
-    def begin(self, **more: Any) -> Deferred[ChangeReceipt]:
+    def begin(self, **more: Any) -> Deferred[Absence]:
         """Begin a change of kind ``freeze``."""
         return self.driver.absences.begin("freeze", **more)
+
+    def response(self, begun: Deferred[Absence]) -> tuple[int, float, bool, str]:
+        absence = self.successResultOf(begun)
+        return absence.change_id, absence.announced_s, absence.confirmed, absence.unsafe
 
 
 class VmChangeTests(ChangesCase):
@@ -468,20 +471,20 @@ class VmChangeTests(ChangesCase):
         deferred = self.begin()
         self.assert_waits(deferred)
         self.execute(effects.ChangeAnswered(1, True))
-        self.assertEqual(self.successResultOf(deferred), ChangeReceipt(1, 10.0, True, ""))
+        self.assertEqual(self.response(deferred), (1, 10.0, True, ""))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_unsafe_response_is_passed_to_the_caller(self) -> None:
         deferred = self.begin()
         self.execute(effects.ChangeAnswered(1, False, "too few"))
-        self.assertEqual(self.successResultOf(deferred), ChangeReceipt(1, 10.0, False, "too few"))
+        self.assertEqual(self.response(deferred), (1, 10.0, False, "too few"))
 
     def test_change_is_unconfirmed_after_the_wait_and_a_late_response_is_recorded(self) -> None:
         deferred = self.begin(wait_s=2.0)
         self.clock.advance(1.99)
         self.assert_waits(deferred)
         self.clock.advance(0.02)
-        self.assertEqual(self.successResultOf(deferred), ChangeReceipt(1, 10.0, False, ""))
+        self.assertEqual(self.response(deferred), (1, 10.0, False, ""))
         self.assertFalse(self.driver.absences.documents()[0]["confirmed"])
         self.execute(effects.ChangeAnswered(1, True))
         self.assertTrue(self.driver.absences.documents()[0]["confirmed"])
@@ -665,7 +668,7 @@ class HaltTests(ChangesCase):
         self.assert_fails(client, OutcomeUnknown, STOPPED)
         self.assert_fails(reader, NoQuorum, STOPPED)
         self.assert_fails(mover, OutcomeUnknown, STOPPED)
-        self.assertEqual(self.successResultOf(changer), ChangeReceipt(1, 10.0, False, ""))
+        self.assertEqual(self.response(changer), (1, 10.0, False, STOPPED))
         self.assertIsNone(self.successResultOf(stopper))
 
     def test_no_timer_input_or_effect_runs_after_a_halt(self) -> None:
@@ -705,7 +708,7 @@ class HaltTests(ChangesCase):
         self.assert_halt_reported()
         self.assertEqual(self.take_inputs(), [inputs.Persisted(1)])
 
-    def test_halt_fails_a_change_that_has_no_id_yet(self) -> None:
+    def test_halt_fails_a_change_that_the_core_has_not_opened(self) -> None:
         self.core.script[inputs.ChangeBegan] = self.error
         self.assert_fails(self.begin(), NoQuorum, STOPPED)
         self.assert_halt_reported()

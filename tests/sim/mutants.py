@@ -58,7 +58,7 @@ from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import CoordinatorPhase, OwnState, ParticipantPhase
 from txvbcast.errors import LocalProtocolError
 from txvbcast.node.absence.absences import Absences
-from txvbcast.node.absence.deferrable_changes import DeferrableChange
+from txvbcast.node.absence.deferrable_changes import Absence, AbsenceState
 from txvbcast.node.link_monitor import LinkMonitor
 from txvbcast.node.managers.dedup import DedupTable
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
@@ -1237,7 +1237,7 @@ def chain_left_out_of_the_snapshot() -> Iterator[None]:
 @mutant(24, profile="queued absences", seed=13)
 def inactive_node_stays_master() -> Iterator[None]:
     """A node that becomes master while it is inactive confirms its predecessor's absence, and stays master."""
-    continue_leaving, check_slot = AbsenceProtocol.continue_leaving, DeferrableChange._check_slot
+    continue_leaving, check_slot = AbsenceProtocol.continue_leaving, Absence._check_slot
     answer = MemberMonitor.answer
 
     def only_while_leaving(self: AbsenceProtocol) -> None:
@@ -1247,8 +1247,8 @@ def inactive_node_stays_master() -> Iterator[None]:
     def confirm(self: MemberMonitor, term: MasterTerm, node_id: int, key: tuple[int, int]) -> None:
         answer(attrs.evolve(self, own=OwnStanding.make(self.context)), term, node_id, key)
 
-    def only_until_announced(self: DeferrableChange) -> None:
-        if self.change_id is None:
+    def only_until_announced(self: Absence) -> None:
+        if self.state is AbsenceState.QUEUED:
             check_slot(self)
         else:
             self._check_slot_in(self.absences.poll_s)
@@ -1257,7 +1257,7 @@ def inactive_node_stays_master() -> Iterator[None]:
         replaced(AbsenceProtocol, "continue_leaving", only_while_leaving),
         replaced(MemberMonitor, "answer", confirm),
         replaced(Absences, "stagger_s", lambda self, member: 0.0),
-        replaced(DeferrableChange, "_check_slot", only_until_announced),
+        replaced(Absence, "_check_slot", only_until_announced),
     ):
         yield
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from txvbcast.core.states import MastershipRole
-from txvbcast.node.absence.absence_records import ChangeReceipt
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import SELF, Inactive, Mode, ProbeReply
 
@@ -15,7 +14,7 @@ class AbsentMasterCase(unittest.SynchronousTestCase):
     def start(self, nodes: int = 3) -> World:
         """Start a cluster, and wait until it has settled under node 1."""
         world = self.world = World(1, nodes)
-        self.receipts: dict[int, ChangeReceipt] = {}
+        self.receipts: dict[int, Absence] = {}
         world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master")
         return world
 
@@ -23,7 +22,7 @@ class AbsentMasterCase(unittest.SynchronousTestCase):
         begun = self.world.nodes[through or node_id].driver.absences.begin("snapshot", 60.0, member=node_id)
         begun.addCallback(lambda receipt: self.receipts.update({node_id: receipt}))
 
-    def receipt(self, node_id: int) -> ChangeReceipt:
+    def receipt(self, node_id: int) -> Absence:
         """Wait for the response to a node's announcement."""
         self.world.run_until(lambda: node_id in self.receipts, 10.0, "the response", every_s=0.0001)
         return self.receipts[node_id]

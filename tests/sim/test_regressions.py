@@ -14,7 +14,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
 from txvbcast.core.states import MastershipRole, OwnState
-from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.coverage import CoverageWatcher
 from txvbcast.sim.network import Conditions
@@ -89,7 +89,7 @@ class RegressionTests(unittest.SynchronousTestCase):
     def test_writes_that_waited_on_a_frozen_node_commit_when_it_resumes(self) -> None:
         """They must not be forwarded over the links that the node has just reset."""
         world = settled(9, 3)
-        changes: list[ChangeReceipt] = []
+        changes: list[Absence] = []
         world.nodes[2].driver.absences.begin("snapshot", 5.0).addCallback(changes.append)
         world.run_until(lambda: bool(changes), 5.0, "the absence is confirmed")
         world.run(0.5)
@@ -118,7 +118,7 @@ class RegressionTests(unittest.SynchronousTestCase):
         for node_id in (2, 3, 4):
             world.freeze(node_id)
         world.nodes[1].driver.received(4, Inactive(4, 1, 1, 1, "custom", 9000, 0, 0))  # cannot be committed now
-        opened: list[ChangeReceipt] = []
+        opened: list[Absence] = []
         world.nodes[5].driver.absences.begin("migrate_out", 20.0, wait_s=0.01).addCallback(opened.append)
         world.run(0.05)
         world.nodes[5].driver.absences.end(opened[0].change_id)
@@ -147,7 +147,7 @@ class RegressionTests(unittest.SynchronousTestCase):
 
     def test_successor_confirms_leaving_master_without_a_second_announcement(self) -> None:
         world = settled(12, 3)
-        begun: list[ChangeReceipt] = []
+        begun: list[Absence] = []
         world.nodes[1].driver.absences.begin("migrate_out", 4.0).addCallback(begun.append)
         world.run_until(lambda: bool(begun), TICK_S, "the confirmation", every_s=0.001)
         self.assertTrue(begun[0].confirmed)
@@ -237,7 +237,7 @@ class HandoverTests(unittest.SynchronousTestCase):
                 world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), SOON_BACK, watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
                 loop.submit()
-                opened: list[ChangeReceipt] = []
+                opened: list[Absence] = []
                 absences, own = world.nodes[absent].driver.absences, world.nodes[absent].driver.replica.own
                 absences.begin("freeze", 1.0).addCallback(opened.append)
                 world.run_until(lambda: bool(opened), 1.0, "confirmed")  # noqa: B023

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from txvbcast.config import HEARTBEAT_PRESETS, ProtocolConfig, QuorumConfig
 from txvbcast.core import member_entries
 from txvbcast.core.states import OwnState
-from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import OPERATIONS_LEVEL, Mode, Standing
 
@@ -21,7 +21,7 @@ class StandInCase(unittest.SynchronousTestCase):
         """Start three nodes, and wait until they have settled under node 1."""
         config = ProtocolConfig(1, (), heartbeat=HEARTBEAT, quorum=QuorumConfig(planned_floor))
         world = self.world = World(1, 3, config=config, upgraded=upgraded)
-        self.receipts: dict[int, ChangeReceipt] = {}
+        self.receipts: dict[int, Absence] = {}
         world.run_until(lambda: world.quiet() and world.master() == 1, 30.0, "node 1 is master")
         return world
 

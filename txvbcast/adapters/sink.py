@@ -16,7 +16,8 @@ from zope.interface import implementer
 
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.interfaces import Clearance, IChangeSink
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
+from txvbcast.node.interfaces import AbsenceControl
 from txvbcast.wire.status import AdapterStatus
 
 log = Logger()
@@ -27,41 +28,11 @@ CHANGES_MAX = 1000
 CONTRADICTIONS_MAX = 10
 
 
-class AnnouncedChange(Protocol):
-    """An announced VM change. Implemented by :class:`txvbcast.node.absence.deferrable_changes.DeferrableChange`."""
-
-    @property
-    def over(self) -> bool:
-        """Whether the VM change has ended, because the adapter reported its end or it timed out."""
-
-    @property
-    def go(self) -> Deferred[Clearance]:
-        """A new Deferred that fires when the platform may proceed with the change."""
-
-    def update(self, facts: Mapping[str, object]) -> None:
-        """Update the values, such as the remaining bytes, that are used to estimate the VM change's duration."""
-
-    def end(self, outcome: str) -> None:
-        """End the change with the given outcome."""
-
-
-class ChangeAnnouncer(Protocol):
-    """The component that announces VM changes. Implemented by :class:`txvbcast.node.absence.absences.Absences`."""
-
-    def hold(self, notice: Notice, /) -> AnnouncedChange:
-        """Announce a VM change to the cluster.
-
-        If the change can be deferred, the announcement waits while too many other members are absent.
-
-        :raises ValueError: the notice refers to an unknown member.
-        """
-
-
 class SinkHost(Protocol):
     """The node operations that :class:`ChangeSink` needs. Implemented by :class:`txvbcast.node.driver.Driver`."""
 
     @property
-    def absences(self) -> ChangeAnnouncer:
+    def absences(self) -> AbsenceControl:
         """The component that announces VM changes."""
 
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
@@ -90,7 +61,7 @@ class _TrackedChange:
     kind: str
     member: int | None
     sequence: int | None
-    held: AnnouncedChange
+    held: Absence
     contradictions: set[str] = attrs.field(factory=set)
 
 

@@ -8,7 +8,6 @@ import json
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
 SHORT_S = 5.0
 #: Extra time allowed for a response, beyond the timeout that the node was given.
 GRACE_S = 0.2
-#: Minimum wait for a response, when sending the request has used up the timeout.
-MIN_WAIT_S = 0.01
 #: Read timeout for event streams, on which the node sends a keep-alive every 15 s.
 STREAM_SILENCE_S = 40.0
 #: Number of bytes read at a time from a binary response.
@@ -290,14 +287,14 @@ class Api:
         wait_s: float | None,
         changes: bool,
     ) -> ApiResponse:
-        until_s = time.monotonic() + (SHORT_S if wait_s is None else wait_s) + GRACE_S
-        connection = self._connection or self.connect(min(SHORT_S, until_s - time.monotonic()))
+        timeout_s = (SHORT_S if wait_s is None else wait_s) + GRACE_S
+        connection = self._connection or self.connect(min(SHORT_S, timeout_s))
         self._connection = None
         try:
             with suppress(BrokenPipeError, ConnectionResetError):
                 # A node that rejects the body responds without reading all of it.
                 connection.request(method, _target(path, query), body, self._headers())
-            _wait(connection, max(MIN_WAIT_S, until_s - time.monotonic()))
+            _wait(connection, timeout_s)  # the node's time starts only when it has the request
             response = connection.getresponse()
             content = response.read()
             if self._is_persistent and connection.sock is not None:

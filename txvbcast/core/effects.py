@@ -272,13 +272,11 @@ class ReadFailed(msgspec.Struct, frozen=True):
 
 
 class ChangeOpened(msgspec.Struct, frozen=True):
-    """The response to ``ChangeBegan`` or ``MemberAbsent``: the VM change's id and estimated duration.
+    """Report the start of a VM change that this node has requested, or adopted from a proxy announcement.
 
-    :ivar ticket: the requester's ticket, or 0 if the change came from another node's proxy announcement.
     :ivar basis: how the estimate was obtained.
     """
 
-    ticket: int
     change_id: int
     member: int
     kind: str

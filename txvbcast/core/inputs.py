@@ -239,14 +239,14 @@ class ReadRequested(msgspec.Struct, frozen=True):
 class ChangeBegan(msgspec.Struct, frozen=True):
     """An adapter or operator reports that a VM change is about to pause this node.
 
-    :ivar ticket: the driver's id for the request.
+    :ivar change_id: the change's ID, or 0 to allocate one.
     :ivar expected_s: the expected duration, or None to estimate it from ``kind`` and ``facts``.
     :ivar holdable: whether the change can be deferred until the cluster has confirmed the absence.
     :ivar keep_vote: whether the source asks that no member loses its vote while the change lasts.
     :ivar copying: whether the guest keeps running for all but a moment of the change.
     """
 
-    ticket: int
+    change_id: int
     kind: str
     expected_s: float | None
     facts: Mapping[str, object]
@@ -257,12 +257,9 @@ class ChangeBegan(msgspec.Struct, frozen=True):
 
 
 class MemberAbsent(msgspec.Struct, frozen=True):
-    """A request to announce the absence of another member on its behalf (a proxy announcement).
+    """A request to announce the absence of another member on its behalf (a proxy announcement)."""
 
-    :ivar ticket: the driver's id for the request.
-    """
-
-    ticket: int
+    change_id: int
     member: int
     kind: str
     expected_s: float | None

@@ -82,14 +82,13 @@ class ProxyAnnouncements:
     ended: dict[int, tuple[int, int]] = attrs.field(factory=dict)
     end_requests: dict[int, list[EndChanges]] = attrs.field(factory=dict)
 
-    def begin(self, event: MemberAbsent, change_id: int) -> None:
+    def begin(self, event: MemberAbsent) -> None:
         """Announce to all members that another member is, or is about to be, away."""
+        change_id = event.change_id
         found = estimate_of(self.context, event.kind, event.source, event.facts, event.expected_s)
         overdue_s = self.context.now_s + found.expected_s * self.context.config.inactivity.margin
         source = proxy_source(self.context.me, event.source)
-        opened = ChangeOpened(
-            event.ticket, change_id, event.member, event.kind, event.source, found.expected_s, found.basis
-        )
+        opened = ChangeOpened(change_id, event.member, event.kind, event.source, found.expected_s, found.basis)
         self.context.out.append(opened)
         core = self.peers[event.member].core
         if core.deadline_s is not None:

@@ -207,7 +207,7 @@ class Replica:
             inputs.ChangeBegan: self.absence.on_change_began,
             inputs.ChangeUpdated: self.absence.on_change_updated,
             inputs.ChangeEnded: self._on_change_ended,
-            inputs.MemberAbsent: lambda event: self.proxy.begin(event, self.changes.next_id()),
+            inputs.MemberAbsent: self.proxy.begin,
             inputs.MemberChangesEnded: self.proxy.end_for,
             inputs.WasBusy: self._on_was_busy,
             inputs.PauseSeen: lambda event: self._on_woke(event.pause_s, event.evidence, event.loaded),

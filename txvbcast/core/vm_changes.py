@@ -15,6 +15,7 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened
 from txvbcast.core.estimator import Estimate, estimate
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
+from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.wire.messages import SELF, AbsenceTraits
 
 #: The estimation methods that take a change's progress into account. Other methods always return the same duration, so
@@ -23,12 +24,27 @@ FROM_NOW_ON = ("platform", "formula", "learned")
 #: A new estimate is announced only if it moves the end by at least this fraction of the remaining time.
 REFINE_RATIO = 0.2
 
+#: Change IDs derive from the incarnation, which is on disk already. They stay below 2**53, where JSON is exact.
+IDS_PER_START = 10**7
+STARTS_PER_DISK = 10**5
+ID_RANGES = 9 * 10**8
+
 _PROXY_PREFIX = re.compile(r"node \d+: ")
 
 
 def proxy_source(proxy: int, source: str) -> str:
     """Return the ``source`` of a proxy announcement, which names the announcing node."""
     return f"node {proxy}: {source}"
+
+
+def owned_source(source: str, owner: str) -> str:
+    """Return the ``source`` that tells other nodes the owner of an absence. ``source`` must contain no bracket."""
+    return f"{source} [{owner}]"
+
+
+def owner_in(source: str) -> str:
+    """Return the owner that the ``source`` of a received announcement names, or an empty string."""
+    return source.partition("[")[2][:-1] if source.endswith("]") else ""
 
 
 def is_from(recorded: str, source: str) -> bool:
@@ -71,14 +87,14 @@ class VmChange:
 class VmChanges:
     """All VM changes in progress. The node stays inactive until the last one ends.
 
-    :ivar last_id: the latest change id given to the driver by this process, or 0.
+    :ivar id_count: the number of change IDs that this process has allocated.
     :ivar last_number: the latest change number that other members know or may learn.
     :ivar revision: a counter that increases whenever the announcement changes.
     """
 
     context: ReplicaContext
     in_progress: dict[int, VmChange] = attrs.field(factory=dict)
-    last_id: int = 0
+    id_count: int = 0
     last_number: int = 0
     revision: int = 0
 
@@ -91,9 +107,10 @@ class VmChanges:
         return bool(self.in_progress)
 
     def next_id(self) -> int:
-        """Allocate the ID by which the driver will refer to a new VM change."""
-        self.last_id += 1
-        return self.last_id
+        """Allocate the ID of a new VM change, from a range that belongs to this start of the node."""
+        self.id_count += 1
+        disks, starts = divmod(self.context.stored.incarnation - 1, 1 << INCARNATION_BITS)
+        return (disks * STARTS_PER_DISK + starts) % ID_RANGES * IDS_PER_START + self.id_count
 
     def begin(self, began: ChangeBegan, proxy_number: int | None = None) -> VmChange:
         """Record a new VM change, and report its id and estimate to the requester.
@@ -102,7 +119,7 @@ class VmChanges:
         """
         self.last_number = self.last_number + 1 if proxy_number is None else proxy_number
         change = VmChange(
-            self.next_id(),
+            began.change_id or self.next_id(),
             self.last_number,
             began.kind,
             began.source,
@@ -120,7 +137,6 @@ class VmChanges:
         self.revision += 1
         self.context.out.append(
             ChangeOpened(
-                began.ticket,
                 change.change_id,
                 self.context.me,
                 change.kind,

@@ -192,7 +192,14 @@ class Driver:
         self._check = CorruptionCheck(self, clock, self._step, self._stop_with)
         self.absence_history = AbsenceHistory(stored.absences, store.remember)
         self.absences = Absences(
-            self.view, self._step, self.replica.learn, clock, wall_s, self.events, self.absence_history.add
+            self.view,
+            self._step,
+            self.replica.changes.next_id,
+            self.replica.learn,
+            clock,
+            wall_s,
+            self.events,
+            self.absence_history.add,
         )
         self.pause_history = PauseHistory(
             config.node_id, stored.absences, store.remember, lambda: self.absences.is_announced(config.node_id)

@@ -7,40 +7,16 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred
 
 from txvbcast.data_node import DataNode
-from txvbcast.node.absence.absence_records import ChangeRecord
-from txvbcast.node.absence.deferrable_changes import Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.messages import ChangeMember
 from txvbcast.wire.status import CorruptionCheckStatus, NodeStatus
 
 
-class ChangeHandle(Protocol):
-    """A queued or announced absence.  See :class:`txvbcast.node.absence.deferrable_changes.DeferrableChange`."""
-
-    @property
-    def change_id(self) -> int | None:
-        """The absence's ID on this node, or None until it is announced."""
-
-    @property
-    def member(self) -> int:
-        """The ID of the member that will be absent."""
-
-    @property
-    def announced_s(self) -> float:
-        """The announced duration of the absence, in seconds."""
-
-    @property
-    def go(self) -> Deferred[Any]:
-        """A Deferred that fires when the node may be paused.
-
-        Its result is a :class:`txvbcast.interfaces.Clearance`.
-        """
-
-
 class AbsenceControl(Protocol):
     """The absences announced on this node.  See :class:`txvbcast.node.absence.absences.Absences`."""
 
-    def hold(self, notice: Notice, /) -> ChangeHandle:
+    def hold(self, notice: Notice, /) -> Absence:
         """Queue an absence, and announce it once the limit on concurrent absences allows."""
 
     def update(self, change_id: int, expected_s: float | None, /) -> None:
@@ -52,10 +28,10 @@ class AbsenceControl(Protocol):
     def end_from(self, member: int | None, source: str, outcome: str, /) -> bool | None:
         """End a member's absences from ``source``. Return whether there were any, or None if only the member knows."""
 
-    def record_of(self, change_id: int, /) -> ChangeRecord:
-        """Return the record of an absence in progress."""
+    def find(self, change_id: int, /) -> Absence:
+        """Return an absence that is queued or in progress."""
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None, /) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False, /) -> str:
         """Return the reason why ``member`` cannot safely be absent now, or an empty string if it can."""
 
     def documents(self) -> list[dict[str, Any]]:
@@ -63,6 +39,9 @@ class AbsenceControl(Protocol):
 
     def in_progress(self) -> list[dict[str, Any]]:
         """Return the absences in progress as JSON objects."""
+
+    def queued(self) -> list[dict[str, Any]]:
+        """Return the absences that are waiting for a slot, as JSON objects."""
 
 
 class AdminNode(DataNode, Protocol):

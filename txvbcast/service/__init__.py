@@ -23,7 +23,7 @@ from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
 from txvbcast.interfaces import IObserver, ResourceManager
 from txvbcast.monotonic import MonotonicReactor
-from txvbcast.node.absence.deferrable_changes import WAIT_S, DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
 from txvbcast.node.driver import Driver
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ResourceManagers
@@ -264,7 +264,7 @@ class Service(service.Service):
         source: str = "application",
         wait: float = WAIT_S,
         keep_vote: bool = False,
-    ) -> Deferred[DeferrableChange]:
+    ) -> Deferred[Absence]:
         """Announce that a VM change is about to make this node inactive. End it with :meth:`end_change`.
 
         :param kind: the kind of change, such as ``migrate_out``, ``snapshot`` or ``reboot``.
@@ -275,16 +275,18 @@ class Service(service.Service):
         :param wait: the longest deferral in seconds. After that, the change is announced regardless.
         :param keep_vote: whether to ask that no member loses its vote while the change lasts.
         :return: a Deferred that fires with the change when it may proceed. The change's ``confirmed`` and ``unsafe``
-            hold the cluster's response, and its ``change_id`` identifies it.
+            hold the cluster's response, and its ``change_id`` identifies it. Cancelling the Deferred ends the change.
         :raises TypeError: if an argument has the wrong type.
         :raises ValueError: if the kind is unknown, or a time is out of range.
         """
+        return self._request(Notice(kind, facts or {}, source, holdable, wait, None, expected, bool(keep_vote)))
+
+    def _request(self, notice: Notice) -> Deferred[Absence]:
         check_thread(_THIS)
-        known = arguments.mapping("facts", facts or {})
-        hold_s = arguments.wait("wait", wait)
-        notice = Notice(kind, known, source, holdable, hold_s, expected_s=expected, keep_vote=bool(keep_vote))
-        held = self.driver.absences.hold(notice)
-        return held.go.addCallback(lambda go: held)
+        arguments.mapping("facts", notice.facts)
+        arguments.wait("wait", notice.hold_s)
+        absence = self.driver.absences.hold(notice)
+        return absence.wait(ends_if_cancelled=True).addCallback(lambda clearance: absence)
 
     def end_change(self, change_id: int, outcome: str = "done") -> None:
         """End a VM change, so that this node can catch up and become normal again.
@@ -305,7 +307,7 @@ class Service(service.Service):
         facts: Mapping[str, object] | None = None,
         wait: float = WAIT_S,
         keep_vote: bool = False,
-    ) -> AsyncIterator[DeferrableChange]:
+    ) -> AsyncIterator[Absence]:
         """Announce an absence that lasts for the duration of an ``async with`` block.
 
         The block is entered after the cluster has responded, or after ``wait`` seconds. The absence ends with the
@@ -313,11 +315,12 @@ class Service(service.Service):
         :meth:`begin_change`.
 
         :return: an asynchronous context manager that yields the change.
-        :raises Unsafe: if the cluster cannot tolerate the absence within ``wait`` seconds. The block is not entered.
+        :raises Unsafe: if the cluster cannot tolerate the absence within ``wait`` seconds. The node then stays
+            normal, and the block is not entered.
         """
-        change = await self.begin_change(kind, expected, facts, wait=wait, keep_vote=keep_vote)
+        notice = Notice(kind, facts or {}, "application", True, wait, None, expected, bool(keep_vote), refusable=True)
+        change = await self._request(notice)
         if change.unsafe:
-            change.end("cancelled")
             raise errors.Unsafe(change.unsafe)
         outcome = "failed"
         try:

@@ -12,8 +12,7 @@ from txvbcast.core.journal import RUNS_MAX
 from txvbcast.core.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absence.absence_records import ChangeReceipt
-from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.sim.network import PACKET_BYTES, SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
@@ -81,7 +80,7 @@ class FaultInjector:
         self.disks = 0
         world.watchers.add(self.watermark)
         self.stopping: set[SimNode] = set()
-        self.held: list[DeferrableChange] = []
+        self.held: list[Absence] = []
         self.restless = False
         self.faults_stopped = False
 
@@ -160,7 +159,7 @@ class FaultInjector:
         node_id: int,
         expected_s: float,
         holdable: bool,
-        then: Callable[[ChangeReceipt], None],
+        then: Callable[[Absence], None],
         member: int | None = None,
     ) -> None:
         """Make a running node announce an absence, its own or that of ``member``, and call ``then`` with the result."""
@@ -316,7 +315,7 @@ def announced(injector: FaultInjector, node_id: int) -> None:
     actual_s = expected_s * random.choice([0.2, 0.9, 1.2, 3.0])
     clock_stands = random.random() < 0.3
 
-    def go(change: ChangeReceipt) -> None:
+    def go(change: Absence) -> None:
         injector.freeze(node_id, actual_s, lambda: injector.end(node_id, change.change_id), clock_stands)
 
     injector.announce(node_id, expected_s, holdable=True, then=go)
@@ -328,7 +327,7 @@ def punctual(injector: FaultInjector, node_id: int) -> None:
     expected_s = injector.random.uniform(0.3, 3.0)
     actual_s = expected_s * injector.random.uniform(0.2, 0.9)
 
-    def go(change: ChangeReceipt) -> None:
+    def go(change: Absence) -> None:
         if change.confirmed:
             injector.freeze(node_id, actual_s, lambda: injector.end(node_id, change.change_id))
         else:
@@ -342,7 +341,7 @@ def punctual(injector: FaultInjector, node_id: int) -> None:
 def hasty(injector: FaultInjector, node_id: int) -> None:
     """Announce an absence and pause within milliseconds, without waiting for confirmation."""
     expected_s = injector.random.uniform(0.3, 3.0)
-    opened: list[ChangeReceipt] = []
+    opened: list[Absence] = []
     injector.announce(node_id, expected_s, holdable=False, then=opened.append)
 
     def end() -> None:
@@ -361,7 +360,7 @@ def late(injector: FaultInjector, node_id: int) -> None:
     def announce() -> None:
         injector.announce(node_id, 2.0, holdable=False, then=end_later)
 
-    def end_later(change: ChangeReceipt) -> None:
+    def end_later(change: Absence) -> None:
         injector.later(random.uniform(0.1, 2.0), injector.end, node_id, change.change_id)
 
     injector.freeze(node_id, random.uniform(0.2, 2.0), announce)
@@ -383,11 +382,11 @@ def overlapping(injector: FaultInjector, node_id: int) -> None:
     def begin(expected_s: float) -> None:
         injector.announce(node_id, expected_s, holdable=True, then=lambda change: opened(change, expected_s))
 
-    def opened(change: ChangeReceipt, expected_s: float) -> None:
+    def opened(change: Absence, expected_s: float) -> None:
         injector.later(expected_s * random.uniform(0.3, 1.5), injector.end, node_id, change.change_id)
         injector.later(expected_s * random.uniform(0.1, 1.0), estimate, change)
 
-    def estimate(change: ChangeReceipt) -> None:
+    def estimate(change: Absence) -> None:
         driver = injector.world.nodes[node_id].driver
         known = any(
             record["change_id"] == change.change_id and not record["outcome"] for record in driver.absences.documents()
@@ -420,7 +419,7 @@ def lingering(injector: FaultInjector, node_id: int) -> None:
     random = injector.random
     runs_s, away_s = random.uniform(0.5, 5.0), random.choice([0.0, 0.5, 2.0])
 
-    def go(change: ChangeReceipt) -> None:
+    def go(change: Absence) -> None:
         injector.later(runs_s, injector.freeze, node_id, away_s)
         injector.later(runs_s + away_s, injector.end, node_id, change.change_id)
 
@@ -499,7 +498,7 @@ def evacuated(injector: FaultInjector, node_id: int) -> None:
     gap_s = random.choice([0.0, 0.002, 0.02, 0.2, 1.0])
 
     def begin(asked: int, member: int, runs_s: float) -> None:
-        def end_later(change: ChangeReceipt) -> None:
+        def end_later(change: Absence) -> None:
             injector.later(runs_s, injector.end, asked, change.change_id)
 
         injector.announce(asked, QUEUED_S, random.random() < 0.5, end_later, member)
@@ -520,7 +519,7 @@ def told(injector: FaultInjector, node_id: int) -> None:
     away_s = expected_s * random.choice([0.0, 0.2, 0.9, 2.0])
     clock_stands, after_s = random.random() < 0.3, random.choice([0.0, 0.0, 0.05, 0.3])
 
-    def go(change: ChangeReceipt) -> None:
+    def go(change: Absence) -> None:
         injector.later(random.uniform(0.0, 0.1), injector.freeze, node_id, away_s, None, clock_stands)
         if random.random() < 0.7:
             injector.later(random.uniform(0.0, 2 * expected_s), injector.end, proxy, change.change_id)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from txvbcast.core.membership_table import is_quorum
-from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.sim.faults import QUEUED_S, FaultInjector
 from txvbcast.sim.network import PACKET_BYTES
 from txvbcast.sim.violations import Violation
@@ -62,7 +62,7 @@ class LastingFaults:
         self._injector = injector
         self._world = injector.world
         self._repairs: dict[int, Callable[[], None]] = {}
-        self._absences: dict[int, DeferrableChange] = {}
+        self._absences: dict[int, Absence] = {}
 
     def run(self, seconds: float) -> None:
         """Run rounds until the virtual time ``seconds``."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.sim.faults import QUEUED_S, FaultInjector
 from txvbcast.sim.violations import Violation
 
@@ -16,7 +16,7 @@ class PlatformOperations:
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
         self._world = injector.world
-        self._absences: list[tuple[int, DeferrableChange]] = []
+        self._absences: list[tuple[int, Absence]] = []
 
     def run(self, seconds: float) -> None:
         """Run rounds until the virtual time ``seconds``. With lossy disks, one round ends in a rollback."""

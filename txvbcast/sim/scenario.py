@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
-from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -41,7 +41,7 @@ class Player:
         self.world = World()
         self._events_printed = 0
         self._named: dict[str, Outcome] = {}
-        self._changes: dict[int, ChangeReceipt] = {}
+        self._changes: dict[int, Absence] = {}
         self._output: list[str] = []
         self._number = 0
         self._loading: tuple[int, ...] = ()
@@ -178,7 +178,7 @@ class Player:
 
     def do_announce(self, node: str, expected: str = "4s", kind: str = "migrate_out", hasty: str = "no") -> None:
         """``announce 1 expected=4s``: announce node 1's absence and, unless ``hasty=yes``, wait for the response."""
-        responses: list[ChangeReceipt] = []
+        responses: list[Absence] = []
         begun = self.world.nodes[int(node)].driver.absences.begin(
             kind, parse_duration(expected), holdable=hasty == "no"
         )
@@ -190,7 +190,7 @@ class Player:
 
     def do_tell(self, node: str, member: str, expected: str = "4s", kind: str = "migrate_out") -> None:
         """``tell 2 3 expected=4s``: announce node 3's absence by proxy through node 2."""
-        responses: list[ChangeReceipt] = []
+        responses: list[Absence] = []
         begun = self.world.nodes[int(node)].driver.absences.begin(kind, parse_duration(expected), member=int(member))
         begun.addCallback(responses.append)
         self.world.run_until(lambda: bool(responses), TIMEOUT_S, "a response to the proxy announcement")

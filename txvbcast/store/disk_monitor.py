@@ -18,7 +18,7 @@ from typing import Protocol
 import apsw
 from twisted.logger import Logger
 
-from txvbcast.node.absence.deferrable_changes import DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.absence.pause_history import STALLED_DISK
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
@@ -81,7 +81,7 @@ class DiskMonitor:
         self._work = 0
         self._ticks = 0
         self._announce_at_s = ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s
-        self._absence: DeferrableChange | None = None
+        self._absence: Absence | None = None
         self._stopped = threading.Event()
         self._timer: Timer | None = None
 
@@ -153,7 +153,7 @@ class DiskMonitor:
                 return
             notice = Notice("storage", {}, source=STALLED_DISK, holdable=False, expected_s=stalled_s)
             self._absence = self._driver.absences.hold(notice)
-        elif absence.change_id is not None and not absence.over:
+        elif not absence.over:
             self._driver.absences.update(absence.change_id, stalled_s)
         self._announce_at_s = 2 * stalled_s
 

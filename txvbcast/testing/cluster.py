@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from txvbcast.config import ProtocolConfig, QueueConfig
 from txvbcast.core.compaction import ENTRY_BYTES
 from txvbcast.errors import Committed, Unsafe
-from txvbcast.node.absence.deferrable_changes import WAIT_S, DeferrableChange, Notice
+from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
 from txvbcast.testing.simulation import ApplicationNode, Simulation
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
@@ -61,7 +61,7 @@ class MemoryCluster(Generic[M]):
             config = attrs.evolve(config, state_bytes=state_bytes, queue=QueueConfig(max_bytes=1))
         factory = _factory(make_manager, _positive("nodes", nodes), directory)
         self.simulation = Simulation(factory, seed, nodes, config)
-        self._absences: dict[int, DeferrableChange] = {}
+        self._absences: dict[int, Absence] = {}
         self.simulation.start()
         self.recover()
 
@@ -137,10 +137,9 @@ class MemoryCluster(Generic[M]):
         """
         running = self._running(node)
         if announce:
-            notice = Notice("snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S)
+            notice = Notice("snapshot", {}, "application", True, WAIT_S, expected_s=_EXPECTED_S, refusable=True)
             change = running.driver.absences.hold(notice)
             if reason := self.wait(change.go).unsafe:
-                change.end("cancelled")
                 raise Unsafe(reason)
             self._absences[node] = change
         running.freeze()

@@ -694,7 +694,7 @@ class AbsenceTests(HttpCase):
         code, document, _ = await self.ask("PATCH", "/v1/inactive/1", {"expected_ms": 9000})
         self.assertEqual((code, document), (200, {"change_id": 1, "expected_ms": 9000}))
         _, document, _ = await self.ask("GET", "/v1/inactive")
-        self.assertEqual(document, {"changes": self.node.absences.records})
+        self.assertEqual(document, {"changes": self.node.absences.records, "queued": []})
         self.assertEqual(document["changes"][0]["expected_ms"], 9000)
         code, document, _ = await self.ask("DELETE", "/v1/inactive/1?outcome=cancelled")
         self.assertEqual((code, document), (200, {"change_id": 1, "outcome": "cancelled"}))

@@ -18,7 +18,8 @@ from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.config.names import NAME_CHARS_MAX, short_repr
-from txvbcast.errors import Forbidden, Unsafe
+from txvbcast.core.vm_changes import owned_source
+from txvbcast.errors import CHANGE_ENDED, Forbidden, Unsafe
 from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access, Action
@@ -47,26 +48,26 @@ class AbsenceRequests:
             return given
         if "[" in given:  # user names can contain any character, so the first bracket must mark their start
             raise bad_field("source", "expected a source without '['; the node appends your user name to it")
-        return f"{given} [{auth.user}]"
+        return owned_source(given, auth.user)
 
     def _check_own(self, request: Request, change_id: int) -> None:
         """Check that the caller may change an absence.
 
-        :raises KeyError: if the absence is not in progress.
+        :raises KeyError: if the absence is neither queued nor in progress.
         """
         auth = auth_of(request)
         if self._access.may(auth, Action.OPERATE):
             return
-        record = self._node.absences.record_of(change_id)
-        self._access.check_announce(auth, record.member)
-        if record.source.partition("[")[2] != f"{auth.user}]":
+        absence = self._node.absences.find(change_id)
+        self._access.check_announce(auth, absence.member)
+        if absence.notice.owner != auth.user:
             raise Forbidden(f"{auth} may not change absence {change_id}, which another caller has announced")
 
     @route("GET", "/v1/inactive", ANY)
     def list_all(self, request: Request) -> bytes:
-        """List this node's absences, newest last."""
+        """List this node's announced and queued absences, newest last."""
         read_query(request.uri)
-        return respond(request, {"changes": self._node.absences.documents()})
+        return respond(request, {"changes": self._node.absences.documents(), "queued": self._node.absences.queued()})
 
     @route("POST", "/v1/inactive", ANNOUNCE)
     async def announce(self, request: Request) -> bytes:
@@ -75,31 +76,39 @@ class AbsenceRequests:
         body = read_body(body_of(request), parsing.InactiveBody)
         expected_s = None if body.expected_ms is None else body.expected_ms / 1000
         member, source = self._permitted_member(request, body.member), self._source(request, body.source)
+        if body.on_timeout is not None:
+            parsing.choice("on_timeout", body.on_timeout, ("refuse", "announce"))
+        notice = Notice(
+            body.kind,
+            body.facts,
+            source,
+            holdable=True,
+            hold_s=body.wait_ms / 1000,
+            member=member,
+            expected_s=expected_s,
+            keep_vote=body.keep_vote,
+            during_copies=body.during_copies,
+            refusable=body.on_timeout == "refuse",
+            owner=auth_of(request).user,
+        )
         try:
             if body.dry_run:
-                return respond(request, _admission(self._node.absences.refusal(member, expected_s)))
-            hold_s = body.wait_ms / 1000
-            notice = Notice(
-                body.kind,
-                body.facts,
-                source,
-                True,
-                hold_s,
-                member,
-                expected_s,
-                body.keep_vote,
-                during_copies=body.during_copies,
-            )
-            handle = self._node.absences.hold(notice)
+                return respond(request, _admission(self._node.absences.refusal(member, expected_s, body.keep_vote)))
+            absence = self._node.absences.hold(notice)
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error
-        clearance = await handle.go
+        # Klein cancels the handler when the client disconnects.
+        clearance = await absence.wait(ends_if_cancelled=body.on_timeout is not None)
+        if notice.refusable and not clearance.confirmed:
+            absence.end("cancelled")
         document = {
-            "change_id": handle.change_id,
-            "member": handle.member,
+            "change_id": absence.change_id,
+            "member": absence.member,
             "confirmed": clearance.confirmed,
-            "expected_ms": round(handle.announced_s * 1000),
+            "expected_ms": round(absence.announced_s * 1000),
         }
+        if not clearance.confirmed and (notice.refusable or clearance.unsafe == CHANGE_ENDED):
+            document["refused"] = True
         return respond(request, {**document, **({"unsafe": clearance.unsafe} if clearance.unsafe else {})})
 
     @route("GET", "/v1/inactive/history", ANY)

@@ -54,6 +54,7 @@ class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wait_ms: TimeoutMs = TIMEOUT_MS_DEFAULT
     keep_vote: bool = False
     during_copies: bool = False
+    on_timeout: str | None = None
 
 
 class EstimateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -17,7 +17,11 @@ from txvbcast.cli.output.tables import console, percent, short_duration, table
 from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, single_node_command, text_argument, to_ms
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.config.units import format_duration
+from txvbcast.errors import CHANGE_ENDED
 from txvbcast.runtime.text import printable
+
+#: The time allowed for the network, because a node refuses an absence only at the end of ``--wait``.
+RESPONSE_S = 2.0
 
 PAST_HEADINGS = ("began", ">node", "kind", "source", ">announced", ">took", "basis", "verdict", "outcome")
 PREDICTION_HEADINGS = ("kind", "source", ">absences", ">overdue", ">median", ">on time", ">in margin", ">needed")
@@ -69,7 +73,7 @@ def inactive() -> None:
 @member_option
 @source_option
 @keep_vote_option
-@click.option("--force", is_flag=True, help="Keep the announcement even if it is unsafe or not confirmed.")
+@click.option("--force", is_flag=True, help="Announce the absence even if it is unsafe or not confirmed.")
 @click.option("--dry-run", is_flag=True, help="Only check whether the absence would be safe now.")
 @single_node_command
 def begin(
@@ -86,11 +90,11 @@ def begin(
 ) -> None:
     """Announce an absence of the node, and wait for the cluster to confirm it.
 
-    While other members are absent, the announcement is queued for up to --wait. An announcement that is not confirmed
-    is cancelled: the exit code is then 1 if the absence is unsafe, and 3 if the cluster did not respond.
+    While other members are absent, the announcement is queued for up to --wait. An absence that is not confirmed by
+    then is refused: the exit code is 1 if it is unsafe, and 3 if the cluster did not respond.
     """
     if dry_run:
-        _dry_run(session, kind, expect, member)
+        _dry_run(session, kind, expect, member, keep_vote)
         return
     change = announce(session, kind, expect, facts, wait, force, member, source, keep_vote)
     expected = format_duration(change["expected_ms"] / 1000)
@@ -110,7 +114,7 @@ def begin(
 def end(
     session: CommandSession, change_id: int | None, member: int | str | None, source: str | None, outcome: str
 ) -> None:
-    """End an absence, so that the node catches up and rejoins.
+    """End an absence, so that the node catches up and rejoins, or remove it from the queue.
 
     CHANGE_ID is known only to the node that announced the absence, and the exit code is 1 if it is not in progress.
     Alternatively, --member and --source select absences through any node, and it is no error if there are none.
@@ -148,7 +152,7 @@ def update(session: CommandSession, change_id: int, expect: float) -> None:
 @inactive.command(name="list")
 @single_node_command
 def list_changes(session: CommandSession) -> None:
-    """List the absences announced on the node, newest last.
+    """List the absences announced on the node, newest last, and then the queued ones.
 
     The list includes announcements made on behalf of other members.
     """
@@ -158,7 +162,11 @@ def list_changes(session: CommandSession) -> None:
         session.emit(response.to_json(), "")
         return
     headings = (">id", ">node", "kind", "source", "began", ">expected", ">took", "verdict", "outcome")
-    console().print(table(headings, [_row(change) for change in changes if isinstance(change, dict)]))
+    queued = response.objects("queued") if "queued" in response.to_json() else []
+    rows = [_row(change) for change in changes if isinstance(change, dict)]
+    console().print(table(headings, [*rows, *map(_queued_row, queued)]))
+    for each in queued:
+        click.echo(printable(f"change {each.get('change_id')} is queued: {each.get('reason')}"))
 
 
 @inactive.command()
@@ -236,26 +244,30 @@ def announce(
     source: str | None = None,
     keep_vote: bool = False,
 ) -> dict[str, Any]:
-    """Announce a VM change. Cancel it if the cluster does not confirm it, unless ``force`` is set.
+    """Announce a VM change. Unless ``force`` is set, the node refuses it if the cluster does not confirm it.
 
     :returns: the node's full response, with ``change_id``, ``confirmed``, ``expected_ms`` and possibly ``unsafe``.
     :raises CommandError: if the absence is unsafe, or not confirmed within ``wait_s``.
     """
     body: dict[str, Any] = {"kind": kind, "facts": dict(map(_fact, facts)), "wait_ms": max(to_ms(wait_s), 1)}
     body |= _optional_fields(expect_s, member) | ({} if source is None else {"source": source})
-    body |= {"keep_vote": True} if keep_vote else {}
+    body |= {"keep_vote": keep_vote, "on_timeout": "announce" if force else "refuse"}
     try:
-        response = post_announcement(session.api, body, wait_s)
+        response = post_announcement(session.api, body, wait_s + RESPONSE_S)
     except CommandError as failed:
         if failed.code is not ExitCode.UNKNOWN:
             raise
         raise CommandError(failed.kind, f"{failed.message}; see: vbcast inactive list", code=failed.code) from failed
     change_id, confirmed = response.field("change_id", int), response.field("confirmed", bool)
     change = {**response.to_json(), "expected_ms": response.field("expected_ms", int)}
-    if confirmed or force:
+    is_refused, unsafe = change.get("refused"), change.get("unsafe")
+    if confirmed or (force and not is_refused):
         return change
-    _cancel(session, change_id)
-    unsafe = change.get("unsafe")
+    if not is_refused:
+        _cancel(session, change_id)
+    if unsafe == CHANGE_ENDED:
+        detail = f"absence {change_id} was ended while it was waiting; nothing was done"
+        raise CommandError("unsafe", detail, {"change_id": change_id}, ExitCode.REFUSED)
     if unsafe:
         detail = f"the absence is unsafe: {unsafe}; nothing was done (--force overrides)"
         raise CommandError("unsafe", detail, {"change_id": change_id}, ExitCode.REFUSED)
@@ -264,7 +276,7 @@ def announce(
 
 
 def _cancel(session: CommandSession, change_id: int) -> None:
-    """Cancel an announcement that the cluster did not confirm, unless it has already timed out."""
+    """Cancel an unconfirmed announcement on a node before version 0.4.0, which cannot refuse it."""
     try:
         end_change(session, change_id, "cancelled")
     except CommandError as failed:
@@ -277,9 +289,11 @@ def _optional_fields(expect_s: float | None, member: int | str | None) -> dict[s
     return expected if member is None else {**expected, "member": member}
 
 
-def _dry_run(session: CommandSession, kind: str, expect_s: float | None, member: int | str | None) -> None:
-    body = {"kind": kind, "dry_run": True, **_optional_fields(expect_s, member)}
-    response = session.api.send("POST", "/v1/inactive", body=body, changes=False)
+def _dry_run(
+    session: CommandSession, kind: str, expect_s: float | None, member: int | str | None, keep_vote: bool
+) -> None:
+    body = {"kind": kind, "dry_run": True, "keep_vote": keep_vote, **_optional_fields(expect_s, member)}
+    response = post_announcement(session.api, body, None)
     if not response.field("safe", bool):
         raise CommandError("unsafe", str(response.to_json().get("unsafe")), response.to_json(), ExitCode.REFUSED)
     session.emit(response.to_json(), "the absence would be safe")
@@ -315,6 +329,11 @@ def _row(change: dict[str, Any]) -> list[object]:
         _verdict(change, "none yet"),
         change.get("outcome") or "in progress",
     ]
+
+
+def _queued_row(absence: dict[str, Any]) -> list[object]:
+    expected = format_duration(absence["expected_ms"] / 1000) if absence.get("expected_ms") else ""
+    return [*map(absence.get, ("change_id", "member", "kind", "source")), "", expected, "", "", "queued"]
 
 
 def _past_row(absence: dict[str, Any]) -> list[object]:

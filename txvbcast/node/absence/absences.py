@@ -7,12 +7,10 @@ absent member.
 
 from __future__ import annotations
 
-import itertools
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
-import attrs
-import msgspec
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger
 
@@ -21,12 +19,13 @@ from txvbcast.config import CHANGE_KINDS
 from txvbcast.config.units import DURATION_S_MAX, format_duration
 from txvbcast.core import effects, inputs
 from txvbcast.core.inputs import Input, PastAbsence
-from txvbcast.core.membership_table import leave_step, unsafe_now
+from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
 from txvbcast.core.view import ReplicaView
-from txvbcast.core.vm_changes import is_from
-from txvbcast.node.absence.absence_records import ABSENCES_KEPT, ChangeReceipt, ChangeRecord
-from txvbcast.node.absence.deferrable_changes import WAIT_S, DeferrableChange, Notice, cancel, check_outcome
+from txvbcast.core.vm_changes import is_from, owner_in
+from txvbcast.interfaces import Clearance
+from txvbcast.node.absence.absence_records import ABSENCES_KEPT
+from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, AbsenceState, Notice, check_outcome
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
@@ -41,24 +40,18 @@ STAGGER_POLLS = 3
 #: runs from the announcement, so a longer drain could use up ``inactivity.margin``.
 DRAIN_FRACTION = 0.25
 
-
-@attrs.frozen
-class _Opening:
-    """A VM change that is waiting for the protocol core to assign its ID."""
-
-    answer: Deferred[ChangeReceipt]
-    wait_s: float
-    opened: Callable[[int], None]
+#: A deferrable change is rejected while this many absences are queued or in progress.
+UNFINISHED_MAX = 2000
 
 
 class Absences:
     """The VM changes that this node has announced, for itself or on behalf of other members.
 
     :param step: passes an input to the replica.
+    :param next_id: allocates the ID of an absence.
     :param learn: passes a past absence to the replica's estimator.
     :param wall_s: returns the wall-clock time in seconds, for display.
     :param remember: persists the record of a change that has begun or ended.
-    :ivar held: the changes that are still waiting for permission to proceed.
     :ivar wait_for_drain: see :meth:`txvbcast.node.absence.drain.Drain.wait`.
     :ivar drain_delay_s: returns ``etcd.drain_delay``.
     :ivar on_own_estimate: called with the remaining seconds of this node's absence whenever that estimate changes, and
@@ -69,6 +62,7 @@ class Absences:
         self,
         view: ReplicaView,
         step: Callable[[Input], None],
+        next_id: Callable[[], int],
         learn: Callable[[PastAbsence], None],
         clock: Clock,
         wall_s: Callable[[], float],
@@ -79,18 +73,16 @@ class Absences:
         self.events = events
         self._view = view
         self._learn = learn
-        self._step = step
+        self.step = step
         self._wall_s = wall_s
         self._remember = remember
-        self._tickets = itertools.count(1)
-        self.held: list[DeferrableChange] = []
-        self._opening: dict[int, _Opening] = {}
-        self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
+        self._next_id = next_id
+        self._unfinished: dict[int, Absence] = {}
+        self._finished: deque[Absence] = deque(maxlen=ABSENCES_KEPT)  # only those that were announced
         self._halted = False
         self.wait_for_drain: Callable[[int, float, float], Deferred[None]] = lambda *arguments: succeed(None)
         self.drain_delay_s: Callable[[], float] = lambda: 0.0
         self.on_own_estimate: Callable[[float | None], None] = lambda expected_s: None
-        self._deadlines_s: dict[int, float] = {}  # the caller's deadline for each change that awaits a response
 
     @property
     def retry_s(self) -> float:
@@ -113,18 +105,20 @@ class Absences:
 
     # --- changes ---------------------------------------------------------------------------
 
-    def hold(self, notice: Notice) -> DeferrableChange:
+    def hold(self, notice: Notice) -> Absence:
         """Announce a VM change. A deferrable change first waits until the cluster can tolerate another absence.
 
-        :raises ValueError: the kind or member is unknown, or the expected time is not positive.
+        :raises ValueError: the kind or member is unknown, the expected time is not positive, or the queue is full.
         """
-        self._check(notice.kind, notice.expected_s, notice.source)
-        hold_s = WAIT_S if notice.hold_s is None else notice.hold_s
-        deadline_s = self.clock.seconds() + _at_least_0(hold_s)
-        held = DeferrableChange(self, notice, dict(notice.facts), self._known_member(notice.member), deadline_s)
-        self.held.append(held)
-        held.start()
-        return held
+        if notice.holdable and len(self._unfinished) >= UNFINISHED_MAX:
+            raise ValueError(f"this node already has {UNFINISHED_MAX} absences queued or in progress; end some first")
+        wait_s = WAIT_S if notice.hold_s is None or not notice.holdable else _at_least_0(notice.hold_s)
+        absence = self._create(notice, wait_s, takes_turn=notice.holdable)
+        if self._halted:
+            absence.stop()
+        else:
+            absence.start()
+        return absence
 
     def begin(
         self,
@@ -135,58 +129,75 @@ class Absences:
         source: str = "operator",
         wait_s: float = WAIT_S,
         member: int | None = None,
-        opened: Callable[[int], None] = lambda change_id: None,
         keep_vote: bool = False,
         copying: bool = False,
-    ) -> Deferred[ChangeReceipt]:
-        """Announce immediately that a VM change makes a member inactive.
+    ) -> Deferred[Absence]:
+        """Announce a VM change without waiting for an absence slot. The arguments are those of :class:`Notice`.
 
-        :param expected_s: the expected duration, or None to use the estimator.
-        :param holdable: whether the change can wait for the response, so that this node first completes its outstanding
-            transactions.
-        :param wait_s: the time after which the result is returned unconfirmed.
-        :param member: the member for a proxy announcement, or None for this node.
-        :param opened: called with the change ID. This happens before the method returns, unless the protocol core is
-            busy with another input.
-        :returns: a Deferred that fires with the cluster's response, or fails with :class:`~txvbcast.errors.NoQuorum` if
-            the node stops first. A confirmation also waits until the member has drained its etcd clients.
+        :returns: a Deferred that fires after the cluster's response or after ``wait_s``. It fails with
+            :class:`~txvbcast.errors.NoQuorum` if the node stops before it has announced the change.
         :raises ValueError: the kind or member is unknown, or a time is not positive.
         """
-        self._check(kind, expected_s, source)
-        arguments.seconds("the time to wait", wait_s)
-        node = self._known_member(member)
         if self._halted:
             return fail(errors.NoQuorum(errors.NODE_STOPPED))
-        ticket = next(self._tickets)
-        deferred: Deferred[ChangeReceipt] = Deferred()
-        self._opening[ticket] = _Opening(deferred, wait_s, opened)
-        facts = dict(facts or {})
-        if node == self._view.node_id:
-            self._step(inputs.ChangeBegan(ticket, kind, expected_s, facts, holdable, source, keep_vote, copying))
+        notice = Notice(kind, facts or {}, source, holdable, wait_s, member, expected_s, keep_vote, copying)
+        absence = self._create(notice, arguments.seconds("the time to wait", wait_s), takes_turn=False)
+        begun: Deferred[Absence] = Deferred()
+        absence.on_clearance(
+            lambda why: begun.callback(absence) if absence.record else begun.errback(errors.NoQuorum(why.unsafe))
+        )
+        absence.start()
+        return begun
+
+    def _create(self, notice: Notice, wait_s: float, takes_turn: bool) -> Absence:
+        self._check(notice.kind, notice.expected_s, notice.source)
+        member = self._known_member(notice.member)
+        absence = Absence(self, self._next_id(), notice, member, self.clock.seconds() + wait_s, takes_turn)
+        self._unfinished[absence.change_id] = absence
+        return absence
+
+    def announce(self, absence: Absence, holdable: bool) -> None:
+        """Begin an absence's VM change in the protocol core.
+
+        :param holdable: whether this node first completes its outstanding transactions.
+        """
+        notice = absence.notice
+        change = notice.kind, notice.expected_s, dict(absence.facts)
+        origin = notice.source, notice.keep_vote, notice.copying
+        if absence.member == self._view.node_id:
+            self.step(inputs.ChangeBegan(absence.change_id, *change, holdable, *origin))
+        elif self._is_member(absence.member):
+            self.step(inputs.MemberAbsent(absence.change_id, absence.member, *change, *origin))
         else:
-            self._step(inputs.MemberAbsent(ticket, node, kind, expected_s, facts, source, keep_vote, copying))
-        return deferred
+            absence.machine.end("failed", self.blocked_reason(absence))
+            self.retire(absence)
+
+    def find(self, change_id: int) -> Absence:
+        """Return an absence that is queued or in progress.
+
+        :raises KeyError: there is no such absence.
+        """
+        return self._unfinished[change_id]
 
     def update(self, change_id: int, expected_s: float | None, facts: Mapping[str, object] | None = None) -> None:
-        """Update the estimate of a change in progress, to ``expected_s`` from now or from new ``facts``.
+        """Update the estimate of an absence, to ``expected_s`` from now or from new ``facts``.
 
-        :raises KeyError: no such change is in progress.
+        :raises KeyError: no such absence is queued or in progress.
         :raises ValueError: the expected time is not positive.
         """
-        self.record_of(change_id)
+        absence = self.find(change_id)
         if expected_s is not None:
             arguments.seconds("the expected time", expected_s)
-        self._step(inputs.ChangeUpdated(change_id, expected_s, dict(facts or {})))
+        absence.update(facts or {}, expected_s)
 
     def end(self, change_id: int, outcome: str = "done") -> None:
-        """End a change with the outcome ``done``, ``cancelled`` or ``failed``.
+        """End an absence with the outcome ``done``, ``cancelled`` or ``failed``.
 
-        :raises KeyError: no such change is in progress.
+        :raises KeyError: no such absence is queued or in progress.
         :raises ValueError: the outcome is unknown.
         """
         check_outcome(outcome)
-        self.record_of(change_id)
-        self._step(inputs.ChangeEnded(change_id, outcome))
+        self.find(change_id).end(outcome)
 
     def end_from(self, member: int | None, source: str, outcome: str = "done") -> bool | None:
         """End a member's queued and announced changes from ``source``, whichever node has announced them.
@@ -198,15 +209,12 @@ class Absences:
         """
         check_outcome(outcome)
         view, node = self._view, self._known_member(member)
-        queued = [each for each in self.held if each.member == node and each.notice.source == source]
-        for held in queued:
-            held.end(outcome)
-        begun = [each for each in self._records if each.member == node and each.outcome is None]
-        matching = [each for each in begun if is_from(each.source, source)]
-        for record in matching:
-            self._step(inputs.ChangeEnded(record.change_id, outcome))
-        if queued or matching or node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
-            return bool(queued or matching)
+        of_member = [each for each in self._unfinished.values() if each.member == node]
+        matching = [each for each in of_member if is_from(each.notice.source, source)]
+        for absence in matching:
+            absence.end(outcome)
+        if matching or node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
+            return bool(matching)
         announced = view.absence_source_of(node)
         is_known = announced != SELF and is_from(announced, source)
         if not is_known and view.applied_table.level < SAFEGUARDS_LEVEL:
@@ -215,26 +223,8 @@ class Absences:
             raise errors.Unsafe(
                 f"node {node} has announced its absence itself; until all members are upgraded, end it on that node"
             )
-        self._step(inputs.MemberChangesEnded(node, source, outcome))
+        self.step(inputs.MemberChangesEnded(node, source, outcome))
         return is_known or None
-
-    def is_in_progress(self, change_id: int) -> bool:
-        """Return whether the change has begun and not ended."""
-        return any(record.change_id == change_id and record.outcome is None for record in self._records)
-
-    def expected_s(self, change_id: int) -> float:
-        """Return the expected total duration of a change in seconds, or 0 if there is no record of it."""
-        return next((record.expected_s for record in self._records if record.change_id == change_id), 0.0)
-
-    def record_of(self, change_id: int) -> ChangeRecord:
-        """Return the record of a change in progress.
-
-        :raises KeyError: no such change is in progress.
-        """
-        for record in self._records:
-            if record.change_id == change_id and record.outcome is None:
-                return record
-        raise KeyError(change_id)
 
     def _check(self, kind: str, expected_s: float | None, source: str) -> None:
         arguments.text("source", source)
@@ -242,6 +232,9 @@ class Absences:
             raise ValueError(f"unknown kind of change {kind!r}; expected one of: {', '.join(CHANGE_KINDS)}")
         if expected_s is not None:
             arguments.seconds("the expected time", expected_s)
+
+    def _is_member(self, member: int) -> bool:
+        return member == self._view.node_id or any(known.id == member for known in self._view.members)
 
     def _known_member(self, member: int | None) -> int:
         if member is None or member == self._view.node_id:
@@ -251,9 +244,9 @@ class Absences:
             raise ValueError(f"node {member} is not a member; the members are: {', '.join(map(str, ids))}")
         return member
 
-    # --- admission ------- -------------------------------------------------------------------
+    # --- admission ---------------------------------------------------------------------------
 
-    def refusal(self, member: int | None = None, expected_s: float | None = None) -> str:
+    def refusal(self, member: int | None = None, expected_s: float | None = None, keep_vote: bool = False) -> str:
         """Return why the cluster cannot tolerate a member's absence now, or an empty string if it can.
 
         :param member: the member, or None for this node.
@@ -268,7 +261,7 @@ class Absences:
         if expected_s is not None and expected_s > config.inactivity.max_s:
             longest = format_duration(config.inactivity.max_s)
             return f"{format_duration(expected_s)} is longer than inactivity.max ({longest}), the limit for an absence"
-        unsafe = leave_step(view.table, node, config.quorum.planned_floor).unsafe
+        unsafe = view.unsafe_without(node, keep_vote)
         if unsafe:
             return unsafe
         absent = [
@@ -278,13 +271,24 @@ class Absences:
         ]
         return self._slots_full(absent)
 
-    def came_before(self, member: int) -> str:
-        """Return why ``member`` must postpone its absence, or an empty string if it may proceed.
+    def blocked_reason(self, absence: Absence) -> str:
+        """Return why a queued absence cannot be announced now, or an empty string if it can."""
+        view, member = self._view, absence.member
+        if not self._is_member(member):
+            return f"node {member} is no longer a member"
+        if member != view.node_id and view.standing_of(member) is Standing.CATCHING_UP:
+            return f"node {member} is catching up"  # after a pause, it would take the announcement for a stale one
+        return self.refusal(member, absence.notice.expected_s, absence.notice.keep_vote)
+
+    def came_before(self, absence: Absence) -> str:
+        """Return why an announced absence must be postponed, or an empty string if it may proceed.
 
         It must wait if ``inactivity.at_once`` other members are already inactive, and their absences were logged first.
         """
-        table = self._view.table
-        own = table[member]
+        table, member = self._view.table, absence.member
+        own = table.get(member)
+        if own is None:
+            return self.blocked_reason(absence)
         since = own.since if own.standing is Standing.INACTIVE else self._view.tail + 1
         absent = [
             f"node {other.node_id} is inactive{_for(other.kind)}"
@@ -306,89 +310,109 @@ class Absences:
 
         Durations are in milliseconds, and ``began`` is in Unix seconds.
         """
-        return [record.to_json(self.clock.seconds()) for record in self._records]
+        announced = sorted((*self._finished, *self._in_effect()), key=lambda each: (each.began_s, each.change_id))
+        return [absence.to_json() for absence in announced[-ABSENCES_KEPT:]]
 
     def in_progress(self) -> list[dict[str, object]]:
-        """Return the changes that have not ended, as JSON objects."""
-        return [record.to_json(self.clock.seconds()) for record in self._records if record.outcome is None]
+        """Return the changes that are announced and have not ended, as JSON objects."""
+        return [absence.to_json() for absence in self._in_effect()]
+
+    def queued(self) -> list[dict[str, object]]:
+        """Return the absences that are waiting for a slot, oldest first, as JSON objects."""
+        return [each.to_json() for each in self._unfinished.values() if each.state is AbsenceState.QUEUED]
 
     def is_announced(self, member: int) -> bool:
         """Return whether ``member``, which may be this node, is in an announced absence."""
         if member == self._view.node_id:
-            return bool(self._own_in_progress())
+            return any(each.member == member for each in self._in_effect())
         return self._view.standing_of(member) is Standing.INACTIVE
 
-    def _own_in_progress(self) -> list[ChangeRecord]:
-        return [record for record in self._records if record.member == self._view.node_id and record.outcome is None]
+    def _in_effect(self) -> list[Absence]:
+        return [each for each in self._unfinished.values() if each.is_in_effect]
 
-    def _report_estimate(self, changed: ChangeRecord, now_s: float) -> None:
+    def _report_estimate(self, changed: Absence, now_s: float) -> None:
         if changed.member == self._view.node_id:
-            left_s = [max(0.0, each.expected_s - (now_s - each.began_s)) for each in self._own_in_progress()]
+            own = [each for each in self._in_effect() if each.member == changed.member]
+            left_s = [max(0.0, each.announced_s - (now_s - each.began_s)) for each in own]
             self.on_own_estimate(max(left_s, default=None))
+
+    def retire(self, absence: Absence) -> None:
+        """Remove an ended absence, once the core has closed it. One that was never announced leaves no record."""
+        if absence.is_in_effect or absence.change_id not in self._unfinished:
+            return
+        del self._unfinished[absence.change_id]
+        if absence.record is not None:
+            self._finished.append(absence)
 
     # --- effects from the core --------------------------------------------------------------------
 
     def on_opened(self, effect: effects.ChangeOpened) -> None:
-        """Record a VM change to which the protocol core has assigned an ID.
-
-        Ticket 0 means that there is no local requester, because another node announced the change for this node.
-        """
-        opening = self._opening.pop(effect.ticket, None)
-        length_s = effect.expected_s
-        record = ChangeRecord(
-            change_id=effect.change_id,
+        """Record the announcement of a VM change."""
+        absence = self._unfinished.get(effect.change_id) or self._adopt(effect)
+        absence.began_s, absence.name = self.clock.seconds(), self._view.absence_of(effect.member)
+        absence.record = PastAbsence(
             member=effect.member,
             kind=effect.kind,
             source=effect.source,
-            announced_s=length_s,
-            expected_s=length_s,
-            basis=effect.basis,
-            began_s=self.clock.seconds(),
             began_unix_s=self._wall_s(),
-            name=self._view.absence_of(effect.member),
+            announced_s=effect.expected_s,
+            expected_s=effect.expected_s,
+            actual_s=0.0,
+            basis=effect.basis,
+            confirmed=False,
+            unsafe="",
+            outcome="",
         )
-        self._records.append(record)
-        self._report_estimate(record, record.began_s)
-        if record.member == self._view.node_id:
-            self._remember(msgspec.structs.replace(record.past(), outcome=BEGUN))
-        if opening is not None:
-            record.waiting = opening.answer
-            record.timeout = self.clock.callLater(opening.wait_s, self._settle, record)
-            self._deadlines_s[effect.change_id] = record.began_s + opening.wait_s
-            opening.opened(effect.change_id)
+        self._report_estimate(absence, absence.began_s)
+        if absence.member == self._view.node_id:
+            self._remember(replace(absence.record, outcome=BEGUN))
+
+    def _adopt(self, effect: effects.ChangeOpened) -> Absence:
+        """Create the absence for a change that another node has announced for this one. Nobody waits for it here."""
+        notice = Notice(effect.kind, {}, effect.source, holdable=False, owner=owner_in(effect.source))
+        absence = Absence(self, effect.change_id, notice, effect.member, self.clock.seconds(), takes_turn=False)
+        self._unfinished[absence.change_id] = absence
+        absence.machine.clear(Clearance(confirmed=False))
+        return absence
+
+    def _announced(self, change_id: int) -> tuple[Absence, PastAbsence]:
+        absence = self.find(change_id)
+        assert absence.record is not None
+        return absence, absence.record
 
     def on_estimated(self, effect: effects.ChangeEstimated) -> None:
         """Record a new estimate of a change's remaining time."""
-        for record in self._records:
-            if record.change_id == effect.change_id:
-                now_s = self.clock.seconds()
-                record.expected_s = now_s - record.began_s + effect.expected_s
-                record.basis = effect.basis
-                self._report_estimate(record, now_s)
+        absence, record = self._announced(effect.change_id)
+        now_s = self.clock.seconds()
+        absence.record = replace(record, expected_s=now_s - absence.began_s + effect.expected_s, basis=effect.basis)
+        self._report_estimate(absence, now_s)
 
     def on_answered(self, effect: effects.ChangeAnswered) -> None:
         """Record the cluster's response to an announcement, and pass it to the caller.
 
         A confirmation waits for the drain. Its limit starts only now, because calls cannot finish during a handover.
         """
-        left_s = self._deadlines_s.pop(effect.change_id, 0.0) - self.clock.seconds()
-        for record in self._records:
-            if record.change_id == effect.change_id:
-                record.confirmed, record.unsafe = effect.confirmed, effect.unsafe
-                if effect.confirmed and left_s > 0:
-                    delay_s = self._allow_for_delay(record, left_s)
-                    limit_s = min(DRAIN_FRACTION * record.announced_s, (left_s - delay_s) / 2)
-                    drained = self.wait_for_drain(record.member, limit_s, delay_s)
-                    drained.addCallback(lambda _, record: self._settle(record), record)
-                else:
-                    self._settle(record)
+        absence, record = self._announced(effect.change_id)
+        absence.record = replace(record, confirmed=effect.confirmed, unsafe=effect.unsafe)
+        began_s, left_s = absence.began_s, absence.left_s
 
-    def _allow_for_delay(self, record: ChangeRecord, left_s: float) -> float:
+        def respond(_: None = None) -> None:
+            if absence.began_s == began_s:  # it was not withdrawn and announced again during the drain
+                absence.on_response(Clearance(effect.confirmed, effect.unsafe))
+
+        if effect.confirmed and left_s > 0:
+            delay_s = self._allow_for_delay(absence, left_s)
+            limit_s = min(DRAIN_FRACTION * record.announced_s, (left_s - delay_s) / 2)
+            self.wait_for_drain(absence.member, limit_s, delay_s).addCallback(respond)
+        else:
+            respond()
+
+    def _allow_for_delay(self, absence: Absence, left_s: float) -> float:
         """Return the rest of ``etcd.drain_delay`` that fits before the deadline, and prolong a short absence by it.
 
         :param left_s: the time until the announcer's deadline.
         """
-        passed_s = self.clock.seconds() - record.began_s
+        passed_s = self.clock.seconds() - absence.began_s
         wanted_s = max(0.0, self.drain_delay_s() - passed_s)
         delay_s = min(wanted_s, left_s / 2)
         if delay_s < wanted_s:
@@ -396,31 +420,24 @@ class Absences:
                 "shortening etcd.drain_delay by {cut_s:.1f} s to meet the deadline of absence {change_id}; a load "
                 "balancer may still use node {member}, so let the announcer wait longer",
                 cut_s=wanted_s - delay_s,
-                change_id=record.change_id,
-                member=record.member,
+                change_id=absence.change_id,
+                member=absence.member,
             )
         # An update replaces the estimator, so it is not made for a delay that fits into the margin.
-        if delay_s > DRAIN_FRACTION * record.expected_s:
-            self._step(inputs.ChangeUpdated(record.change_id, record.expected_s + delay_s, {}))
+        if delay_s > DRAIN_FRACTION * absence.announced_s:
+            self.step(inputs.ChangeUpdated(absence.change_id, absence.announced_s + delay_s, {}))
         return delay_s
 
-    def _settle(self, record: ChangeRecord) -> None:
-        cancel(record.timeout)
-        waiting, record.waiting = record.waiting, None
-        if waiting is not None:
-            waiting.callback(ChangeReceipt(record.change_id, record.expected_s, record.confirmed, record.unsafe))
-
     def on_closed(self, effect: effects.ChangeClosed) -> None:
-        """Log and persist a change that has ended."""
-        for record in self._records:
-            if record.change_id == effect.change_id:
-                record.outcome = effect.outcome
-                record.actual_s = self.clock.seconds() - record.began_s
-                self._report_estimate(record, self.clock.seconds())
-                self._log(record)
-                if record.member == self._view.node_id or record.confirmed:
-                    # An unconfirmed proxy announcement is not an absence: the member has announced its own.
-                    self._remember(record.past())
+        """Log and persist an announcement that has ended or was withdrawn."""
+        absence, record = self._announced(effect.change_id)
+        now_s = self.clock.seconds()
+        record = absence.record = replace(record, outcome=effect.outcome, actual_s=now_s - absence.began_s)
+        self._report_estimate(absence, now_s)
+        self._log(absence, record)
+        if record.member == self._view.node_id or record.confirmed:  # an unconfirmed proxy announcement may be void
+            self._remember(record)
+        absence.machine.closed()
 
     def resume(self, records: Sequence[PastAbsence]) -> None:
         """Complete the records of absences that spanned this node's restart. Call this after replaying the log.
@@ -436,26 +453,22 @@ class Absences:
             self._learn(past)
             self._remember(past)
 
-    def _log(self, record: ChangeRecord) -> None:
+    def _log(self, absence: Absence, record: PastAbsence) -> None:
         log.info(
-            "absence {record.change_id} of node {record.member} ({record.kind}, by {record.source}) ended: "
+            "absence {change_id} of node {record.member} ({record.kind}, by {record.source}) ended: "
             "{record.outcome}; announced {announced_s:.1f} s, took {actual_s:.1f} s",
+            change_id=absence.change_id,
             record=record,
             announced_s=record.announced_s,
             actual_s=record.actual_s,
-            absence=record.name,
+            absence=absence.name,
         )
 
     def halt(self) -> None:
-        """Fail or unblock all callers that are waiting on an absence announcement, because the node has halted."""
+        """Unblock all callers that are waiting on an absence announcement, because the node has halted."""
         self._halted = True
-        for held in tuple(self.held):
-            held.stop()
-        opening, self._opening = self._opening, {}
-        for each in opening.values():
-            each.answer.errback(errors.NoQuorum(errors.NODE_STOPPED))
-        for record in self._records:
-            self._settle(record)
+        for absence in tuple(self._unfinished.values()):
+            absence.stop()
 
 
 def _at_least_0(seconds: float) -> float:

@@ -1,19 +1,21 @@
-"""Defer a VM change, such as a migration, until the cluster can tolerate another absence or a deadline passes."""
+"""An absence, from the request for it to its end: a VM change that waits for a slot, is announced, and may proceed."""
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import Protocol
 
 import attrs
+from automat import TypeMachine, TypeMachineBuilder
 from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from txvbcast import errors
 from txvbcast.config import CHANGE_OUTCOMES
+from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, PastAbsence
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absence.absence_records import ChangeReceipt
+from txvbcast.node.absence.absence_records import past_absence_to_json
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
 
@@ -34,6 +36,8 @@ class Notice:
     :ivar keep_vote: whether to ask that no member loses its vote while the change lasts.
     :ivar copying: whether the guest is only being copied, and keeps running for all but a moment.
     :ivar during_copies: whether responsive members that are only being copied occupy no slot for this change.
+    :ivar refusable: whether the change ends, instead of proceeding, if its turn has not come by the deadline.
+    :ivar owner: the user who has requested the change, or an empty string if no user has.
     """
 
     kind: str
@@ -46,17 +50,16 @@ class Notice:
     keep_vote: bool = False
     copying: bool = False
     during_copies: bool = False
+    refusable: bool = False
+    owner: str = ""
 
 
 class Announcer(Protocol):
-    """The interface for announcing VM changes, implemented by :class:`txvbcast.node.absence.absences.Absences`.
-
-    :ivar held: the changes that are still waiting for permission to proceed.
-    """
+    """The node's side of an absence, implemented by :class:`txvbcast.node.absence.absences.Absences`."""
 
     clock: Clock
     events: EventLog
-    held: list[DeferrableChange]
+    step: Callable[[Input], None]
 
     @property
     def retry_s(self) -> float:
@@ -69,93 +72,117 @@ class Announcer(Protocol):
     def stagger_s(self, member: int, /) -> float:
         """Return how long a queued absence of ``member`` leaves a free slot to the members that go before it."""
 
-    def begin(
-        self,
-        kind: str,
-        expected_s: float | None,
-        facts: Mapping[str, object],
-        holdable: bool,
-        source: str,
-        wait_s: float,
-        member: int,
-        opened: Callable[[int], None],
-        keep_vote: bool,
-        copying: bool,
-        /,
-    ) -> Deferred[ChangeReceipt]:
-        """Announce a change immediately."""
+    def blocked_reason(self, absence: Absence, /) -> str:
+        """Return why a queued absence cannot be announced now, or an empty string if it can."""
 
-    def update(self, change_id: int, expected_s: float | None, facts: Mapping[str, object], /) -> None:
-        """Update the estimate of a change in progress."""
+    def came_before(self, absence: Absence, /) -> str:
+        """Return why an announced absence must give way to one that was logged first, or an empty string."""
 
-    def end(self, change_id: int, outcome: str, /) -> None:
-        """End a change with the given outcome."""
+    def announce(self, absence: Absence, holdable: bool, /) -> None:
+        """Begin the absence's VM change in the protocol core."""
 
-    def is_in_progress(self, change_id: int, /) -> bool:
-        """Return whether the change has begun and not ended."""
+    def retire(self, absence: Absence, /) -> None:
+        """Remove an ended absence, once the protocol core has closed it."""
 
-    def expected_s(self, change_id: int, /) -> float:
-        """Return the expected total duration of a change in seconds."""
 
-    def refusal(self, member: int, expected_s: float | None, /) -> str:
-        """Return why the cluster cannot tolerate the member's absence now, or an empty string if it can."""
+class AbsenceState(enum.Enum):
+    """The states of an :class:`Absence`."""
 
-    def came_before(self, member: int, /) -> str:
-        """Return why ``member`` must postpone its absence, or an empty string if it may proceed.
+    QUEUED = "queued"
+    ANNOUNCED = "announced"  # the requester is waiting for the cluster's response
+    CLEARED = "cleared"  # the VM change may proceed
+    ENDED = "ended"
 
-        It must wait if ``inactivity.at_once`` other members are already inactive, and their absences were logged first.
-        """
+
+class AbsenceInputs(Protocol):
+    """The inputs of an absence's state machine."""
+
+    def announce(self) -> None:
+        """The absence has a slot, or cannot wait for one."""
+
+    def withdraw(self, reason: str) -> None:
+        """The announcement must be withdrawn, and made again later."""
+
+    def clear(self, clearance: Clearance) -> None:
+        """The VM change may proceed."""
+
+    def end(self, outcome: str, reason: str) -> None:
+        """The absence is ended or refused. A requester that is still waiting receives ``reason``."""
+
+    def closed(self) -> None:
+        """The protocol core has closed the announcement."""
 
 
 @attrs.define(eq=False)
-class DeferrableChange:
+class Absence:
     """A VM change that an adapter, operator or application has reported.
 
     A deferrable change is announced when an absence slot is free and the cluster can keep its quorum. If two members
     announce at the same time, the log order decides: the later one withdraws its announcement and waits. At the
-    deadline, the change is announced and cleared to proceed regardless of the cluster's response. A change that is not
-    deferrable is announced immediately.
+    deadline, a refusable change that is still queued ends. Any other is announced and cleared to proceed, regardless
+    of the cluster's response. A change that is not deferrable is announced immediately.
 
-    :ivar change_id: the ID for ending the change, or None while it is not announced.
+    :ivar change_id: the ID on this node, which a restart does not reuse.
+    :ivar takes_turn: whether the change waits for an absence slot.
+    :ivar record: the record of the latest announcement, or None before the first. Its outcome is empty while it lasts.
+    :ivar began_s: the monotonic time of the latest announcement.
+    :ivar name: the cluster-wide name of the latest announcement, for the log.
+    :ivar blocked_reason: the latest reason why the change had to wait.
     """
 
     absences: Announcer
+    change_id: int
     notice: Notice
-    facts: dict[str, object]
     member: int
     deadline_s: float
-    change_id: int | None = None
-    _retry_s: float = 0.0
+    takes_turn: bool
+    state: AbsenceState = AbsenceState.QUEUED
+    record: PastAbsence | None = None
+    began_s: float = 0.0
+    name: str = ""
+    blocked_reason: str = ""
+    facts: dict[str, object] = attrs.field(init=False)
+    machine: AbsenceInputs = attrs.field(init=False)
+    _retry_s: float = -inf
     _free_since_s: float = -inf  # a change that finds a free slot at once is not staggered
     _clearance: Clearance | None = None
-    _announced: bool = False
-    _outcome: str = ""
-    _waiting: list[Deferred[Clearance]] = attrs.field(factory=list)
+    _waiting: list[Callable[[Clearance], object]] = attrs.field(factory=list)
     _deadline: Timer | None = None
     _next: Timer | None = None
     _unsubscribe: Callable[[], None] = lambda: None
 
+    def __attrs_post_init__(self) -> None:
+        self.facts = dict(self.notice.facts)
+        self.machine = AbsenceMachine(self)
+
     def start(self) -> None:
         """Announce the VM change now, or queue it until the cluster can tolerate another absence."""
-        if not self.notice.holdable:
-            self._announce(0.0)
-            return
-        clock = self.absences.clock
-        self._deadline = clock.callLater(max(0.0, self.deadline_s - clock.seconds()), self._on_deadline)
-        self._unsubscribe = self.absences.events.subscribe(lambda event: self._check_slot_in(0.0))
-        self._check_slot()
+        self._deadline = self.absences.clock.callLater(self.left_s, self._on_deadline)
+        if self.takes_turn:
+            self._unsubscribe = self.absences.events.subscribe(lambda event: self._check_slot_in(0.0))
+            self._check_slot()
+        else:
+            self.machine.announce()
 
     @property
     def over(self) -> bool:
-        """Whether the change has ended, because its source ended it or its time has expired."""
-        if self._outcome:
-            return True
-        return self.change_id is not None and not self.absences.is_in_progress(self.change_id)
+        """Whether the change has ended, because its source ended it, it was refused, or its time has expired."""
+        return self.state is AbsenceState.ENDED
+
+    @property
+    def is_in_effect(self) -> bool:
+        """Whether the protocol core has opened the announcement, and not closed it."""
+        return self.record is not None and not self.record.outcome
+
+    @property
+    def left_s(self) -> float:
+        """The time in seconds until the requester's deadline, or 0 after it."""
+        return max(0.0, self.deadline_s - self.absences.clock.seconds())
 
     @property
     def announced_s(self) -> float:
         """The expected duration in seconds, or 0 until the change is announced."""
-        return 0.0 if self.change_id is None else self.absences.expected_s(self.change_id)
+        return 0.0 if self.record is None else self.record.expected_s
 
     @property
     def confirmed(self) -> bool:
@@ -170,18 +197,34 @@ class DeferrableChange:
     @property
     def go(self) -> Deferred[Clearance]:
         """A new Deferred that fires when the VM change may proceed. See :class:`txvbcast.interfaces.IChangeSink`."""
-        waiting: Deferred[Clearance] = Deferred()
+        return self.wait(ends_if_cancelled=False)
+
+    def wait(self, ends_if_cancelled: bool) -> Deferred[Clearance]:
+        """Return a Deferred that fires when the VM change may proceed, or has ended."""
+        waiting: Deferred[Clearance] = Deferred(lambda _: self.end("cancelled") if ends_if_cancelled else None)
+
+        def fire(clearance: Clearance) -> None:
+            if not waiting.called:
+                waiting.callback(clearance)
+
         if self._clearance is not None:
-            waiting.callback(self._clearance)
+            fire(self._clearance)
         else:
-            self._waiting.append(waiting)
+            # Fire outside the core's step, because the callback may begin the next change immediately.
+            self.on_clearance(lambda clearance: self.absences.clock.callLater(0.0, fire, clearance))
         return waiting
 
-    def update(self, facts: Mapping[str, object]) -> None:
-        """Update the estimate with new facts, which replace earlier ones of the same name."""
+    def on_clearance(self, callback: Callable[[Clearance], object]) -> None:
+        """Call ``callback`` when a change that is still waiting may proceed, possibly during a step of the core."""
+        self._waiting.append(callback)
+
+    def update(self, facts: Mapping[str, object], expected_s: float | None = None) -> None:
+        """Update the estimate to ``expected_s``, or with new facts, which replace earlier ones of the same name."""
         self.facts.update(facts)
-        if self.change_id is not None and not self.over:
-            self.absences.update(self.change_id, None, facts)
+        if expected_s is not None:
+            self.notice = attrs.evolve(self.notice, expected_s=expected_s)
+        if self.state in (AbsenceState.ANNOUNCED, AbsenceState.CLEARED):
+            self.absences.step(ChangeUpdated(self.change_id, expected_s, dict(facts)))
 
     def end(self, outcome: str) -> None:
         """End the change with the outcome ``done``, ``cancelled`` or ``failed``.
@@ -189,12 +232,30 @@ class DeferrableChange:
         :raises ValueError: the outcome is unknown.
         """
         check_outcome(outcome)
-        if self.change_id is not None and not self.over:
-            self.absences.end(self.change_id, outcome)
-        self._outcome = outcome
-        self._clear(Clearance(confirmed=False, unsafe="the change has ended"))
+        self.machine.end(outcome, errors.CHANGE_ENDED)
 
-    # --- waiting for an absence slot--------------------------------------------------------
+    def stop(self) -> None:
+        """Unblock the callers that are waiting for permission to proceed, because the node has halted."""
+        self.machine.clear(Clearance(confirmed=False, unsafe=errors.NODE_STOPPED))
+
+    def to_json(self) -> dict[str, object]:
+        """Return the absence as a JSON object. Durations are in milliseconds, and ``began`` is in Unix seconds."""
+        notice, record = self.notice, self.record
+        if record is None or (self.state is AbsenceState.QUEUED and record.outcome):
+            return {
+                "change_id": self.change_id,
+                "member": self.member,
+                "kind": notice.kind,
+                "source": notice.source,
+                "expected_ms": None if notice.expected_s is None else round(notice.expected_s * 1000),
+                "wait_ms": round(self.left_s * 1000),
+                "reason": self.blocked_reason,
+            }
+        elapsed_s = record.actual_s if record.outcome else self.absences.clock.seconds() - self.began_s
+        document = {"change_id": self.change_id, **past_absence_to_json(record), "elapsed_ms": round(elapsed_s * 1000)}
+        return document if record.outcome else document | {"outcome": None, "actual_ms": None}
+
+    # --- decisions ---------------------------------------------------------------------------
 
     def _check_slot_in(self, delay_s: float) -> None:
         # Events are emitted during a step of the core, which must finish before the next step begins.
@@ -206,83 +267,102 @@ class DeferrableChange:
         """Announce the VM change when its turn has come, and withdraw it if another absence has taken the slot."""
         absences, now_s = self.absences, self.absences.clock.seconds()
         self._check_slot_in(absences.poll_s)
-        if self._announced:
+        if self.state is AbsenceState.ANNOUNCED:
             # There may never be a response: a master without a successor does not log its own absence.
-            if self.change_id is not None and absences.came_before(self.member):
-                self._withdraw(self.change_id)
-        elif now_s < self._retry_s or absences.refusal(self.member, self.notice.expected_s):
-            self._free_since_s = inf
+            if reason := absences.came_before(self):
+                self.machine.withdraw(reason)
+        elif (reason := absences.blocked_reason(self)) or now_s < self._retry_s:
+            self.blocked_reason, self._free_since_s = reason or self.blocked_reason, inf
         else:
             self._free_since_s = min(self._free_since_s, now_s)
-            left_s = self.deadline_s - now_s
-            if now_s - self._free_since_s >= min(absences.stagger_s(self.member), left_s - absences.retry_s):
-                self._announce(left_s)
+            if now_s - self._free_since_s >= min(absences.stagger_s(self.member), self.left_s - absences.retry_s):
+                self.machine.announce()
 
-    def _announce(self, wait_s: float) -> None:
-        in_time = wait_s > 0
-        notice = self.notice
-        self._announced = True
-        begun = self.absences.begin(
-            notice.kind,
-            notice.expected_s,
-            self.facts,
-            notice.holdable and in_time,
-            notice.source,
-            wait_s if in_time else WAIT_S,
-            self.member,
-            self._on_opened,
-            notice.keep_vote,
-            notice.copying,
-        )
-        begun.addCallbacks(self._on_receipt, self._on_stopped)
-
-    def _on_opened(self, change_id: int) -> None:
-        self.change_id = change_id
-        if self._outcome:  # the change ended before the busy core assigned its ID
-            self.absences.end(change_id, self._outcome)
-
-    def _on_stopped(self, failure: Failure) -> None:
-        failure.trap(errors.NoQuorum)
-        self.stop()
-
-    def _on_receipt(self, change: ChangeReceipt) -> None:
-        if self._clearance is not None or change.change_id != self.change_id:
+    def on_response(self, response: Clearance) -> None:
+        """Let the VM change proceed, or queue it again if the cluster cannot tolerate it yet."""
+        if self.state is not AbsenceState.ANNOUNCED:
             return
-        in_time = self.notice.holdable and self.absences.clock.seconds() < self.deadline_s
-        if in_time and (change.unsafe or self.absences.came_before(self.member)):
-            self._withdraw(change.change_id)
+        can_wait = self.takes_turn and (self.left_s > 0 or self.notice.refusable)
+        if can_wait and (reason := response.unsafe or self.absences.came_before(self)):
+            self.machine.withdraw(reason)
         else:
-            self._clear(Clearance(change.confirmed, change.unsafe))
-
-    def _withdraw(self, change_id: int) -> None:
-        self.change_id, self._announced = None, False
-        self._retry_s = self.absences.clock.seconds() + self.absences.retry_s
-        if self.absences.is_in_progress(change_id):
-            self.absences.end(change_id, "cancelled")
+            self.machine.clear(response)
 
     def _on_deadline(self) -> None:
-        refused = ""
-        if not self._announced:
-            refused = self.absences.refusal(self.member, self.notice.expected_s)
-            self._announce(0.0)
-        self._clear(Clearance(confirmed=False, unsafe=refused))
+        self.deadline_s = min(self.deadline_s, self.absences.clock.seconds())
+        if self.state is not AbsenceState.QUEUED:
+            self.machine.clear(Clearance(confirmed=False))
+        elif self.notice.refusable:
+            self.machine.end("cancelled", self.blocked_reason)
+        else:
+            reason = self.absences.blocked_reason(self)
+            self.machine.announce()
+            self.machine.clear(Clearance(confirmed=False, unsafe=reason))
 
-    def stop(self) -> None:
-        """Unblock the callers that are waiting for permission to proceed, because the node has halted."""
-        self._clear(Clearance(confirmed=False, unsafe=errors.NODE_STOPPED))
-
-    def _clear(self, clearance: Clearance) -> None:
-        if self._clearance is not None:
-            return
-        self._clearance = clearance
-        self.absences.held.remove(self)
-        self._unsubscribe()
+    def _release(self, state: AbsenceState, clearance: Clearance) -> None:
+        """Enter a state in which nobody waits, and pass ``clearance`` to those who still do."""
+        self.state = state
+        self._clearance = self._clearance or clearance
+        unsubscribe, self._unsubscribe = self._unsubscribe, lambda: None
+        unsubscribe()
         cancel(self._deadline)
         cancel(self._next)
         waiting, self._waiting = self._waiting, []
-        for each in waiting:
-            # Fire outside the core's step, because the callback may begin the next change immediately.
-            self.absences.clock.callLater(0.0, each.callback, clearance)
+        for callback in waiting:
+            callback(clearance)
+
+
+def _absence_machine() -> TypeMachine[AbsenceInputs, Absence]:
+    builder = TypeMachineBuilder(AbsenceInputs, Absence)
+    queued, announced, cleared, ended = (builder.state(state.value) for state in AbsenceState)
+
+    queued.upon(AbsenceInputs.closed).loop().returns(None)  # the withdrawn announcement
+    ended.upon(AbsenceInputs.end).loop().returns(None)
+    for state in (cleared, ended):
+        state.upon(AbsenceInputs.clear).loop().returns(None)
+        state.upon(AbsenceInputs.withdraw).loop().returns(None)
+
+    @queued.upon(AbsenceInputs.announce).to(announced)
+    def on_announce(inputs: AbsenceInputs, absence: Absence) -> None:
+        absence.state = AbsenceState.ANNOUNCED
+        absence.absences.announce(absence, absence.notice.holdable and absence.left_s > 0)
+
+    @announced.upon(AbsenceInputs.withdraw).to(queued)
+    def on_withdraw(inputs: AbsenceInputs, absence: Absence, reason: str) -> None:
+        absence.state, absence.blocked_reason = AbsenceState.QUEUED, reason
+        absence._retry_s = absence.absences.clock.seconds() + absence.absences.retry_s
+        absence.absences.step(ChangeEnded(absence.change_id, "cancelled"))
+
+    @queued.upon(AbsenceInputs.clear).to(cleared)  # another node has announced it, or this node has halted
+    @announced.upon(AbsenceInputs.clear).to(cleared)
+    def on_clear(inputs: AbsenceInputs, absence: Absence, clearance: Clearance) -> None:
+        absence._release(AbsenceState.CLEARED, clearance)
+
+    @queued.upon(AbsenceInputs.end).to(ended)
+    def on_dequeue(inputs: AbsenceInputs, absence: Absence, outcome: str, reason: str) -> None:
+        absence._release(AbsenceState.ENDED, Clearance(confirmed=False, unsafe=reason))
+        absence.absences.retire(absence)
+
+    @announced.upon(AbsenceInputs.end).to(ended)
+    @cleared.upon(AbsenceInputs.end).to(ended)
+    def on_end(inputs: AbsenceInputs, absence: Absence, outcome: str, reason: str) -> None:
+        absence._release(AbsenceState.ENDED, Clearance(confirmed=False, unsafe=reason))
+        absence.absences.step(ChangeEnded(absence.change_id, outcome))
+
+    @announced.upon(AbsenceInputs.closed).to(ended)
+    @cleared.upon(AbsenceInputs.closed).to(ended)
+    @ended.upon(AbsenceInputs.closed).loop()
+    def on_closed(inputs: AbsenceInputs, absence: Absence) -> None:
+        absence._release(AbsenceState.ENDED, Clearance(confirmed=False))
+        absence.absences.retire(absence)
+
+    return builder.build()
+
+
+AbsenceMachine = _absence_machine()
+
+#: The name of :class:`Absence` before version 0.4.0.
+DeferrableChange = Absence
 
 
 def check_outcome(outcome: str) -> None:

@@ -626,7 +626,7 @@ def _submit(step: NodeStep, number: int) -> None:
 
 def _leave(step: NodeStep, holdable: int) -> None:
     copied, me = step.scope.copied, step.replica.context.me
-    step.do(inputs.ChangeBegan(1, "freeze", FAR_S, {}, bool(holdable), "operator", bool(copied), me in copied))
+    step.do(inputs.ChangeBegan(0, "freeze", FAR_S, {}, bool(holdable), "operator", bool(copied), me in copied))
 
 
 def _end(step: NodeStep, change_id: int) -> None:

@@ -103,13 +103,12 @@ export class Actions {
   }
 
   async #submitAbsence(form) {
-    const result = await request('POST', '/v1/inactive', this.#absence(form));
+    const result = await request('POST', '/v1/inactive', { ...this.#absence(form), on_timeout: 'refuse' });
     if (result.confirmed) {
       setText(find('announcements'), `Absence of ${this.model.name(result.member)} confirmed for ${duration(result.expected_ms)}.`);
       return;
     }
-    await request('DELETE', `/v1/inactive/${result.change_id}?outcome=cancelled`);
-    throw new Error(`The absence was cancelled. ${result.unsafe ? `It is unsafe: ${result.unsafe}.` : 'The cluster did not confirm it.'}`);
+    throw new Error(`The absence was refused. ${result.unsafe ? `It is unsafe: ${result.unsafe}.` : 'The cluster did not confirm it.'}`);
   }
 
   // --- moving the master ---
