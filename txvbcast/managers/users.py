@@ -68,6 +68,8 @@ _SESSION_KEYS: Final = "session keys "
 _LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
 _ANNOUNCE: Final = "announce "
+#: Only the restore of an etcd snapshot writes this row, and the restored cluster has feature level 12 or higher.
+_ETCD_AUTH: Final = "etcd authentication"
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
@@ -206,7 +208,9 @@ class UsersManager:
             (f"{_INVITATION}{node_id}", _encoded(each)) for node_id, each in self._users.invitations.by_node.items()
         ]
         announce = ((_ANNOUNCE + name, _members_row(ids)) for name, ids in self._users.announceable.copy().items())
-        return chain(users, roles, revision, actions, announce, invitations, self._withdrawal_rows())
+        had_auth = self._users.etcd_had_auth
+        origin = [] if had_auth is None else [(_ETCD_AUTH, _encoded(had_auth))]
+        return chain(users, roles, revision, actions, announce, invitations, origin, self._withdrawal_rows())
 
     def _withdrawal_rows(self) -> list[tuple[str, AccountRow]]:
         table = self._users.withdrawals
@@ -249,6 +253,7 @@ class UsersManager:
         invitations = [_invitation(row) for key, row in rows.items() if key.startswith(_INVITATION)]
         users.invitations.by_node = {each.node_id: each for each in invitations}
         self._restore_withdrawals(rows)
+        users.etcd_had_auth = etcd_had_auth(rows)
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
@@ -444,6 +449,11 @@ def _with_permissions(permissions: Iterable[Permission], more: Iterable[Permissi
 
 
 # --- rows ---
+
+
+def etcd_had_auth(rows: Mapping[str, AccountRow]) -> bool | None:
+    """Return whether the etcd from which the data came had authentication enabled, or None if no row records that."""
+    return msgspec.msgpack.decode(rows[_ETCD_AUTH].password, type=bool) if _ETCD_AUTH in rows else None
 
 
 def _row(user: User) -> AccountRow:

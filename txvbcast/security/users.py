@@ -16,7 +16,7 @@ from txvbcast.runtime.callbacks import call_all
 from txvbcast.security.access import OPEN, Action, AuthContext, Credential, CredentialKind, Trust, Unauthenticated
 from txvbcast.security.invitations import Invitations
 from txvbcast.security.log_once import LogOnce
-from txvbcast.security.passwords import Passwords
+from txvbcast.security.passwords import Passwords, is_bcrypt
 from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_PERMISSIONS, PermissionSet
 from txvbcast.security.sessions import Sessions
 from txvbcast.security.signed_sessions import SignedSessions
@@ -114,6 +114,7 @@ class Users:
     :ivar revision: a number that increases with each change, or 0 below the feature level that replicates it.
     :ivar actions: the names of the cluster-wide actions that each role may run. Roles without any are omitted.
     :ivar announceable: likewise, the IDs of the members whose absences each role may announce.
+    :ivar etcd_had_auth: whether the etcd from which the data came had authentication enabled, or None if unknown.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
@@ -130,6 +131,7 @@ class Users:
         self.invitations = Invitations()
         self.passwords = passwords or Passwords()
         self.revision = 0
+        self.etcd_had_auth: bool | None = None
         self._sessions = Sessions(self._password_of, wall_s)
         self._permissions: dict[str, PermissionSet] = {}
         self._owners: dict[bytes, str] = {}  # user names, by token digest
@@ -405,6 +407,10 @@ class Users:
     def _fingerprint(self, name: str) -> bytes:
         """Return a value that changes with the user's password hash, and reveals nothing because that has a salt."""
         return sha256(self._password_of(name)).digest()[:16]
+
+    def has_password_from_etcd(self, name: str) -> bool:
+        """Return whether a user's password was hashed by etcd or one of its clients."""
+        return is_bcrypt(self._password_of(name))
 
     def _password_of(self, name: str) -> bytes:
         return self.users.get(name, User()).password

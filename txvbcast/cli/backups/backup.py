@@ -178,7 +178,7 @@ def restore(
 
     first_pass = None if kept is None else avoid_removed_id
     with _restoring(file), _read_backup(file, defaults, not skip_hash_check, first_pass) as (chunks, from_etcd):
-        if (admit_certificates or admit_plaintext) and from_etcd is not None and from_etcd.has_auth:
+        if (admit_certificates or admit_plaintext) and from_etcd is not None and from_etcd.had_auth:
             option = "--admit-certificates" if admit_certificates else "--admit-plaintext"
             raise StoreError(f"etcd had authentication enabled, which {option} would bypass; omit the option")
         if dry_run:

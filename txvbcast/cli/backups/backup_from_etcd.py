@@ -45,7 +45,7 @@ class EtcdImport:
         self._snapshot = snapshot
         self._config = config
         self._store_name = "kv" if config is None else _store_name(config)
-        self._accounts = ImportedAccounts(snapshot.roles(), snapshot.users())
+        self._accounts = ImportedAccounts(snapshot.roles(), snapshot.users(), snapshot.had_auth)
         self._made_unix_s = time.time()
         self._counts: Counter[str] = Counter()
         self._size_bytes = sum(map(len, self._frames(self._counts)))
@@ -56,9 +56,9 @@ class EtcdImport:
         return self._config is not None and 0 < self._config.kv.quota_bytes < self._counts["bytes"]
 
     @property
-    def has_auth(self) -> bool:
-        """Whether etcd had authentication enabled."""
-        return self._snapshot.has_auth
+    def had_auth(self) -> bool | None:
+        """Whether etcd had authentication enabled, or None if that is unknown."""
+        return self._snapshot.had_auth
 
     def backup(self) -> Iterator[bytes]:
         """Yield the backup in chunks. Its cluster ID is empty, because no txvbcast cluster has made it."""

@@ -14,12 +14,15 @@ ROLES: Final = b"authRoles"
 ALARMS: Final = b"alarm"
 AUTH: Final = b"auth"
 META: Final = b"meta"
-ALL: Final = (KEYS, LEASES, USERS, ROLES, ALARMS, AUTH, META, b"cluster", b"members", b"members_removed")
+MEMBERS: Final = b"members"
+ALL: Final = (KEYS, LEASES, USERS, ROLES, ALARMS, AUTH, META, b"cluster", MEMBERS, b"members_removed")
 
 #: The key in ``AUTH`` whose value is the byte 1 while authentication is enabled.
 AUTH_ENABLED: Final = b"authEnabled"
 #: The keys in ``META`` that hold the revisions of the last finished and the last requested compaction.
 COMPACTIONS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
+#: The key in ``META`` with which txvbcast records whether the etcd that it replaced had authentication enabled.
+HAD_AUTH: Final = b"txvbcastHadAuth"
 
 #: A revision: its number, an underscore, and the position of one change within it.
 REVISION: Final = struct.Struct(">QcQ")

@@ -66,6 +66,8 @@ class EtcdSnapshot:
     :ivar revision: the revision of the store.
     :ivar is_key_list: whether txvbcast 0.1 wrote the file, which then has only keys.
     :ivar has_auth: whether authentication was enabled.
+    :ivar had_auth: the same if etcd wrote the file. txvbcast writes no members and never enables authentication, so for
+        its files, this is the value of the etcd that it replaced, or None.
     :ivar has_alarms: whether an alarm was raised.
     :ivar has_corrupt_meta: whether one of the database's two meta pages is corrupt.
     :ivar has_lease_0: whether a lease with the invalid ID 0 was skipped. txvbcast 0.2 could write one.
@@ -74,6 +76,7 @@ class EtcdSnapshot:
     def __init__(self, file: IO[bytes], index: apsw.Connection, checks_hash: bool) -> None:
         self.revision = 1
         self.has_auth = self.has_alarms = self.has_lease_0 = False
+        self.had_auth: bool | None = None
         self._file = file
         self._index = index
         file.seek(0)
@@ -171,6 +174,11 @@ class EtcdSnapshot:
             self._index.execute("INSERT OR REPLACE INTO leases VALUES (?, ?)", (lease.ID, lease.TTL))
         for key, extent in database.items(buckets.AUTH):
             self.has_auth |= key == buckets.AUTH_ENABLED and read_extent(self._file, extent) == b"\1"
+        for key, extent in database.items(buckets.META):
+            if key == buckets.HAD_AUTH:
+                self.had_auth = read_extent(self._file, extent) != b"\0"
+        if self.has_auth or any(database.items(buckets.MEMBERS)):
+            self.had_auth = self.has_auth
         self.has_alarms = any(database.items(buckets.ALARMS))
 
     def _reach(self, encoded: bytes, extent: Extent) -> None:

@@ -34,6 +34,7 @@ class Contents:
     :ivar leases: the ID and the TTL in seconds of each lease.
     :ivar users: ``User`` messages.
     :ivar roles: ``Role`` messages.
+    :ivar had_auth: whether the etcd that the cluster replaced had authentication enabled, if that is known.
     """
 
     revision: int
@@ -41,6 +42,7 @@ class Contents:
     leases: Iterable[tuple[int, int]] = ()
     users: Iterable[User] = ()
     roles: Iterable[Role] = ()
+    had_auth: bool | None = None
 
 
 class _SortedPairs(Generic[A, B]):
@@ -81,10 +83,11 @@ def encode(contents: Contents) -> Generator[tuple[bytes, int] | None, None, None
 
     def all_buckets() -> Mapping[bytes, Items]:
         compacted = buckets.revision_key(contents.revision)
+        origin = [] if contents.had_auth is None else [(buckets.HAD_AUTH, bytes([contents.had_auth]))]
         return dict.fromkeys(buckets.ALL, ()) | {
             buckets.KEYS: _key_records(rows, contents.revision),
             buckets.LEASES: _lease_records(leases),
-            buckets.META: [(name, compacted) for name in buckets.COMPACTIONS if contents.revision],
+            buckets.META: [(name, compacted) for name in buckets.COMPACTIONS if contents.revision] + origin,
             buckets.USERS: users,
             buckets.ROLES: roles,
         }
