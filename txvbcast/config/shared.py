@@ -92,4 +92,4 @@ def compared_settings(config: Config, managers: Iterable[str]) -> dict[str, str]
     for name, action in config.actions.items():
         args = ", ".join(f"{arg}={pattern}" for arg, pattern in sorted(action.args.items()))
         settings[f"actions.{name}"] = f"with the arguments {args}" if args else "without arguments"
-    return settings
+    return settings if config.listen.etcd is None else settings | config.etcd.compared()

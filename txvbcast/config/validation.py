@@ -19,6 +19,7 @@ from txvbcast.config.actions import ACTION_NAME
 from txvbcast.config.actions import HOOK_TIMEOUT_S_MIN as HOOK_TIMEOUT_S_MIN
 from txvbcast.config.addresses import address_key, check_address, check_host, ip_version, is_wildcard
 from txvbcast.config.declaration import Section, Setting, dotted
+from txvbcast.config.etcd import EtcdConfig
 from txvbcast.config.names import check_name, short_repr
 from txvbcast.config.settings import ACTIONS_MAX as ACTIONS_MAX
 from txvbcast.config.settings import CONFIG, Address, Config
@@ -291,9 +292,22 @@ def _etcd_security(config: Config) -> Iterator[ConfigProblem]:
     for key, needed in (("cert", "key"), ("key", "cert"), ("admit_certificates", "client_ca")):
         if getattr(etcd, key) and getattr(etcd, needed) is None:
             yield ConfigProblem(f"etcd.{key}", f"needs etcd.{needed}: set it, or remove this key")
-    for key in ("cert", "client_ca"):
+    for key in ("cert", "client_ca", "authentication"):
         if getattr(etcd, key) is not None and config.security is None:
             yield ConfigProblem(f"etcd.{key}", "TLS is disabled: add the section 'security', or remove this key")
+    for key in ("admit_certificates", "admit_plaintext"):
+        if etcd.has_policy and getattr(etcd, key):
+            yield ConfigProblem(f"etcd.{key}", "cannot be combined with etcd.authentication: remove one of them")
+    for key in ("plaintext_addresses", "tls_addresses", "client_certificates"):
+        if not etcd.has_policy and getattr(etcd, key) != getattr(EtcdConfig(), key):
+            yield ConfigProblem(f"etcd.{key}", "needs etcd.authentication: set it, or remove this key")
+    for key in ("plaintext_addresses", "tls_addresses"):
+        for index, address in enumerate(getattr(etcd, key)):
+            if address not in config.listen.etcd_addresses:
+                yield ConfigProblem(f"etcd.{key}[{index}]", f"{address} is not in listen.etcd; write it as it is there")
+    for address in config.listen.etcd_addresses if etcd.has_policy else ():
+        if address not in etcd.plaintext_addresses + etcd.tls_addresses:
+            yield ConfigProblem("listen.etcd", f"add {address} to etcd.tls_addresses or etcd.plaintext_addresses")
 
 
 def _log(config: Config) -> Iterator[ConfigProblem]:

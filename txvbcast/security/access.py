@@ -81,11 +81,13 @@ class AuthContext:
     :ivar user: the user name, if :attr:`trust` is ``NAMED``. This does not imply that the user has any permissions.
         For an ``ADMITTED`` caller, it is only a label for the log.
     :ivar credential: the credential that the caller presented, if any. It does not count in comparisons.
+    :ivar is_grpc_only: whether the JSON gateway rejects the caller, as etcd's does if a common name is the user.
     """
 
     trust: Trust
     user: str = ""
     credential: Credential | None = attrs.field(default=None, eq=False)
+    is_grpc_only: bool = False
 
     @property
     def has_all_permissions(self) -> bool:

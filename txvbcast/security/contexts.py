@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
+from weakref import WeakSet
 
 from cryptography import x509
 from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IOpenSSLServerConnectionCreator
 from zope.interface import implementer
 
+from txvbcast.config.etcd import AddressPolicy, EtcdConfig
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.etcd_credentials import EtcdCredentials
 from txvbcast.security.files import decode_certificates
@@ -35,6 +37,7 @@ _EXPORTER_LABEL: Final = b"EXPERIMENTAL txvbcast datagrams"
 _MATERIAL_BYTES: Final = 32
 
 _NO_ETCD: Final = EtcdCredentials()
+_USUAL_POLICY: Final = EtcdConfig().policy_at(None)
 
 
 def keying_material(transport: Any) -> bytes:
@@ -120,30 +123,53 @@ class PortTLS(_Connections):
     def __init__(self, credentials: Credentials, protocols: Sequence[bytes] = (), tls12: bool = False) -> None:
         self._protocols = protocols
         self._tls12 = tls12
+        self._unverified: WeakSet[SSL.Connection] = WeakSet()
         self.use(credentials)
 
-    def use(self, credentials: Credentials, etcd: EtcdCredentials = _NO_ETCD) -> None:
+    def use(
+        self, credentials: Credentials, etcd: EtcdCredentials = _NO_ETCD, policy: AddressPolicy = _USUAL_POLICY
+    ) -> None:
         """Use these credentials for subsequent connections.
 
         :param etcd: a server certificate to present instead, and further CAs to trust.
+        :param policy: decides whether the handshake fails without a certificate, and with an invalid one.
         """
         authorities = dict.fromkeys((*credentials.authorities, *etcd.client_authorities))
         oldest = SSL.TLS1_2_VERSION if self._tls12 else SSL.TLS1_3_VERSION
         context = _context(authorities, etcd if etcd.chain else credentials, oldest)
         verify = _verifier(credentials.principal.cluster_id, nodes_only=False)
-        context.set_verify(SSL.VERIFY_PEER, _verify_chain if etcd.client_authorities else verify)
+        if policy.certified is None:
+            verify = self._note_unverified
+        elif etcd.client_authorities:
+            verify = _verify_chain
+        required = SSL.VERIFY_FAIL_IF_NO_PEER_CERT if policy.anonymous == "refused" else 0
+        context.set_verify(SSL.VERIFY_PEER | required, verify)
         for authority in authorities:
             context.add_client_ca(authority)  # browsers then offer only certificates issued by these CAs
         if self._protocols:
             context.set_alpn_select_callback(self._choose)
         self._context, self._credentials = context, credentials
 
+    def _note_unverified(
+        self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int
+    ) -> bool:
+        """Continue the handshake with any certificate, but hide an invalid one from :meth:`chain_of`."""
+        try:
+            _verify_chain(connection, certificate, error, depth, is_valid)
+        except CertificateRefused:
+            self._unverified.add(connection)
+        return True
+
+    def chain_of(self, transport: Any) -> list[x509.Certificate]:
+        """Return the path from a client's certificate to a trusted one, or an empty list if it has no valid one."""
+        return [] if transport.getHandle() in self._unverified else verified_chain_of(transport)
+
     def member_or_user_of(self, transport: Any) -> Principal | None:
         """Return the node or user of the cluster that a client's certificate identifies, if any.
 
         A URI counts only if the chain ends in one of the cluster's own CAs. The handshake must be complete.
         """
-        chain = verified_chain_of(transport)
+        chain = self.chain_of(transport)
         if not chain or chain[-1] not in self._credentials.authorities:
             return None
         try:

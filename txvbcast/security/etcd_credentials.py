@@ -110,7 +110,16 @@ def warnings(config: Config, credentials: EtcdCredentials, now: datetime.datetim
     ]
     if etcd.admit_plaintext:
         found.append("etcd.admit_plaintext: anyone who can connect to the etcd port may read and change all keys")
+    found += [
+        f"etcd.authentication is false: anyone who can connect to {address} may read and change all keys"
+        for address in _open_addresses(config)
+    ]
     return [warning for warning in found if warning]
+
+
+def _open_addresses(config: Config) -> list[str]:
+    etcd = config.etcd
+    return [str(each) for each in config.listen.etcd_addresses if etcd.has_policy and etcd.policy_at(each).is_open]
 
 
 def _missing_hosts(config: Config, credentials: EtcdCredentials) -> list[str]:
@@ -133,6 +142,7 @@ def status_of(config: Config, credentials: EtcdCredentials, now: datetime.dateti
     return {
         "admit_certificates": config.etcd.admit_certificates,
         "admit_plaintext": config.etcd.admit_plaintext,
+        "open_addresses": _open_addresses(config),
         "valid_ms": None if end is None else (end - now) // _MS,
         "client_ca_valid_ms": None if ca_end is None else (ca_end - now) // _MS,
         "missing_hosts": _missing_hosts(config, credentials),

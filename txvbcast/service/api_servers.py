@@ -100,7 +100,11 @@ class ApiContext:
                 for index, kv in enumerate(components.kv_managers)
             ],
             listeners=listeners,
-            authenticator=Authenticator(components.users, components.clock),
+            authenticator=Authenticator(
+                components.users,
+                components.clock,
+                lambda name: config.etcd.has_policy and components.users.has_password_from_etcd(name),
+            ),
             user_admin=UserAdmin(node.driver, components.users, config.protocol.witness, node.session_keys),
             responses=ResponseBudget(components.timeouts),
             reload=reload,
@@ -159,9 +163,9 @@ class ApiServers:
         await self._listen_tcp("http", addresses.http, self.listeners.for_http(site))
         self._listen_on_local_socket()
         if self._etcd is not None:
-            listener = self.listeners.for_etcd(self._etcd)
             ipv4_ports = {address.port for address in addresses.etcd_addresses if ip_version(address.host) == 4}
             for address in addresses.etcd_addresses:
+                listener = self.listeners.for_etcd(self._etcd, address)
                 await self._listen_tcp("etcd", address, listener, ipv6_only=address.port in ipv4_ports)
         if self._metrics is not None and addresses.etcd_metrics is not None:
             await self._listen_tcp("etcd_metrics", addresses.etcd_metrics, self.listeners.for_metrics(self._metrics))
@@ -313,16 +317,20 @@ def _etcd_port(
         access=components.users,
         users=context.user_admin,
         by_password=context.authenticator.by_password,
+        settings=config.etcd,
+        client_scheme=config.etcd.scheme_of(config.advertised.etcd),
         stalled=lambda: node.progress.problem,
     )
     methods = etcd.methods(etcd_node, components.reactor, config.etcd, context.responses, components.timeouts)
     metrics = EtcdMetrics(etcd_node, methods)
+    public = Exporter(components.reactor, metrics.families)
     documents = etcd.documents(
         etcd_node,
         stopping,
         Metrics(node.driver, components.reactor, metrics.families).render,
         context.authenticator.by_header,
         config.etcd.strict_health,
+        public.render if config.etcd.has_policy else None,
     )
     port = EtcdPort(
         methods,
@@ -336,6 +344,4 @@ def _etcd_port(
     )
     if config.listen.etcd_metrics is None:
         return port, None
-    return port, metrics_port.metrics_site(
-        Exporter(components.reactor, metrics.families), documents, components.timeouts
-    )
+    return port, metrics_port.metrics_site(public, documents, components.timeouts)

@@ -266,6 +266,7 @@ class EtcdPortStatus(TypedDict):
 
     admit_certificates: bool
     admit_plaintext: bool
+    open_addresses: list[str]
     valid_ms: int | None
     client_ca_valid_ms: int | None
     missing_hosts: list[str]

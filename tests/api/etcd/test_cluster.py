@@ -51,10 +51,10 @@ class ClusterTests(ServicesCase):
         self.assertEqual(self.ask(MEMBER_LIST, linearizable=True), (14, "etcdserver: request timed out"))
         self.assertEqual(len(self.ask(MEMBER_LIST, linearizable=True).members), 3)
 
-    def test_status_reports_a_version_that_kubeadm_accepts(self) -> None:
+    def test_status_reports_a_version_that_kubeadm_and_the_go_client_accept(self) -> None:
         status = self.ask(STATUS)
-        self.assertTrue((3, 5, 24) <= tuple(map(int, status.version.split("."))) < (3, 6), status.version)
-        self.assertEqual((status.storageVersion, status.HasField("downgradeInfo")), ("3.5.0", True))
+        self.assertTrue((3, 6) <= tuple(map(int, status.version.split("."))) < (3, 7), status.version)
+        self.assertEqual((status.storageVersion, status.HasField("downgradeInfo")), ("3.6.0", True))
 
     def test_hash_of_an_empty_store_is_not_0(self) -> None:
         for method in ("Hash", "HashKV"):

@@ -11,6 +11,7 @@ import attrs
 from txvbcast.api.etcd.proto.messages import ResponseHeader
 from txvbcast.api.failures import report_of
 from txvbcast.api.grpc.calls import CallError, Code, invalid
+from txvbcast.config import EtcdConfig
 from txvbcast.core import epochs
 from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.kv.reader import CommandFailed, KvReader
@@ -19,6 +20,7 @@ from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, AuthContext, Open
 from txvbcast.wire.kv_operations import Command, CommandResult
+from txvbcast.wire.messages import Role
 
 TIMED_OUT: Final = CallError(Code.UNAVAILABLE, "etcdserver: request timed out")
 NO_LEADER: Final = CallError(Code.UNAVAILABLE, "etcdserver: no leader")
@@ -56,6 +58,8 @@ class Backend:
     :ivar by_password: authenticates a login, given the user name, password and client address. If None, ``users``
         authenticates it.
     :ivar stalled: returns why the node makes no progress, or an empty string.
+    :ivar settings: the ``etcd`` section as of the node's start.
+    :ivar client_scheme: the scheme of the members' client URLs. If empty, it is the one that the caller has used.
     """
 
     driver: AdminNode
@@ -68,6 +72,14 @@ class Backend:
     users: UserAdmin | None = None
     by_password: Callable[[str, str, str], Awaitable[AuthContext]] | None = None
     stalled: Callable[[], str] = str
+    settings: EtcdConfig = attrs.field(factory=EtcdConfig)
+    client_scheme: str = ""
+
+    @property
+    def is_learner(self) -> bool:
+        """Whether this node has the role of a learner."""
+        members = self.driver.view.table.members
+        return any(each.node_id == self.node_id and each.role is Role.LEARNER for each in members)
 
     @property
     def epoch(self) -> int:

@@ -47,7 +47,7 @@ from txvbcast.wire.kv_operations import not_yet
 from txvbcast.wire.messages import Role
 
 #: The etcd version reported to clients, which use it to decide which features are available.
-VERSION: Final = "3.5.30"
+VERSION: Final = "3.6.11"
 #: The version of the cluster as a whole and of its storage, which etcd gives without the patch level.
 CLUSTER_VERSION: Final = VERSION.rpartition(".")[0] + ".0"
 
@@ -100,7 +100,7 @@ class ClusterService:
         view, addresses = self._node.driver.view, self._node.addresses()
         peer_scheme = "https" if self._node.has_tls else "http"
         is_plaintext = caller.auth in (OPEN, ADMITTED) and caller.auth.credential is None
-        client_scheme = "http" if is_plaintext else "https"  # the scheme that the caller itself used
+        client_scheme = self._node.client_scheme or ("http" if is_plaintext else "https")
         found = []
         for member in view.members:
             role, address = view.table[member.id].role, addresses.get(member.id)
@@ -125,7 +125,6 @@ class ClusterService:
         size = max(1, node.kv.size_bytes)  # etcdctl 3.6 divides by it
         errors = [] if view.master else ["etcdserver: no leader"]
         errors += [f"memberID:{alarm.member} alarm:{alarm.kind.value} " for alarm in node.kv.alarms]
-        members = view.table.members
         return StatusResponse(
             header=node.header(),
             version=VERSION,
@@ -136,7 +135,7 @@ class ClusterService:
             raftTerm=node.epoch,
             raftAppliedIndex=view.applied,
             errors=errors,
-            isLearner=any(each.node_id == node.node_id and each.role is Role.LEARNER for each in members),
+            isLearner=node.is_learner,
             storageVersion=CLUSTER_VERSION,
             dbSizeQuota=node.kv.quota_bytes,
             downgradeInfo=DowngradeInfo(enabled=False),

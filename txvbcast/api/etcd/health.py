@@ -50,7 +50,12 @@ class HealthEndpoints:
         for path, checks in (("/livez", live), ("/readyz", ready)):
             found[path] = partial(_run_checks, checks)
             found |= {f"{path}/{name}": partial(_run_checks, {name: check}) for name, check in checks.items()}
+        # Unlike in etcd, a learner serves clients, so it passes /readyz.
+        found["/readyz/non_learner"] = partial(_run_checks, {"non_learner": self._why_learner})
         return found
+
+    def _why_learner(self) -> str:
+        return "the node is a learner" if self._node.is_learner else ""
 
     def _health(self, request: WebRequest) -> Page:
         reason = self._alarm(request.arguments.get("exclude", ())) if self._strict_health else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import TypeVar
 
@@ -78,14 +79,16 @@ class KvService:
         self._node = node
         self._clock = clock
         self._budget = budget
+        self._check_txn = partial(check_txn, operations_max=node.settings.max_txn_ops)
 
     def methods(self) -> Sequence[EtcdMethod]:
         """Return the service's gRPC methods."""
+        txn = attrs.evolve(rpcs.TXN, validate=self._check_txn, txn_ops_max=self._node.settings.max_txn_ops)
         return (
             rpcs.RANGE.bind(self.range),
             rpcs.PUT.bind(self.put),
             rpcs.DELETE_RANGE.bind(self.delete),
-            rpcs.TXN.bind(self.transact),
+            txn.bind(self.transact),
             rpcs.COMPACT.bind(self.compact),
         )
 
@@ -128,7 +131,7 @@ class KvService:
 
     async def transact(self, request: TxnRequest, caller: CallInfo) -> TxnResponse | ChunkedResponse:
         """Handle Txn: evaluate the comparisons, then run the success or the failure operations."""
-        check_txn(request)
+        self._check_txn(request)
         command, ranges = txn_command(request), tuple(_ranges(request))
         is_range = any(each.range_end for each in ranges)
         if command.changes_nothing:

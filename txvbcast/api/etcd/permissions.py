@@ -42,6 +42,9 @@ from txvbcast.wire.key_range import EVERYTHING, KeyRange
 DENIED: Final = CallError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 NO_USER_NAME: Final = invalid("user name is empty")
 
+#: The calls that etcd reserves for root. Under its access policy, the permission to read all keys is not enough.
+_FOR_ROOT: Final = frozenset(f"/etcdserverpb.Maintenance/{name}" for name in ("Snapshot", "Hash", "HashKV"))
+
 
 def denial(auth: AuthContext, path: str = "") -> CallError:
     """Return etcd's error for a call that is denied permission.
@@ -77,6 +80,11 @@ class PermissionGuard:
             return audited(self._trail, attrs.evolve(method, call=partial(self._call, method)))
         return audited(self._trail, attrs.evolve(method, open=partial(self._open, method)))
 
+    def _check(self, method: Method, auth: AuthContext) -> None:
+        method.requirement.check(self._node.access, auth)
+        if method.path in _FOR_ROOT and self._node.settings.authentication:
+            self._node.access.check(auth, Action.OPERATE)
+
     def _call(self, method: UnaryMethod[Request, Response], request: Request, caller: CallInfo) -> object:
         assert method.call is not None
         auth = caller.auth
@@ -84,7 +92,7 @@ class PermissionGuard:
             if method.validate is not None:
                 method.validate(request)
             try:
-                method.requirement.check(self._node.access, auth)
+                self._check(method, auth)
                 if method.check is not None:
                     method.check(self._node, auth, request)
             except Forbidden as error:
@@ -112,7 +120,7 @@ class PermissionGuard:
         access, auth = self._node.access, stream.caller.auth
         try:
             if not method.is_checked_by_service:
-                method.requirement.check(access, auth)
+                self._check(method, auth)
         except Forbidden as error:
             raise denial(auth) from error
         receiver: StreamReceiver = method.open(stream)

@@ -62,6 +62,7 @@ def documents(
     render_metrics: Callable[[str], Awaitable[tuple[bytes, str]]],
     by_header: Callable[[str, str], Awaitable[AuthContext]],
     strict_health: bool = True,
+    render_public: Callable[[str], Awaitable[tuple[bytes, str]]] | None = None,
 ) -> Mapping[str, Document]:
     """Return the handlers of the GET endpoints. Only ``/metrics`` needs a permission, as on the HTTP port.
 
@@ -69,23 +70,27 @@ def documents(
     :param render_metrics: returns the metrics and their content type, given an ``Accept`` header.
     :param by_header: authenticates a caller, given an ``Authorization`` header and the client's address.
     :param strict_health: the setting ``etcd.strict_health``.
+    :param render_public: like ``render_metrics``, for callers without a permission. If None, they are rejected.
     """
 
     def version(request: WebRequest) -> Page:
-        versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}
+        versions = {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION, "storage": CLUSTER_VERSION}
         return 200, JSON, json.dumps(versions).encode()
 
     async def metrics(request: WebRequest) -> Page:
         auth, header = request.auth, request.fields.get("authorization")
+        render = render_metrics
         try:
             if header and not (auth.has_all_permissions or auth.is_admitted):
                 auth = await by_header(header, request.peer.rpartition(":")[0])
             node.access.check_known(auth)
         except (Unauthenticated, Forbidden) as error:
-            return 403 if isinstance(error, Forbidden) and auth.user else 401, TEXT, f"{error}\n".encode()
+            if render_public is None:
+                return 403 if isinstance(error, Forbidden) and auth.user else 401, TEXT, f"{error}\n".encode()
+            render = render_public
         except NoQuorum as error:
             return 503, TEXT, f"{error}\n".encode()
-        body, content_type = await render_metrics(request.fields.get("accept", ""))
+        body, content_type = await render(request.fields.get("accept", ""))
         return 200, content_type, body
 
     return {"/version": version, "/metrics": metrics, **HealthEndpoints(node, stopping, strict_health).documents()}

@@ -100,7 +100,8 @@ class Snapshot:
             log.warn("the etcd snapshot for {client} may be stale: no quorum confirmed it", client=caller.peer)
         self._header = node.header(reader.revision)
         rows = iter(reader.range(b"", None))  # the listing closes once the iterator is exhausted
-        self._chunks = encode(Contents(reader.revision, rows, reader.lease_ttls(), *accounts))
+        had_auth = node.settings.authentication or (None if node.users is None else node.users.users.etcd_had_auth)
+        self._chunks = encode(Contents(reader.revision, rows, reader.lease_ttls(), *accounts, had_auth))
         self.ready()
 
     def ready(self) -> None:

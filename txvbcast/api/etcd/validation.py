@@ -81,12 +81,12 @@ def check_delete(request: DeleteRangeRequest) -> None:
         raise NO_KEY
 
 
-def check_txn(request: TxnRequest) -> None:
+def check_txn(request: TxnRequest, operations_max: int = OPERATIONS_MAX) -> None:
     """Validate a Txn request.
 
     :raises CallError: if it has too many operations, an invalid operation, or conflicting writes.
     """
-    _check_operations(request, OPERATIONS_MAX, ITEMS_MAX)
+    _check_operations(request, operations_max, ITEMS_MAX)
     for operations in (request.success, request.failure):
         _writes(operations)
 

@@ -13,6 +13,7 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.response_budget import ResponseBudget
 from txvbcast.runtime.histogram import Histogram
 from txvbcast.security.requirements import Requirement
+from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
 
 class Code(IntEnum):
@@ -178,6 +179,7 @@ class Method:
     :ivar response: the response message class.
     :ivar json_path: the JSON gateway path, such as ``/v3/kv/range``, or empty if there is none.
     :ivar requirement: the permission that the caller needs.
+    :ivar txn_ops_max: the maximum length of a list, if the request is a transaction.
     """
 
     path: str
@@ -188,6 +190,7 @@ class Method:
     call: UnaryHandler | None = None
     open: StreamHandler | None = None
     stats: CallStats = attrs.field(factory=CallStats, eq=False, repr=False, kw_only=True)
+    txn_ops_max: int = attrs.field(default=OPERATIONS_MAX, kw_only=True)
 
 
 #: Admits a call to a method on one connection, or raises :class:`CallError` because the port is at its limit.

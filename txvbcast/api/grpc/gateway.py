@@ -208,6 +208,9 @@ class Gateway:
 
     def _authenticate(self, method: Method, request: WebRequest) -> CallInfo:
         request.admit(method)
+        if request.auth.is_grpc_only:
+            reason = "as in etcd, a certificate with a common name works only with gRPC; use one without, and log in"
+            raise CallError(Code.INVALID_ARGUMENT, reason)
         return authenticate(method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token)
 
     def _call(self, method: Method, request: WebRequest, to: WebResponse) -> PendingResponse | None:
@@ -271,7 +274,7 @@ def _messages(method: Method, body: bytes) -> list[Any]:
 
     :raises CallError: if the first message is invalid, or if there are too many.
     """
-    messages = json_codec.decode_all(method.request, body)
+    messages = json_codec.decode_all(method.request, body, method.txn_ops_max)
     if method.call is not None:
         return [next(messages, method.request())]
     found: list[Any] = []

@@ -81,7 +81,8 @@ def merged(chunks: Sequence[bytes]) -> bytes:
 class _ItemCount:
     """Limits the objects of a body while it is parsed, and its messages and list items before they are converted."""
 
-    def __init__(self, kind: Descriptor) -> None:
+    def __init__(self, kind: Descriptor, txn_ops_max: int) -> None:
+        self._txn_ops_max = txn_ops_max
         self._is_txn = kind.name == "TxnRequest"
         self._items = self._objects = 0
 
@@ -93,7 +94,7 @@ class _ItemCount:
 
     def add(self, count: int) -> None:
         self._items += count
-        if self._items > ITEMS_MAX or self._is_txn and count > OPERATIONS_MAX:
+        if self._items > ITEMS_MAX or self._is_txn and count > self._txn_ops_max:
             raise self._error()
 
     def _error(self) -> CallError:
@@ -103,7 +104,7 @@ class _ItemCount:
         return CallError(Code.RESOURCE_EXHAUSTED, reason)
 
 
-def decode_all(message_type: Any, body: bytes) -> Iterator[Any]:
+def decode_all(message_type: Any, body: bytes, txn_ops_max: int = OPERATIONS_MAX) -> Iterator[Any]:
     """Lazily decode the concatenated JSON values in ``body`` into messages.
 
     An empty body yields nothing, and ``null`` yields an empty message. Input after the last message that the caller
@@ -112,7 +113,7 @@ def decode_all(message_type: Any, body: bytes) -> Iterator[Any]:
     :raises CallError: if the next value is invalid, or if there are too many messages or list items.
     """
     try:
-        text, items = body.decode(), _ItemCount(message_type.DESCRIPTOR)
+        text, items = body.decode(), _ItemCount(message_type.DESCRIPTOR, txn_ops_max)
         decoder = json.JSONDecoder(object_hook=items.on_object)
         at = _skip_whitespace(text, 0)
         while at < len(text):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import ipaddress
 import math
+from collections.abc import Callable
 from typing import Final
 
 import attrs
@@ -105,9 +106,11 @@ class Authenticator:
     """Verifies tokens and passwords, and rate-limits failed attempts.
 
     :param access: verifies the credentials against the stored users.
+    :param is_etcd_only: returns whether a user's password is valid only for a login on the etcd port.
     """
 
-    def __init__(self, access: Access, clock: Clock) -> None:
+    def __init__(self, access: Access, clock: Clock, is_etcd_only: Callable[[str], bool] = lambda name: False) -> None:
+        self._is_etcd_only = is_etcd_only
         self._access = access
         self._attempts = Attempts(clock)
         self._token_attempts = Attempts(clock)
@@ -164,4 +167,5 @@ class Authenticator:
             colon = ""
         if not colon:
             raise Unauthenticated("Basic authorization must be NAME:PASSWORD in base64-encoded UTF-8")
-        return await self.by_password(name, password, address)
+        # No user has the empty name, so the failure does not reveal whether the password was correct.
+        return await self.by_password("" if self._is_etcd_only(name) else name, password, address)

@@ -18,7 +18,7 @@ from txvbcast.api.listeners.etcd_clients import EtcdClients
 from txvbcast.api.listeners.http_request import is_own_name
 from txvbcast.api.listeners.tls_sniffer import TlsSniffer
 from txvbcast.config import Address, EtcdConfig
-from txvbcast.security.access import ADMITTED, LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
+from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
 from txvbcast.security.credentials import Credentials
@@ -77,9 +77,9 @@ class ListenerSet:
         self._access = access
         self._emit = emit_event
         self._is_new = LogOnce(reactor.seconds)
-        self._etcd = EtcdClients()
+        self._etcd = EtcdConfig(), EtcdCredentials()
         self._contexts: list[PortTLS] = []
-        self._etcd_contexts: list[PortTLS] = []
+        self._etcd_contexts: dict[EtcdClients, PortTLS] = {}
         self._plaintext_seen: dict[tuple[str, str], float] = {}  # by address and port, the latest last
         self._from: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # the origin of each plaintext connection
 
@@ -89,15 +89,16 @@ class ListenerSet:
         self._names = self._own_names()
         for tls in self._contexts:
             tls.use(credentials)
-        for tls in self._etcd_contexts:
-            tls.use(credentials, self._etcd.credentials)
+        for clients, tls in self._etcd_contexts.items():
+            tls.use(credentials, clients.credentials, clients.policy)
 
     def use_for_etcd(self, settings: EtcdConfig, credentials: EtcdCredentials) -> None:
         """Set the etcd port's own certificates and whom it admits. Clients whose identity changes are disconnected."""
-        self._etcd.settings, self._etcd.credentials = settings, credentials
+        self._etcd = settings, credentials
+        for clients in self._etcd_contexts:
+            clients.use(settings, credentials)
         if self._credentials is not None:
             self.use(self._credentials)
-        self._etcd.recheck()
 
     def for_native(self, port: Any) -> TlsSniffer:
         """Return the listener for the native client port.
@@ -110,9 +111,11 @@ class ListenerSet:
         """Return the listener for the HTTP API."""
         return self._listener("http", site, (_HTTP_1,), tls12=True, no_tls=_NO_TLS)
 
-    def for_etcd(self, port: Any) -> TlsSniffer:
-        """Return the listener for the etcd API."""
-        return self._listener("etcd", port, HTTP_PROTOCOLS, tls12=True, no_tls=_NO_TLS)
+    def for_etcd(self, port: Any, address: Address | None = None) -> TlsSniffer:
+        """Return the listener for one address of the etcd API, as ``listen.etcd`` has it."""
+        settings, credentials = self._etcd
+        clients = EtcdClients(address, settings, credentials)
+        return self._listener("etcd", port, HTTP_PROTOCOLS, settings.tls_min_version == "TLS1.2", _NO_TLS, clients)
 
     def for_metrics(self, site: Any) -> TlsSniffer:
         """Return the listener for ``listen.etcd_metrics``, which never uses TLS."""
@@ -130,18 +133,23 @@ class ListenerSet:
         return TlsSniffer(site, self._reactor, auth, no_tls=_NO_TLS)
 
     def _listener(
-        self, name: str, inner: Any, protocols: Sequence[bytes], tls12: bool, no_tls: bytes = b""
+        self,
+        name: str,
+        inner: Any,
+        protocols: Sequence[bytes],
+        tls12: bool,
+        no_tls: bytes = b"",
+        etcd: EtcdClients | None = None,
     ) -> TlsSniffer:
         if self._credentials is None:
             return TlsSniffer(inner, self._reactor, no_tls=no_tls)
 
-        etcd = self._etcd if name == "etcd" else None
-
         def plain(transport: Any) -> AuthContext:
-            if etcd is not None and etcd.track(transport, lambda: etcd.plaintext(self._plain)).is_admitted:
-                return ADMITTED
+            if etcd is not None and (auth := etcd.track(transport, lambda: etcd.plaintext(self._plain))) != self._plain:
+                return auth
             host = str(transport.getPeer().host)
-            self._from[transport] = f"{host} ({name})"
+            if etcd is None or etcd.policy.plaintext == "refused" or not self._etcd[0].has_policy:
+                self._from[transport] = f"{host} ({name})"
             self._note_plain(host, name)
             if not self._is_open:
                 self._report_rejected(host, name)
@@ -151,8 +159,8 @@ class ListenerSet:
         if etcd is None:
             self._contexts.append(tls)
         else:
-            tls.use(self._credentials, etcd.credentials)
-            self._etcd_contexts.append(tls)
+            tls.use(self._credentials, etcd.credentials, etcd.policy)
+            self._etcd_contexts[etcd] = tls
         return TlsSniffer(
             inner, self._reactor, plain, tls, access=self._access, certificates=self.certificates, etcd=etcd
         )

@@ -20,8 +20,18 @@ from zope.interface import implementer
 
 from txvbcast.api.listeners.client_certificates import ClientCertificates
 from txvbcast.api.listeners.etcd_clients import EtcdClients
-from txvbcast.security.access import NOBODY, OPEN, Access, AuthContext, Credential, CredentialKind, Open, Trust
-from txvbcast.security.contexts import PortTLS, peer_key_of, verified_chain_of
+from txvbcast.security.access import (
+    NOBODY,
+    OPEN,
+    WITHOUT_TLS,
+    Access,
+    AuthContext,
+    Credential,
+    CredentialKind,
+    Open,
+    Trust,
+)
+from txvbcast.security.contexts import PortTLS, peer_key_of
 from txvbcast.security.credentials import EXPIRY_WARNING, format_time, subject_of
 from txvbcast.security.expiry import now
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity
@@ -127,22 +137,32 @@ class TlsSniffer(Factory):
             log.warn("TLS handshake with the client at {host} failed: {reason}", host=host, reason=reason)
 
     def authenticate(self, transport: Any, tcp: Any, host: str) -> AuthContext:
-        """Return the identity of a client at ``host`` that has completed its handshake."""
+        """Return the identity of a client at ``host`` that has completed its handshake.
+
+        The result is ``WITHOUT_TLS`` if the address does not serve the client, whatever password it has.
+        """
+        auth = self._by_certificate(transport, tcp, host)
+        if self._etcd is not None and self._etcd.anonymous() == WITHOUT_TLS and self._access.is_withdrawn(auth):
+            return WITHOUT_TLS
+        return auth
+
+    def _by_certificate(self, transport: Any, tcp: Any, host: str) -> AuthContext:
         assert self.tls is not None
         peer = self.tls.member_or_user_of(transport)
         if isinstance(peer, UserIdentity):
             self._check_expiry(transport, f"user {peer.name}", "renew it with vbcast cert renew")
         if peer is not None:
             return self._identify(peer, peer_key_of(transport), host)
-        chain = verified_chain_of(transport)
-        if self._etcd is None or not chain:
+        if self._etcd is None:
             return NOBODY
+        if not (chain := self.tls.chain_of(transport)):
+            return self._etcd.anonymous()
         auth, subject = self._etcd.by_chain(chain, tcp), subject_of(chain[0])
         self._check_expiry(transport, subject, "renew it with the CA that issued it")
         if self._access.is_withdrawn(auth):
             self._log_ignored(host, f"the key of {subject} is revoked")
             return AuthContext(Trust.NONE, "", auth.credential)
-        if auth.trust is Trust.NONE:
+        if auth.trust is Trust.NONE and self._etcd.policy.certified == "named":
             self._log_ignored(
                 host, f"{subject} names no user; it needs etcd.client_ca, and a common name other than admin"
             )
@@ -173,6 +193,10 @@ class TlsSniffer(Factory):
             why = f"it belongs to node {peer.node_id}, which is not a member"
         self._log_ignored(host, why)
         return AuthContext(Trust.NONE, "", auth.credential)
+
+    def relies_on_certificate(self, auth: AuthContext) -> bool:
+        """Return whether a TLS client would be treated differently without its certificate."""
+        return auth != (NOBODY if self._etcd is None else self._etcd.anonymous())
 
     def close_on_withdrawal(self, auth: AuthContext, tcp: Any) -> Callable[[], None]:
         """Abort a connection when its certificate is withdrawn. Return a function that cancels this."""
@@ -242,7 +266,10 @@ class _SniffingProtocol(Protocol):
         self.transport.transport = self._below
         self.transport.wrappedProtocol = self._own
         auth = self._sniffer.authenticate(self.transport, self._tcp, self._host)
-        if auth != NOBODY:
+        if auth == WITHOUT_TLS:
+            self._sniffer.log_failure(self._host, "its certificate is not accepted at this address")
+            self._tcp.abortConnection()
+        elif self._sniffer.relies_on_certificate(auth):
             self.transport.on_lost = self._sniffer.close_on_withdrawal(auth, self._below)
         self._own.set_auth(auth)
 

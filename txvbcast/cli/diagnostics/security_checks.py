@@ -84,6 +84,11 @@ def _etcd_port(port: EtcdPortStatus | None) -> list[Finding]:
         found.append(
             Finding(WARNING, "etcd port", detail, "switch its clients to TLS, then remove etcd.admit_plaintext")
         )
+    if addresses := ", ".join(port["open_addresses"]):
+        detail = f"anyone who can connect to {addresses} may read and change all keys"
+        found.append(
+            Finding(WARNING, "etcd port", detail, "add users for its clients, then set etcd.authentication: true")
+        )
     for key, valid_ms in (("etcd.cert", port["valid_ms"]), ("etcd.client_ca", port["client_ca_valid_ms"])):
         if valid_ms is not None and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
             detail = (
