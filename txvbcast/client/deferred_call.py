@@ -30,14 +30,16 @@ class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
     and pass them to ``Deferred.fromCoroutine``, which rejects ordinary Deferreds.
 
     The method runs at once up to its first request, so it sees its arguments as they were passed. The client queues
-    that request, and sets one of the following attributes.
+    that request, and sets some of the following attributes.
 
     :ivar on_awaited: sends a queued query.
     :ivar on_closed: withdraws a queued transaction.
+    :ivar on_ended: sends the writes that have waited for a read. It runs before the application's callbacks.
     """
 
     on_awaited: Callable[[], None] | None = None
     on_closed: Callable[[], None] | None = None
+    on_ended: Callable[[], None] | None = None
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], client: Any) -> None:
         client._new_call = self
@@ -46,7 +48,12 @@ class DeferredCall(Deferred[T], Coroutine[Any, Any, T]):
         finally:
             client._new_call = None
         super().__init__(lambda _: running.cancel())
-        running.chainDeferred(self)
+        running.addBoth(self._end).chainDeferred(self)
+
+    def _end(self, result: Any) -> Any:
+        if self.on_ended is not None:
+            self.on_ended()
+        return result
 
     def _start(self) -> None:
         if self.on_awaited is not None:

@@ -15,9 +15,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure as TwistedFailure
 from zope.interface import implementer
 
-from txvbcast.client import async_kv, effects, environment, forks
+from txvbcast.client import async_kv, effects, environment, footprints, forks
 from txvbcast.client.async_base import LoopClient
 from txvbcast.client.deferred_call import DeferredCall, deferred_call
+from txvbcast.client.held_writes import HeldWrite, HeldWrites
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
@@ -163,7 +164,8 @@ class Client(LoopClient):
     stops waiting for it, but does not undo it.
 
     A call starts when it is awaited, or else at the end of the reactor turn, and writes start in order of creation.
-    A read that nobody awaits yet follows this client's earlier writes.
+    A read that nobody awaits yet follows this client's earlier writes. A later write that may change its keys waits for
+    its result, within the write's own timeout. ``submit`` and ``submit_many`` never wait.
 
     :ivar tls: the credentials presented to the nodes, or None for plaintext connections.
     """
@@ -174,8 +176,12 @@ class Client(LoopClient):
         self._dials: dict[int, Deferred[Any]] = {}
         super().__init__(session, reactor.seconds)
         self._new_call: DeferredCall[Any] | None = None  # set while a call runs up to its first request
-        self._unawaited = UnawaitedQueries(self._submissions)
+        self._begin_ordering()
         forks.watch(self)
+
+    def _begin_ordering(self) -> None:
+        self._held = HeldWrites(self._call_later)
+        self._unawaited = UnawaitedQueries(self._submissions, self._held)
 
     def on_forked(self) -> None:
         """In a forked child, abandon the parent's connections and outstanding calls. This happens automatically."""
@@ -192,7 +198,8 @@ class Client(LoopClient):
             self._cancel_turn = None
         for waiting in (self._dials, self._coalescing, self._submissions, self._unanswered, self._queries):
             waiting.clear()
-        self._unawaited.clear()
+        self._held.abandon()
+        self._begin_ordering()
         self._leave_session()
         if self._connecting is not None:  # a daemon that forks while it is still connecting
             self._reactor.callLater(0, self._enter)
@@ -238,10 +245,13 @@ class Client(LoopClient):
         :raises TypeError: an argument has the wrong type, such as a str payload.
         :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).
         """
-        in_order = self._new_call is not None
-        committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id, in_order)
-        if self._new_call is not None:
-            self._new_call.on_closed = partial(self._withdraw, committed)
+        call = self._new_call
+        if call is not None and (held := self._hold(rm, payload, mode, timeout, request_id)) is not None:
+            call.on_closed = partial(self._held.withdraw, held)
+            return held.result
+        committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id, call is not None)
+        if call is not None:
+            call.on_closed = partial(self._withdraw, committed)
         return committed
 
     def submit_many(
@@ -287,10 +297,34 @@ class Client(LoopClient):
         if self._new_call is None or self._closed:
             return ask(message, timeout_s)
         self._check_thread()
-        gate = self._unawaited.add(message, has_queued_writes=bool(self._coalescing))
+        number = next(self._tickets)
+        gate = self._unawaited.add(number, message, has_queued_writes=bool(self._coalescing))
         self._new_call.on_awaited = partial(release, gate)
+        self._new_call.on_ended = partial(self._held.on_read_ended, number)
         self._flush_later()
         return gate.addCallback(lambda _: ask(message, timeout_s))
+
+    def _hold(
+        self, rm: str, payload: bytes, mode: Mode | str, timeout_s: float, request_id: str | None
+    ) -> HeldWrite | None:
+        """Hold a key-value write back if it would overtake a call that uses its keys. Otherwise return None."""
+        self._unawaited.protect_reads()
+        if self._closed or not self._held.may_hold:
+            return None
+        number, footprint = next(self._tickets), footprints.of_payload(rm, payload)
+        if not self._held.blocker(number, footprint):
+            return None
+        if request_id is None:  # its timeout may end before the session reports an ID
+            request_id = f"{self.session}/{number}"
+        self._session.check_lengths(len(payload), (arguments.text("request_id", request_id),))
+        send = partial(self._submit_one, rm, payload, arguments.mode(mode), timeout_s, request_id, in_order=True)
+        write = HeldWrite(number, footprint, len(payload), request_id, send)
+        self._held.hold(write, arguments.seconds("the timeout", timeout_s))
+        return write
+
+    def _close_all(self) -> None:
+        self._held.send_all()
+        super()._close_all()
 
     def _send_queued(self) -> None:
         self._unawaited.end_turn(super()._send_queued)
