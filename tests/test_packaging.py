@@ -190,7 +190,9 @@ class ScriptTests(unittest.TestCase):
             self.with_program(name, "exit 0")
         (self.root / "scripts/get-tools").write_text("#!/bin/sh\necho tools\n")
         stdout, status = self.run_script(script=".ci/run")
-        self.assertEqual((stdout.splitlines()[-2:], status), (["tools", "<-m><tests.runner><--ci><--slowest><40>"], 0))
+        self.assertEqual(
+            (stdout.splitlines()[-2:], status), (["tools", "<-m><tests.runner><--ci><--no-skips><--slowest><40>"], 0)
+        )
         self.assertEqual(self.run_script(script=".ci/run", failing="40")[1], 1)
 
     def test_installs_only_when_something_changed(self) -> None:

@@ -6,19 +6,17 @@ import os
 
 from twisted.trial import unittest
 
-from tests.blackbox.machine import is_reference
 from txvbcast.bench import tools
 
 
 def tool(name: str) -> str:
     """Return the path of a downloaded program. ``PATH`` is not searched, because it may have another version.
 
-    :raises SkipTest: if the program is missing. On the reference machine, that is an error instead.
+    :raises SkipTest: if the program is missing.
     """
     path = tools.find(name)
     if path is None:
-        failure = RuntimeError if is_reference() else unittest.SkipTest
-        raise failure(f"{name} is not in {tools.directory()}; run scripts/get-tools")
+        raise unittest.SkipTest(f"{name} is not in {tools.directory()}; run scripts/get-tools")
     return path
 
 

@@ -73,7 +73,7 @@ class CommandTests(CliCase):
 
     async def test_table_measures_lost_connections_on_both_systems(self) -> None:
         tool("etcd")
-        if (why := machine.lack("packet filter")) and not machine.is_reference():
+        if why := machine.lack("packet filter"):
             raise unittest.SkipTest(why)
         rows = (await self.report("freeze", "--table", "--only", "firewall", "--rate", "30"))["pauses"]
         self.assertEqual(

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.blackbox.machine import is_reference, isolated, lack
+from tests.blackbox.machine import isolated, lack
 from tests.tiers import extended
 from txvbcast.admin_client import local_trust
 from txvbcast.admin_client.exit_codes import CommandError
@@ -90,7 +90,6 @@ class OwnNetworkTests(unittest.SynchronousTestCase):
     def test_cases_with_other_users_and_default_ports(self) -> None:
         """Without a namespace, the commands would find the nodes of other tests."""
         if missing := "needs root" if os.geteuid() else lack("namespaces"):
-            self.assertFalse(is_reference(), missing)
             raise unittest.SkipTest(missing)
         script = 'ip link set lo up && ip address add 192.0.2.2/24 dev lo && exec "$@"'
         trial = (sys.executable, "-m", "twisted.trial", f"--temp-directory={self.mktemp()}")

@@ -18,7 +18,6 @@ import yaml
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.blackbox.machine import is_reference
 from tests.net.samples import free_port
 from txvbcast.deploy.local_cluster import LocalNode
 
@@ -32,12 +31,11 @@ _REQUEST_TIMEOUT_S: Final = 2.0
 def bin_dir() -> Path:
     """Return the ``bin`` directory of the newest installed PostgreSQL.
 
-    :raises SkipTest: if PostgreSQL is not installed. The reference machine raises RuntimeError instead.
+    :raises SkipTest: if PostgreSQL is not installed.
     """
     found = sorted(_INSTALL_DIR.glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
     if not found:
-        failure = RuntimeError if is_reference() else unittest.SkipTest
-        raise failure("PostgreSQL is not installed: it is in Debian's package postgresql")
+        raise unittest.SkipTest("PostgreSQL is not installed: it is in Debian's package postgresql")
     return found[-1].parent
 
 

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+import attrs
+
 from tests import ROOT
 from tests.runner import durations
 from tests.runner.plan import Tier, all_modules, plan
@@ -46,6 +48,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--jobs", type=int, default=SLOTS, metavar="N", help=f"run up to N jobs at once (default: {SLOTS})"
     )
+    parser.add_argument("--no-skips", action="store_true", help="fail if a test is skipped, as for a missing program")
     parser.add_argument("--slowest", type=int, default=0, metavar="N", help="list the N slowest jobs and tests")
     parser.add_argument("--record", action="store_true", help="record the jobs' times for the scheduler")
     arguments = parser.parse_args()
@@ -88,6 +91,13 @@ def list_slowest(what: str, timed: Sequence[Result | durations.Times], count: in
         print(f"{each.wall_s:7.1f} s {each.cpu_s:7.1f} s CPU  {each.name}")
 
 
+def fail_if_skipped(result: Result) -> Result:
+    if result.outcome != "skipped":
+        return result
+    detail = f"The test was skipped, which --no-skips forbids: {result.detail}"
+    return attrs.evolve(result, outcome="failed", detail=detail, rerun=f"{result.rerun} --no-skips")
+
+
 def report(results: list[Result]) -> None:
     for reason, count in Counter(result.detail for result in results if result.outcome == "skipped").items():
         print(f"skipped {count}: {reason}")
@@ -121,6 +131,8 @@ def main() -> int:
         list_slowest("jobs", jobs, arguments.slowest)
         list_slowest("tests", results, arguments.slowest)
         print(f"\nTotal: {time.monotonic() - began_s:.0f} s, {sum(job.cpu_s for job in jobs):.0f} s CPU")
+    if arguments.no_skips:
+        results = list(map(fail_if_skipped, results))
     report(results)
     return int(any(result.outcome == "failed" for result in results))
 

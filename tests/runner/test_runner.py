@@ -119,6 +119,19 @@ class RunnerTests(unittest.TestCase):
         self.assertNotIn("test_passes", output)
         self.assertEqual(len(list(self.root.glob("_trial_temp*"))), 1, "the files of a failed job are kept")
 
+    def test_skipped_test_fails_the_run_only_with_the_option(self) -> None:
+        self.add_module(
+            "test_skips",
+            """
+            class T(unittest.TestCase):
+                def test_raises(self): raise unittest.SkipTest("no tape drive")
+                def test_marked(self): pass
+                test_marked.skip = "no tape drive"
+            """,
+        )
+        self.assertIn("skipped 2: no tape drive", self.expect("0 passed, 0 failed, 2 skipped", 0))
+        self.assertIn("--no-skips forbids: no tape drive", self.expect("0 passed, 2 failed", 1, "--no-skips"))
+
     def test_failed_checks_count_as_failures(self) -> None:
         self.add_module("test_tiers", TIERS)
         self.environment["FAILING"] = "/.venv/bin/"

@@ -29,7 +29,7 @@ def etcd(lost: int = 0) -> Iterator[str]:
     """Run etcd with an empty store and txvbcast's request size limit, and yield its address.
 
     :param lost: the number of additional members to start and then kill.
-    :raises SkipTest: if etcd is not installed. On the reference machine, that is an error instead.
+    :raises SkipTest: if etcd is not installed.
     """
     limits = {"ETCD_MAX_REQUEST_BYTES": str(LimitsConfig().payload)}
     with mock.patch.dict(os.environ, limits), baselines.running("etcd", tool("etcd"), nodes=1 + lost) as cluster:

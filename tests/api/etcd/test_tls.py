@@ -16,7 +16,6 @@ from twisted.trial import unittest
 
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import Services, put
-from tests.blackbox.machine import is_reference
 from tests.security.certified import TOKEN, Users, directory, shown
 from tests.security.samples import CLUSTER
 from tests.tiers import extended
@@ -34,11 +33,11 @@ TIMEOUT_S = 30
 def program(name: str, package: str) -> str:
     """Return the path of an installed program.
 
-    :raises SkipTest: if it is not installed. On the reference machine, that is an error instead.
+    :raises SkipTest: if it is not installed.
     """
     path = shutil.which(name)
     if path is None:
-        raise (RuntimeError if is_reference() else unittest.SkipTest)(f"{name} is not installed: it is in {package}")
+        raise unittest.SkipTest(f"{name} is not installed: it is in {package}")
     return path
 
 
