@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from tests.fuzz import CORPUS, TARGETS, check_of, corpus_selection, runner, samples
+from tests.fuzz import CORPUS, TARGETS, check_of, corpus_selection, runner
 
 
 @click.command()
@@ -19,12 +19,9 @@ from tests.fuzz import CORPUS, TARGETS, check_of, corpus_selection, runner, samp
     "--replay", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Check the input in this file."
 )
 @click.option("--grow", is_flag=True, help="Add inputs with new coverage to the corpus.")
-@click.option("--write-samples", is_flag=True, help="Regenerate the corpus's valid and invalid samples.")
-def main(target: str, seconds: int, seed: int, replay: Path | None, grow: bool, write_samples: bool) -> None:
+def main(target: str, seconds: int, seed: int, replay: Path | None, grow: bool) -> None:
     """Fuzz a parser of external input, searching for an input that violates one of its properties."""
-    if write_samples:
-        click.echo(f"{samples.write()} files in {CORPUS}")
-    elif replay is not None:
+    if replay is not None:
         replay_input(target, replay)
     elif reason := runner.unavailable_reason():
         raise click.ClickException(reason)

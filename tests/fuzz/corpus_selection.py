@@ -12,7 +12,7 @@ from typing import Any, Final
 import yaml
 
 import txvbcast
-from tests.fuzz import CORPUS, check_of
+from tests.fuzz import CORPUS, check_of, samples
 
 _FOLDERS: Final = tuple(str(Path(str(module.__file__)).parent) for module in (txvbcast, yaml))
 
@@ -60,9 +60,9 @@ def chosen(check: Callable[[bytes], None], shipped: Iterable[bytes], found: Iter
 
 def keep(target: str, folder: Path) -> int:
     """Copy the inputs in ``folder`` that add coverage into the corpus, and return their number."""
-    shipped = [path.read_bytes() for path in (CORPUS / target).iterdir()]
     found = {path.read_bytes(): path for path in folder.iterdir()}
-    new = chosen(check_of(target), shipped, found)
+    new = chosen(check_of(target), samples.corpus(target).values(), found)
     for data in new:
+        (CORPUS / target).mkdir(exist_ok=True)
         shutil.copy(found[data], CORPUS / target / f"found-{found[data].name[:12]}")
     return len(new)

@@ -15,7 +15,7 @@ from typing import Final
 import attrs
 
 from tests import ROOT, child_timeouts
-from tests.fuzz import CORPUS, INPUT_BYTES_MAX
+from tests.fuzz import INPUT_BYTES_MAX, samples
 
 #: The folder for inputs that violated a property.
 FOUND: Final = Path(__file__).parent / "found"
@@ -99,6 +99,8 @@ def fuzz(
     """
     found.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f"fuzz-{target}-") as folder:
+        for name, data in samples.corpus(target).items():
+            Path(folder, name).write_bytes(data)
         options = (
             f"-max_total_time={seconds}",
             f"-runs={runs}",
@@ -110,8 +112,8 @@ def fuzz(
             f"-rss_limit_mb={RSS_MB_MAX}",
             f"-artifact_prefix={found}/{target}-",
             "-print_final_stats=1",
-            str(grown or folder),
-            str(CORPUS / target),
+            *([str(grown)] if grown else []),  # the fuzzer writes to the first folder
+            folder,
         )
         command = [*_IN_BETWEEN, sys.executable, "-m", "tests.fuzz.child", target, mutant, *options]
         with subprocess.Popen(

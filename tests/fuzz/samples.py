@@ -1,6 +1,6 @@
 """Generators for the fixed part of the corpus: a valid sample of each kind of input, and many invalid ones.
 
-Files whose names begin with ``found-`` come from the fuzzer, and :func:`write` does not touch them.
+Only the inputs that the fuzzer has found are stored, in ``corpus/``.
 """
 
 from __future__ import annotations
@@ -44,30 +44,19 @@ from txvbcast.wire.hello import members_digest
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX
 from txvbcast.wire.messages import DATAGRAM_TYPES, Hello, HelloRefused, MemberLine, Read, StartTls
 
-#: Name prefixes of the files that :func:`write` generates.
-SAMPLE: Final = "sample-"
-BAD: Final = "bad-"
+
+def valid(target: str) -> dict[str, bytes]:
+    """Return a target's valid samples, by name."""
+    return dict(_MAKERS[target][0]())
 
 
-def files(target: str) -> dict[str, bytes]:
-    """Return a target's valid and invalid samples, by file name."""
-    good, bad = _MAKERS[target]
-    return {**{f"{SAMPLE}{n}": data for n, data in good()}, **{f"{BAD}{n}": data for n, data in bad()}}
-
-
-def write() -> int:
-    """Regenerate all sample files, and return their number."""
-    count = 0
-    for target in _MAKERS:
-        folder = CORPUS / target
-        folder.mkdir(parents=True, exist_ok=True)
-        for path in folder.iterdir():
-            if path.name.startswith((SAMPLE, BAD)):
-                path.unlink()
-        for name, data in files(target).items():
-            (folder / name).write_bytes(data)
-            count += 1
-    return count
+def corpus(target: str) -> dict[str, bytes]:
+    """Return a target's valid and invalid samples and its stored inputs, by file name."""
+    return {
+        **{f"sample-{name}": data for name, data in valid(target).items()},
+        **{f"bad-{name}": data for name, data in _MAKERS[target][1]()},
+        **{path.name: path.read_bytes() for path in sorted(CORPUS.glob(f"{target}/found-*"))},
+    }
 
 
 # --- frames ------------------------------------------------------------------------------

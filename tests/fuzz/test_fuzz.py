@@ -52,47 +52,36 @@ class CorpusTests(unittest.TestCase):
     def test_no_corpus_input_violates_a_property(self) -> None:
         for target in TARGETS:
             check = fuzz.check_of(target)
-            for path in sorted((CORPUS / target).iterdir()):
+            for name, data in samples.corpus(target).items():
                 try:
-                    check(path.read_bytes())
+                    check(data)
                 except Exception as error:
-                    raise AssertionError(f"{path} violates a property") from error
+                    raise AssertionError(f"{target}/{name} violates a property") from error
 
     def test_corpus_streams_pass_in_every_connection_state(self) -> None:
         """The fuzzer itself tries only one connection state per input."""
-        for path in sorted((CORPUS / "frames").iterdir()):
+        for data in samples.corpus("frames").values():
             for size in (1, 7, 4096):
-                frames.check_links(path.read_bytes(), size)
-        for path in sorted((CORPUS / "client_frames").iterdir()):
+                frames.check_links(data, size)
+        for data in samples.corpus("client_frames").values():
             for size in (1, 7, 4096):
-                client_frames.check_connections(path.read_bytes(), size)
+                client_frames.check_connections(data, size)
 
     def test_corpus_has_a_sample_of_every_message_type(self) -> None:
-        """After adding a message type, run ``python -m tests.fuzz --write-samples``."""
         read: set[type[Message]] = set()
-        for path in (CORPUS / "frames").glob(f"{samples.SAMPLE}*"):
-            read |= {type(message) for message in FrameDecoder().feed(path.read_bytes())}
+        for data in samples.valid("frames").values():
+            read |= {type(message) for message in FrameDecoder().feed(data)}
         self.assertEqual(read, set(OPCODES.values()))
         from_clients: set[type] = set()
-        for path in (CORPUS / "client_frames").glob(f"{samples.SAMPLE}*"):
-            from_clients |= {type(message) for message in FrameDecoder(family=CLIENTS).feed(path.read_bytes())}
+        for data in samples.valid("client_frames").values():
+            from_clients |= {type(message) for message in FrameDecoder(family=CLIENTS).feed(data)}
         self.assertEqual(from_clients, set(CLIENT_OPCODES.values()))
-        sent = {
-            type(decode_datagram(path.read_bytes(), CLUSTER_ID)[1])
-            for path in (CORPUS / "datagrams").glob(f"{samples.SAMPLE}*")
-        }
+        sent = {type(decode_datagram(data, CLUSTER_ID)[1]) for data in samples.valid("datagrams").values()}
         self.assertEqual(sent, set(DATAGRAM_TYPES))
-
-    def test_sample_files_are_up_to_date(self) -> None:
-        """Regenerate the files with ``python -m tests.fuzz --write-samples``."""
-        for target in TARGETS:
-            shipped = {path.name: path.read_bytes() for path in (CORPUS / target).iterdir()}
-            written = {name: data for name, data in shipped.items() if not name.startswith("found-")}
-            self.assertEqual(written, samples.files(target), target)
 
     def test_only_the_shortest_input_with_new_coverage_is_kept(self) -> None:
         check = fuzz.check_of("datagrams")
-        good = (CORPUS / "datagrams" / f"{samples.SAMPLE}Heartbeat").read_bytes()
+        good = samples.valid("datagrams")["Heartbeat"]
         self.assertEqual(corpus_selection.chosen(check, [good], [good, b"yy", b"x"]), [b"x"])
 
     def test_corpus_stays_below_its_size_limit(self) -> None:
@@ -111,15 +100,14 @@ class MutationTests(unittest.TestCase):
             ("http2", lambda data: bool(http2.split_frames(data))),
             ("datagrams", lambda data: datagrams.wanted(data) is not None),
         ):
-            good = [path.read_bytes() for path in sorted((CORPUS / target).glob(f"{samples.SAMPLE}*"))]
+            good = samples.valid(target).values()
             made = [self.made(target, data, seed) for data in good for seed in range(1, 40)]
             self.assertGreater(sum(map(enters, made)), len(made) // 2, target)
             self.assertGreater(len(set(made)), len(made) // 2, target)
 
     def test_mutation_is_deterministic_and_respects_the_size_limit(self) -> None:
         for target in TARGETS:
-            for path in sorted((CORPUS / target).iterdir()):
-                data = path.read_bytes()
+            for data in samples.corpus(target).values():
                 for seed in range(1, 20):
                     made = self.made(target, data, seed)
                     self.assertEqual(made, self.made(target, data, seed))
@@ -179,7 +167,7 @@ class MutantTests(FuzzCase):
         # Not a timeout or out-of-memory finding.
         self.assertTrue(found.name.startswith(f"{mutant.target}-crash-"), found)
         if mutant.hidden:
-            self.assertGreater(outcome.progress.runs, len(list((CORPUS / mutant.target).iterdir())))
+            self.assertGreater(outcome.progress.runs, len(samples.corpus(mutant.target)))
 
 
 def _add_mutant_tests() -> None:
@@ -210,7 +198,8 @@ class CommandTests(FuzzCase):
         self.assertRegex(output, r"\d s: \d+ executions, \d+/s, coverage \d+, corpus \d+")
 
     def test_replay_of_a_valid_input_succeeds(self) -> None:
-        path = CORPUS / "frames" / f"{samples.SAMPLE}Read"
+        path = Path(self.mktemp()).absolute()
+        path.write_bytes(samples.valid("frames")["Read"])
         status, output = self.run_command("--target", "frames", "--replay", str(path))
         self.assertEqual((status, output), (0, f"{path}: {path.stat().st_size} bytes, no property violated\n"))
 
