@@ -207,6 +207,12 @@ class UpgradeFromLevel10Tests(UpgradeFromLevel7Tests):
     commit = "c62ac7f"
 
 
+class UpgradeFromLevel11Tests(UpgradeFromLevel7Tests):
+    """The same upgrade from version 0.3.0."""
+
+    commit = "fa85c8e"
+
+
 @extended
 class OldDataDirectoryTests(UpgradeCase):
     """A data directory that the earlier version wrote reappears in an upgraded cluster."""

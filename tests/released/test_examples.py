@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import sys
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests import ROOT, child_timeouts
 from tests.adapters import test_command_adapter, test_example_adapter
 from tests.client import test_example_client
 from tests.cluster import test_votes
 from tests.docs import test_development
-from tests.released.trees import VERSION_0_1, VERSION_0_2, tree_of
+from tests.released.trees import VERSION_0_1, VERSION_0_2, VERSION_0_3, tree_of
 from tests.tiers import extended
 
 
@@ -23,6 +29,12 @@ class Version01:
 
 class Version02(Version01):
     commit = VERSION_0_2
+
+
+class Version03(Version01):
+    """The examples that are not tested with this class are the same as in version 0.2."""
+
+    commit = VERSION_0_3
 
 
 class Client01Tests(Version01, test_example_client.ExampleTests):
@@ -45,12 +57,29 @@ class OwnLibrary02Tests(OwnLibrary01Tests):
     commit = VERSION_0_2
 
 
+class OwnLibrary03Tests(OwnLibrary01Tests):
+    commit = VERSION_0_3
+
+
 class Counter01Tests(Version01, test_votes.CounterExampleTests):
     """``counter.py``."""
 
 
 class Counter02Tests(Version02, test_votes.CounterExampleTests):
     """``counter.py``."""
+
+
+class Counter03Tests(Version03, test_votes.CounterExampleTests):
+    """``counter.py``."""
+
+
+class UnitTest03Tests(Version03, SynchronousTestCase):
+    def test_unit_tests_of_the_counter_pass(self):
+        command = [sys.executable, "-m", "unittest", "test_counter"]
+        environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+        done = child_timeouts.run(command, 300, cwd=self.examples, env=environment, text=True)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("Ran 3 tests", done.stderr)
 
 
 class Adapter01Tests(Version01, test_example_adapter.ExampleTests):
