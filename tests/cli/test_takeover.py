@@ -203,6 +203,10 @@ class SettingsTests(SynchronousTestCase):
         mixed = YAML_FILE.replace("https://127.0.0.1:2379", "http://127.0.0.1:2379").replace("PKI/ca.pem", "")
         self.assert_rejected(mixed, "requires a certificate at https://192.0.2.1:2379", admit_plaintext=True)
 
+    def test_plaintext_is_not_admitted_if_only_a_trusted_ca_made_etcd_require_a_certificate(self) -> None:
+        mixed = YAML_FILE.replace("https://127.0.0.1:", "http://127.0.0.1:").replace("auth: true", "auth: false")
+        self.assert_rejected(mixed, "requires a certificate at", admit_plaintext=True, admit_certificates=True)
+
     def test_warning_says_that_a_password_needs_no_certificate(self) -> None:
         self.assertIn("a password works without a certificate", self.read(YAML_FILE).warnings[0])
 

@@ -68,6 +68,9 @@ class HookTests(GuestCase):
             self.vbcast(node, "hook", "thaw")
         found = [(each["source"], each["outcome"]) for each in self.changes(node)]
         self.assertEqual(found, [("freeze-hook", "done"), ("operator", None)])
+        for step in ("freeze", "thaw"):  # it must not take the operator's absence for its own
+            self.vbcast(node, "hook", step)
+        self.assertCountEqual([(each["source"], each["outcome"]) for each in self.changes(node)], [*found, found[0]])
         node.api.send("DELETE", f"/v1/inactive/{other}")
         self.wait_home()
 

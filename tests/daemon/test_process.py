@@ -28,6 +28,8 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.config import EVENT_KINDS
 from txvbcast.config.file import load
+from txvbcast.daemon.logs import Level
+from txvbcast.daemon.process import NodeProcess
 from txvbcast.daemon.systemd import HANG_CHECKS, Supervisor
 from txvbcast.deploy.init_files import write_cluster
 from txvbcast.deploy.local_cluster import claim_base_port
@@ -445,6 +447,17 @@ class SupervisorTests(unittest.TestCase):
         supervisor.expect_pause(5.0)
         supervisor.expect_pause(0.0)
         self.assertEqual(self.received(), [b"WATCHDOG=1", b"WATCHDOG_USEC=15000000", b"WATCHDOG_USEC=10000000"])
+
+    def test_absence_that_another_node_announced_extends_the_timeout_until_this_node_is_normal(self) -> None:
+        (config,) = write_cluster(Path(self.mktemp()), 1, ["127.0.0.1"], 8400, "test", insecure=True)
+        with mock.patch.dict(os.environ, NOTIFY_SOCKET=self.path, WATCHDOG_USEC="10000000"):
+            process = NodeProcess(load(config), self.clock, None, None, None, Level("info"))
+        process._supervisor.feed()
+        process.observe({"kind": "node_inactive", "node_id": 1, "expected_ms": 100_000})
+        process.observe({"kind": "node_normal", "node_id": 2})
+        self.assertEqual(self.received(), [b"WATCHDOG=1", b"WATCHDOG_USEC=160400000"])
+        process.observe({"kind": "node_normal", "node_id": 1})
+        self.assertEqual(self.received(), [b"WATCHDOG_USEC=10000000"])
 
     def test_watchdog_is_not_fed_when_unset_invalid_or_for_another_process(self) -> None:
         for environment in ({}, {"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": "1"}, {"WATCHDOG_USEC": "soon"}):
