@@ -16,6 +16,7 @@ import yaml
 from tests.config.test_file import FULL, LEAST
 from tests.fuzz.bodies import Blind
 from txvbcast.config import Config, HookConfig, LimitsConfig, PluginConfig, SecurityConfig
+from txvbcast.config.declaration import Unconfigured
 from txvbcast.config.file import load
 from txvbcast.config.schema import PROBLEMS_LISTED_MAX
 from txvbcast.errors import ConfigError
@@ -72,7 +73,7 @@ def written(config: Config) -> str:
             "max": _duration(protocol.inactivity.max_s),
             "at_once": protocol.inactivity.at_once,
         },
-        "quorum": attrs.asdict(protocol.quorum),
+        "quorum": attrs.asdict(protocol.quorum, filter=lambda _, value: not isinstance(value, Unconfigured)),
         "master": {
             "handback": protocol.master.handback,
             "handback_delay": _duration(protocol.master.handback_delay_s),
