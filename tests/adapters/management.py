@@ -31,6 +31,7 @@ class Reply:
     body: str = ""
     status: int = 200
     headers: dict[str, str] = attrs.field(factory=dict)
+    repeats: int = 1
 
 
 #: A function from a request's path, headers and body to its reply.
@@ -48,11 +49,14 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         self.server.paths.append(self.path)
         reply = self.server.respond(self.path, self.headers, body)
+        content = reply.body.encode()
         self.send_response(reply.status)
-        for name, value in {"Content-Length": str(len(reply.body.encode())), **reply.headers}.items():
+        for name, value in {"Content-Length": str(len(content) * reply.repeats), **reply.headers}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(reply.body.encode())
+        for _ in range(reply.repeats):
+            self.wfile.write(content)
+            self.server.bodies_sent += 1
 
     do_POST = do_GET
 
@@ -72,6 +76,7 @@ class HttpsServer(ThreadingHTTPServer):
         super().__init__((host, 0), _Handler)
         self.respond = respond
         self.paths: list[str] = []
+        self.bodies_sent = 0
         self.url = f"https://{host}:{self.server_port}"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certs.files("node1").certificate, certs.files("node1").key)

@@ -21,12 +21,14 @@ class RecordingSink:
     :ivar calls: the calls in order, each as a tuple that starts with the method's name.
     :ivar begun: the Deferred that ``begin`` returned, by source ID. Fire it with a Clearance to let the platform
         proceed.
+    :ivar flags: the flags, such as ``keep_vote``, of each call of ``begin``.
     """
 
     def __init__(self) -> None:
         self.kinds: tuple[str, ...] = CHANGE_KINDS
         self.calls: list[tuple[Any, ...]] = []
         self.begun: dict[str, Deferred[Clearance]] = {}
+        self.flags: list[set[str]] = []
         self._in_progress: list[str] = []
         self._waiting: list[tuple[Callable[[], bool], Deferred[None]]] = []
 
@@ -39,7 +41,9 @@ class RecordingSink:
         sequence: int | None = None,
         hold_s: float | None = None,
         member: int | None = None,
+        **flags: bool,
     ) -> Deferred[Clearance]:
+        self.flags.append({name for name, is_set in flags.items() if is_set})
         go: Deferred[Clearance] = Deferred()
         if source_id not in self._in_progress:
             self._in_progress.append(source_id)

@@ -59,6 +59,7 @@ class AzureCase(CloudCase):
 
     def begun(self) -> list[tuple[str, str, bool, dict[str, Any]]]:
         """Return the kind, source ID, holdable flag and extra arguments of each ``begin`` call."""
+        self.assertEqual(self.sink.flags, [{"keep_vote"}] * len(self.sink.flags))
         return [(kind, name, holdable, extra) for kind, _, name, holdable, extra in self.sink.of("begin")]
 
     async def running(self, **options: object) -> None:

@@ -218,8 +218,8 @@ class BodyTests(unittest.SynchronousTestCase):
     """The body collector, which may keep receiving data after it has disconnected."""
 
     def test_oversized_body_fails_once_and_disconnects(self) -> None:
-        body = cloud_metadata._Body("GET /x")
         transport = StringTransport()
+        body = cloud_metadata._Body("GET /x", transport.abortConnection)
         body.makeConnection(transport)
         for _ in range(3):
             body.dataReceived(b"x" * BODY_BYTES_MAX)

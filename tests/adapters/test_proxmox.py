@@ -34,6 +34,7 @@ class LockTests(ProxmoxCase):
         self.proxmox.vm["lock"] = "migrate"
         await sink.until_called("begin", 2)
         self.assertEqual(sink.of("begin")[:2], [("migrate_out", {"expected_s": 45.0}, "migrate", False, {})] * 2)
+        self.assertEqual(sink.flags[0], {"keep_vote", "copying"})
         self.proxmox.vm.update(node="pve1", lock="")
         self.assertEqual((await self.absences(), sink.of("end")), ([], [("migrate", "done")]))
 
@@ -107,6 +108,19 @@ class SearchTests(ProxmoxCase):
         self.start(vm=103)
         await self.assert_watches_own_vm()
 
+    async def test_vm_with_a_new_id_is_found_again(self) -> None:
+        self.start()
+        await self.assert_watches_own_vm()
+        self.proxmox.uuids[203] = UUID
+        self.proxmox.vm["vmid"] = 203
+        await self.polled()
+        self.assertEqual(self.sink.of("connected")[-1], (f"VM 203 at {self.server.url}",))
+
+    async def test_container_is_reported_as_not_covered(self) -> None:
+        self.proxmox.vm["type"] = "lxc"
+        self.start(vm=103)
+        self.assertIn("103 is a container, which this adapter does not cover", await self.problem())
+
     async def test_missing_or_ambiguous_vm_is_reported(self) -> None:
         self.start(vm=999)
         self.assertIn("VM.Audit on /vms/999", await self.problem())
@@ -156,6 +170,14 @@ class ConnectionTests(ProxmoxCase):
             self.assertIn(expected, problem)
             self.assertNotIn("5ec4e7", problem)
         self.assertEqual(self.server.paths, [])
+
+    async def test_oversized_response_is_not_read_to_its_end(self) -> None:
+        self.patch(polling, "back_off_s", lambda _: 3600)
+        self.server.respond = lambda *_: Reply(" " * BODY_BYTES_MAX, repeats=200)
+        self.start()
+        self.assertIn("returned more than 1", await self.problem())
+        await self._disconnected()
+        self.assertLess(self.server.bodies_sent, 100)
 
     async def test_bad_files_are_reported_without_their_content(self) -> None:
         bad = self.folder / "bad"

@@ -48,6 +48,7 @@ class FakeVCenter:
         self.tasks: dict[str, tuple[str, str]] = {}
         self.logins = 0
         self.session = "none"
+        self.vm = "vm-42"
 
     def respond(self, _path: str, headers: Any, body: str) -> Reply:
         (call,) = fromstring(body).find("{*}Body")
@@ -65,11 +66,11 @@ class FakeVCenter:
                 self.session = f'vmware_soap_session="{self.logins}"'
                 extra = {"Set-Cookie": f"{self.session}; Path=/; HttpOnly; Secure;"}
             case "FindByUuid", "si", True:
-                result = "<returnval>vm-42</returnval>" if call.findtext("{*}uuid") == SWAPPED_UUID else ""
+                result = f"<returnval>{self.vm}</returnval>" if call.findtext("{*}uuid") == SWAPPED_UUID else ""
             case "RetrieveProperties", "pc", True:
-                if call.findtext(".//{*}obj") != "vm-42":
+                if call.findtext(".//{*}obj") != self.vm:
                     return fault("ManagedObjectNotFound")
-                result = object_content("VirtualMachine", "vm-42", {"name": "db"}) + "".join(
+                result = object_content("VirtualMachine", self.vm, {"name": "db"}) + "".join(
                     object_content("Task", task, {"info.descriptionId": description, "info.state": state})
                     for task, (description, state) in self.tasks.copy().items()
                 )
@@ -135,6 +136,22 @@ class MockTests(VCenterCase):
         (self.folder / "new").write_bytes(PASSWORD.encode())
         (self.folder / "new").replace(self.secret_file)
         await self.polled()
+
+    async def test_vm_that_is_registered_again_is_found_again(self) -> None:
+        sink = self.start()
+        await self.polled()
+        self.vcenter.vm = "vm-77"
+        await self.polled()
+        self.assertEqual((sink.of("connected")[-1], sink.of("lost")), ((f"VM vm-77 at {self.server.url}",), []))
+
+    def test_retries_of_all_members_stay_below_five_in_three_minutes(self) -> None:
+        for size in range(1, 10):
+            members = range(2, 2 + 3 * size, 3)
+            times = [0.0] * min(size, 4)  # the first attempts cannot be avoided
+            for member in members:
+                first_s, later_s = vcenter.login_delays_s(member, members)
+                times += [first_s + later_s * attempt for attempt in range(10)]
+            self.assertLess(max(sum(each <= other <= each + 180 for other in times) for each in times), 5, size)
 
     async def test_unknown_vm_is_reported_and_the_session_is_kept(self) -> None:
         self.start(vm="vm-7")

@@ -114,9 +114,9 @@ class MigrationTests(VmwareCase):
         self.host(queue=[{"eventType": "timeout-change", "newNotificationTimeoutInSec": 60}, started()])
         yield self.wait_for("begin")
         ((kind, facts, source_id, holdable, extra),) = self.sink.of("begin")
-        self.assertEqual(
-            (kind, facts, source_id, holdable), ("migrate_out", {"operation": "host-migration"}, str(OPERATION), True)
-        )
+        self.assertEqual((kind, source_id, holdable), ("migrate_out", str(OPERATION), True))
+        self.assertEqual(facts, {"operation": "host-migration", "expected_s": 60})
+        self.assertEqual(self.sink.flags, [{"keep_vote", "copying", "during_copies"}])
         # 120 s, minus the 2 s margin and the time since the event, whose timestamp is in whole seconds.
         self.assertTrue(100 < extra["hold_s"] <= 118, extra)
         before = len(self.calls())
@@ -132,6 +132,18 @@ class MigrationTests(VmwareCase):
         self.assertEqual(self.sink.of("lost"), [])
         self.assertEqual(self.calls().count("register"), 1)
         self.assertEqual(self.calls().count("ack-event"), 1)
+
+    async def test_each_poll_extends_the_migration(self) -> None:
+        self.host(queue=[started()])
+        self.start()
+        await self.wait_for("update", 2)
+        self.assertEqual(self.sink.of("update")[:2], [(str(OPERATION), {"expected_s": 60})] * 2)
+
+    async def test_migration_without_an_end_event_ends_at_the_limit(self) -> None:
+        self.host(queue=[started()])
+        self.start(limit="1ms")
+        await self.wait_for("end")
+        self.assertEqual(self.sink.of("end"), [(str(OPERATION), "failed")])
 
     @inlineCallbacks
     def test_failed_migration_ends_as_failed(self) -> Any:
@@ -168,7 +180,9 @@ class MigrationTests(VmwareCase):
         self.host(queue=[started(opType="host-teleportation")])
         self.start()
         yield self.wait_for("begin")
-        self.assertEqual(self.sink.of("begin")[0][:2], ("custom", {"operation": "host-teleportation"}))
+        self.assertEqual(
+            self.sink.of("begin")[0][:2], ("custom", {"operation": "host-teleportation", "expected_s": 60})
+        )
 
     @inlineCallbacks
     def test_unknown_and_incomplete_events_are_ignored(self) -> Any:
@@ -182,7 +196,7 @@ class MigrationTests(VmwareCase):
         self.host(queue=[started(operationId=number) for number in range(12)])
         self.start()
         yield self.wait_for("begin", 12)
-        self.assertEqual(self.sink.names(), ["begin"] * 10 + ["connected"] + ["begin"] * 2)
+        self.assertEqual(self.sink.names("update"), ["begin"] * 10 + ["connected"] + ["begin"] * 2)
         self.assertEqual([call[2] for call in self.sink.of("begin")], [str(number) for number in range(12)])
 
 

@@ -302,7 +302,7 @@ class AwsAdapter:
         facts = dict(change.facts)
         if change.ends_s is not None:
             facts["expected_s"] = max(0.0, change.ends_s - time.time())
-        self._sink.begin(change.kind, facts, change.source_id, False)
+        self._sink.begin(change.kind, facts, change.source_id, False, keep_vote=True)
 
     def _end(self, change: _Change, now_s: float) -> None:
         if change.begun and change.source_id in self._sink.in_progress():

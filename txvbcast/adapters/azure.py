@@ -363,7 +363,9 @@ class AzureAdapter:
         free_s = 0.0 if not_before is None else max(0.0, not_before - time.time() - lead_s)
         if free_s and self._may_approve(change.event):
             facts = self._facts(change.event, 0.0)
-            clearance = self._sink.begin(change.event.kind, facts, change.source_id, True, sequence, hold_s=free_s)
+            clearance = self._sink.begin(
+                change.event.kind, facts, change.source_id, True, sequence, hold_s=free_s, keep_vote=True
+            )
             clearance.addCallback(partial(self._on_clearance, change))
             self._renew_later(change, free_s)
         self._timers.schedule(change.source_id, free_s, partial(self._begin, change, lead_s))
@@ -394,11 +396,13 @@ class AzureAdapter:
     def _begin(self, change: _Change, wait_s: float) -> None:
         if change.source_id not in self._sink.in_progress():
             facts = self._facts(change.event, wait_s)
-            self._sink.begin(change.event.kind, facts, change.source_id, False, member=change.member)
+            self._sink.begin(change.event.kind, facts, change.source_id, False, member=change.member, keep_vote=True)
 
     def _on_started(self, change: _Change, sequence: int) -> None:
         facts = self._facts(change.event, 0.0)
-        self._sink.begin(change.event.kind, facts, change.source_id, False, sequence, member=change.member)
+        self._sink.begin(
+            change.event.kind, facts, change.source_id, False, sequence, member=change.member, keep_vote=True
+        )
         self._timers.cancel(change.source_id)
         self._renewals.cancel(change.source_id)
         if change.event.duration_in_seconds > 0:

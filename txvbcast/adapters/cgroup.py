@@ -192,7 +192,7 @@ class CgroupAdapter:
     def _apply(self, frozen: bool) -> None:
         was_frozen, self._was_frozen = self._was_frozen, frozen
         if frozen and not was_frozen:
-            self._sink.begin("freeze", {}, self._source_id, holdable=False, member=self._member)
+            self._sink.begin("freeze", {}, self._source_id, holdable=False, member=self._member, keep_vote=True)
         elif was_frozen and not frozen:
             self._sink.end(self._source_id, "done")
 

@@ -124,9 +124,7 @@ class MetadataClient:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._hint = hint or f"is this machine running on {cloud}, and can it reach the metadata service?"
-        # Do not keep connections open: a pause of the VM, which is what the adapters watch for, would break them.
-        pool = HTTPConnectionPool(reactor, persistent=False)
-        self._agent = Agent(reactor, tls or BrowserLikePolicyForHTTPS(), connectTimeout=timeout_s, pool=pool)
+        self._tls = tls or BrowserLikePolicyForHTTPS()
 
     async def request(
         self,
@@ -171,7 +169,9 @@ class MetadataClient:
     async def _exchange(
         self, request_line: str, method: str, address: str, headers: Mapping[str, str], sent: dict[str, Any]
     ) -> MetadataResponse:
-        response = await HTTPClient(self._agent).request(  # a new client each time, so that no cookies are kept
+        pool = _SingleConnection(self._reactor)
+        agent = Agent(self._reactor, self._tls, connectTimeout=self._timeout_s, pool=pool)
+        response = await HTTPClient(agent).request(  # a new client each time, so that no cookies are kept
             method,
             _EncodedURL.from_text(address),
             headers=Headers({name: [value] for name, value in headers.items()}),
@@ -180,7 +180,7 @@ class MetadataClient:
             reactor=self._reactor,
             **sent,
         )
-        body = _Body(request_line)
+        body = _Body(request_line, pool.abort)
         response.deliverBody(body)
         return MetadataResponse(request_line, response.code, response.headers, await body.complete)
 
@@ -202,6 +202,25 @@ class _EncodedURL(URL):
         return self
 
 
+class _SingleConnection(HTTPConnectionPool):
+    """The connection of one request. It is not kept open, because a pause of the VM would break it."""
+
+    def __init__(self, reactor: Any) -> None:
+        super().__init__(reactor, persistent=False)  # type: ignore[no-untyped-call]
+        self._protocol: Any = None
+
+    def getConnection(self, key: object, endpoint: Any) -> Any:
+        return super().getConnection(key, endpoint).addCallback(self._on_connected)
+
+    def _on_connected(self, protocol: object) -> object:
+        self._protocol = protocol
+        return protocol
+
+    def abort(self) -> None:
+        """Drop the connection. A response's transport offers only a clean close, which over TLS waits for the peer."""
+        self._protocol.transport.abortConnection()
+
+
 class _Body(Protocol):
     """A protocol that collects a response body of at most :data:`BODY_BYTES_MAX` bytes.
 
@@ -209,19 +228,20 @@ class _Body(Protocol):
     more data arrives.
     """
 
-    def __init__(self, request_line: str) -> None:
-        self.complete: Deferred[bytes] = Deferred(self._disconnect)
+    def __init__(self, request_line: str, abort: Callable[[], None]) -> None:
+        self.complete: Deferred[bytes] = Deferred(lambda _: abort())
         self._request_line = request_line
+        self._abort = abort
         self._parts: list[bytes] = []
         self._size_bytes = 0
 
     def dataReceived(self, data: bytes) -> None:
-        self._parts.append(data)
         self._size_bytes += len(data)
-        if self._size_bytes > BODY_BYTES_MAX and not self.complete.called:
-            self._parts.clear()
+        if self._size_bytes <= BODY_BYTES_MAX:
+            self._parts.append(data)
+        elif not self.complete.called:
             more = PlatformUnreachable(f"{self._request_line} returned more than {format_size(BODY_BYTES_MAX)}")
-            self._disconnect(self.complete)
+            self._abort()
             self.complete.errback(more)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -231,10 +251,6 @@ class _Body(Protocol):
             self.complete.callback(b"".join(self._parts))
         else:
             self.complete.errback(reason)
-
-    def _disconnect(self, _whole: Deferred[bytes]) -> None:
-        if self.transport is not None:
-            self.transport.loseConnection()
 
 
 class ItemParser(Generic[Document]):

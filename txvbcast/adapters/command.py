@@ -48,6 +48,7 @@ class _Begin(msgspec.Struct, frozen=True, tag_field="event", tag="begin", forbid
     hold: str | None = None
     sequence: int | None = None
     member: str | None = None
+    keep_vote: bool = False
 
 
 class _Update(msgspec.Struct, frozen=True, tag_field="event", tag="update", forbid_unknown_fields=True):
@@ -188,7 +189,9 @@ class CommandAdapter:
             raise ValueError("hold: allowed only if holdable is true")
         hold_s = None if event.hold is None else parse_duration(event.hold)
         member = None if event.member is None else self._members[event.member]
-        return self._sink.begin(event.kind, event.facts, event.id, event.holdable, event.sequence, hold_s, member)
+        return self._sink.begin(
+            event.kind, event.facts, event.id, event.holdable, event.sequence, hold_s, member, keep_vote=event.keep_vote
+        )
 
     def _on_clearance(self, clearance: Clearance, source_id: str) -> None:
         if self._process is not None:

@@ -277,7 +277,9 @@ class GceAdapter:
         timing = self._settings.timings[kind]
         starts_s = max(self._noticed_s + timing.notice_s, self._window_s)
         expected_s = round(max(0.0, starts_s - self._reactor.seconds()) + timing.length_s, 1)
-        self._sink.begin(kind, {"expected_s": expected_s, "maintenance_event": self._value}, self._source_id, False)
+        self._sink.begin(
+            kind, {"expected_s": expected_s, "maintenance_event": self._value}, self._source_id, False, keep_vote=True
+        )
 
     # --- preemption --------------------------------------------------------------------------
 
@@ -289,7 +291,9 @@ class GceAdapter:
         value = response.text()
         if value == PREEMPTED:
             expected_s = PREEMPTION_NOTICE_S + self._settings.timings["redeploy"].length_s
-            self._sink.begin("redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False)
+            self._sink.begin(
+                "redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False, keep_vote=True
+            )
         elif value != NOT_PREEMPTED:
             raise response.invalid_error("the 'preempted' key has an unknown value")
         elif "preempted" in self._sink.in_progress():

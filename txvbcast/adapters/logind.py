@@ -271,10 +271,10 @@ class LogindAdapter:
         kind, facts = self._describe(operation)
         lock = self._lock
         if lock is None:  # the operation began before the lock was acquired
-            self._sink.begin(kind, facts, operation, holdable=False)
+            self._sink.begin(kind, facts, operation, holdable=False, keep_vote=True)
             return
         self._is_holding = True
-        clearance = self._sink.begin(kind, facts, operation, holdable=True, hold_s=self._hold_s)
+        clearance = self._sink.begin(kind, facts, operation, holdable=True, hold_s=self._hold_s, keep_vote=True)
         clearance.addCallback(lambda _: self._release(lock))
 
     def _describe(self, operation: str) -> tuple[str, dict[str, object]]:

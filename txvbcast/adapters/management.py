@@ -10,18 +10,15 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 import attrs
-from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.adapters import smbios
-from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi
+from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementApi, NotFound
+from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
-from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime.disk_calls import DiskCalls
-
-log = Logger()
 
 #: Time limit for one poll, which may have to search many VMs. Each request has a much shorter timeout of its own.
 POLL_S_MAX: Final = 300.0
@@ -50,7 +47,10 @@ class Platform(Protocol):
         """Return the identifiers of the VMs that have one of these SMBIOS UUIDs."""
 
     async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
-        """Return the VM's operations. One that is no longer listed counts as done."""
+        """Return the VM's operations. One that is no longer listed counts as done.
+
+        :raises NotFound: the platform has no such VM.
+        """
 
 
 @attrs.frozen
@@ -84,12 +84,13 @@ class ManagementAdapter:
         self.kinds = platform.kinds
         self._platform = platform
         self._vm = vm
+        self._searches = vm is None
         self._settings = settings
         self._timeouts = context.timeouts
         self._disk = DiskCalls(context.reactor)
         self._poller = Poller(context.timeouts, self._poll, settings.interval_s, POLL_S_MAX, self._on_lost)
         self._api: ManagementApi | None = None
-        self._first_seen_s: dict[str, float] = {}
+        self._limit = OperationLimit(settings.limit_s, context.timeouts.seconds)
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
@@ -109,11 +110,19 @@ class ManagementAdapter:
         if self._api is None:
             files = await self._disk.run(lambda: ApiFiles.read(settings))
             self._api = ManagementApi(self._timeouts, settings, files)
-        if self._vm is None:
-            self._vm = await self._find(self._api)
-        operations = await self._platform.operations(self._api, self._vm)
+        operations = await self._operations(self._api)
         self._sink.connected(f"VM {self._vm} at {settings.url}")
         self._report(operations)
+
+    async def _operations(self, api: ManagementApi) -> list[Operation]:
+        if self._vm is not None:
+            try:
+                return await self._platform.operations(api, self._vm)
+            except NotFound:  # a VM gets a new identifier when it is restored or registered again
+                if not self._searches:
+                    raise
+        self._vm = await self._find(api)
+        return await self._platform.operations(api, self._vm)
 
     async def _find(self, api: ManagementApi) -> str:
         uuids = await self._disk.run(smbios.read_uuids)
@@ -129,21 +138,12 @@ class ManagementAdapter:
         return found[0]
 
     def _report(self, operations: Sequence[Operation]) -> None:
-        now_s, limit_s = self._timeouts.seconds(), self._settings.limit_s
         running = {each.source_id: each.kind for each in operations if each.outcome is None}
         outcomes = {each.source_id: each.outcome for each in operations}
-        self._first_seen_s = {source_id: self._first_seen_s.get(source_id, now_s) for source_id in running}
+        facts = {"expected_s": self._settings.length_s}
         # Begin before ending, so that the node stays absent between two consecutive operations.
-        for source_id, kind in running.items():
-            if now_s - self._first_seen_s[source_id] <= limit_s:
-                self._sink.begin(kind, {"expected_s": self._settings.length_s}, source_id, False)
-            elif source_id in self._sink.in_progress():
-                log.warn(
-                    "ending the absence for operation {operation!r}, which has lasted more than {limit}",
-                    operation=source_id,
-                    limit=format_duration(limit_s),
-                )
-                self._sink.end(source_id, "failed")
+        for source_id in self._limit.enforce(self._sink, running):
+            self._sink.begin(running[source_id], facts, source_id, False, keep_vote=True, copying=True)
         for source_id in self._sink.in_progress():
             if source_id not in running:
                 self._sink.end(source_id, outcomes.get(source_id) or "done")

@@ -36,6 +36,10 @@ _REMEDIES: Final = {
 }
 
 
+class NotFound(PlatformUnreachable):
+    """The management API does not have the requested object."""
+
+
 @attrs.frozen
 class ApiSettings:
     """The address of a management API, and the files with its credential and its trusted CAs.
@@ -160,7 +164,8 @@ class ManagementApi:
         response = await self._client.request(method, path, headers, query, body=body, also=_ALL_STATUSES)
         if response.status != 200 and response.status not in also:
             problem = f"{response.request_line} returned status {response.status}{_REMEDIES.get(response.status, '')}"
-            raise PlatformUnreachable(problem, response.status_error().retry_after_s)
+            error = NotFound if response.status == 404 else PlatformUnreachable
+            raise error(problem, response.status_error().retry_after_s)
         return response
 
     async def get_json(self, path: str, schema: type[Document], authorization: str, **query: str) -> Document:

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
-from txvbcast.adapters.management_api import ManagementApi
+from txvbcast.adapters.management_api import ManagementApi, NotFound
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
@@ -75,7 +75,7 @@ class Proxmox:
         Only a VM's own host serves its configuration. A host that has just gone down still has VMs that are listed as
         running, so the search leaves a host at its first failure.
         """
-        running = [guest for guest in await _guests(api) if guest.status == "running"]
+        running = [guest for guest in await _guests(api) if guest.type == "qemu" and guest.status == "running"]
         self._uuids = {guest.vmid: self._uuids[guest.vmid] for guest in running if guest.vmid in self._uuids}
         failures: dict[str, PlatformUnreachable] = {}
         for guest in running:
@@ -92,10 +92,14 @@ class Proxmox:
         return found
 
     async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
-        """Translate the VM's lock. The guest keeps running under the other locks, such as ``backup``."""
+        """Translate the VM's lock. The other locks, such as ``backup``, do not show whether the guest is paused."""
         guest = next((guest for guest in await _guests(api) if str(guest.vmid) == vm), None)
         if guest is None:
-            raise PlatformUnreachable(f"Proxmox does not list VM {vm}; give the token VM.Audit on /vms/{vm}")
+            raise NotFound(f"Proxmox does not list VM {vm}; give the token VM.Audit on /vms/{vm}")
+        if guest.type != "qemu":
+            raise PlatformUnreachable(
+                f"guest {vm} is a container, which this adapter does not cover; remove the adapter"
+            )
         if guest.lock == "migrate":
             return [Operation(guest.lock, "migrate_out")]
         if guest.lock == "snapshot":
@@ -107,8 +111,7 @@ class Proxmox:
 
 
 async def _guests(api: ManagementApi) -> list[_Guest]:
-    guests = await _get(api, "/cluster/resources", _Reply[list[_Guest]], type="vm")
-    return [guest for guest in guests if guest.type == "qemu"]
+    return await _get(api, "/cluster/resources", _Reply[list[_Guest]], type="vm")
 
 
 async def _get(api: ManagementApi, path: str, schema: type[_Reply[Data]], **query: str) -> Data:

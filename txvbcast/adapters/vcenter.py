@@ -7,13 +7,13 @@ blocks. vCenter sends no update notifications for ``recentTask``, so the propert
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element, ParseError, fromstring
 from xml.sax.saxutils import escape
 
 from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
-from txvbcast.adapters.management_api import ManagementApi
+from txvbcast.adapters.management_api import ManagementApi, NotFound
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
@@ -30,8 +30,11 @@ KINDS: Final[Mapping[str, str]] = {
     "Drm.ExecuteVMotionLRO": "migrate_out",
     "Drm.ExecuteStorageVmotionLro": "storage",
 }
-#: Delay before a rejected password is tried again. By default, five failures in three minutes lock the account.
+#: Time between two members' retries of a rejected password. By default, five failures in three minutes lock the
+#: account, which the members usually share.
 LOGIN_RETRY_S: Final = 60.0
+#: Number of those intervals after which vCenter no longer counts a failure.
+_QUIET_INTERVALS: Final = 4
 
 _OUTCOMES: Final = {"running": None, "success": "done", "error": "failed"}
 _COOKIE: Final = re.compile(r"vmware_soap_session=[!-:<-~]+")
@@ -78,7 +81,14 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
     if vm is not None and not re.fullmatch(r"vm-[0-9]+", vm):
         raise ValueError(f"vm: expected a managed object ID, such as vm-42, got {vm!r}")
     given.finish()
-    return ManagementAdapter(VCenter(user, context.timeouts.seconds), vm, settings, context)
+    delays_s = login_delays_s(context.node_id, context.members.values())
+    return ManagementAdapter(VCenter(user, context.timeouts.seconds, delays_s), vm, settings, context)
+
+
+def login_delays_s(node_id: int, members: Collection[int]) -> tuple[float, float]:
+    """Return the delays before the first and each later retry of a rejected password, so that members take turns."""
+    position = sum(each < node_id for each in members)
+    return LOGIN_RETRY_S * (_QUIET_INTERVALS + position), LOGIN_RETRY_S * max(_QUIET_INTERVALS, len(members))
 
 
 class VCenter:
@@ -86,8 +96,9 @@ class VCenter:
 
     kinds = ("migrate_out", "snapshot", "storage")
 
-    def __init__(self, user: str, seconds: Callable[[], float]) -> None:
+    def __init__(self, user: str, seconds: Callable[[], float], delays_s: tuple[float, float]) -> None:
         self._user = user
+        self._first_delay_s, self._later_delay_s = delays_s
         self._seconds = seconds
         self._cookie = ""
         self._services = Element("returnval")
@@ -104,7 +115,13 @@ class VCenter:
 
     async def operations(self, api: ManagementApi, vm: str) -> list[Operation]:
         """Return the VM's recent tasks that can pause it, except queued ones, which may wait for a long time."""
-        result = await self._query(api, "propertyCollector", "RetrieveProperties", _TASKS_QUERY.format(vm=escape(vm)))
+        query = _TASKS_QUERY.format(vm=escape(vm))
+        try:
+            result = await self._query(api, "propertyCollector", "RetrieveProperties", query)
+        except _Fault as fault:
+            if fault.name == "ManagedObjectNotFound":
+                raise NotFound(str(fault)) from fault
+            raise
         objects = {
             content.findtext("{*}obj", ""): {
                 each.findtext("{*}name"): each.findtext("{*}val", "") for each in content.iterfind("{*}propSet")
@@ -112,7 +129,7 @@ class VCenter:
             for content in result.iterfind("{*}returnval")
         }
         if vm not in objects:
-            raise PlatformUnreachable(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
+            raise NotFound(f"vCenter does not list VM {vm!r}{_REMEDIES['NoPermission']}")
         return [
             Operation(task, KINDS[info["info.descriptionId"]], _OUTCOMES[info["info.state"]])
             for task, info in objects.items()
@@ -140,7 +157,8 @@ class VCenter:
             await self._call(api, self._service("sessionManager"), "Login", arguments)
         except _Fault as fault:
             if fault.name == "InvalidLogin":
-                self._rejected_password, self._retry_at_s = api.secret, self._seconds() + LOGIN_RETRY_S
+                delay_s = self._later_delay_s if api.secret == self._rejected_password else self._first_delay_s
+                self._rejected_password, self._retry_at_s = api.secret, self._seconds() + delay_s
             raise
 
     def _service(self, name: str) -> tuple[str, str]:

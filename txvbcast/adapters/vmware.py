@@ -20,6 +20,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.adapters.child import ChildProcess, check_program
+from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
@@ -40,6 +41,9 @@ EVENTS_PER_POLL_MAX: Final = 10
 ACKNOWLEDGEMENTS_MAX: Final = 5
 
 TOKEN_BYTES_MAX: Final = 4096
+
+#: The expected rest of a migration after each poll. The stun comes at the end of a copy of unknown length.
+LENGTH_S: Final = 60.0
 
 
 class _Reply(msgspec.Struct, rename="camel"):
@@ -75,6 +79,7 @@ def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapt
         poll_s=read.duration_s("poll", "1s"),
         timeout_s=read.duration_s("timeout", "5s"),
         margin_s=read.duration_s("margin", "2s", least_s=0.0),
+        limit_s=read.duration_s("limit", "30m"),
     )
     read.finish()
     return adapter
@@ -89,6 +94,7 @@ class VmwareAdapter:
     :param poll_s: the interval between polls.
     :param timeout_s: the time after which a request fails and its process is killed.
     :param margin_s: a safety margin, subtracted from the host's timeout so that the acknowledgement arrives in time.
+    :param limit_s: the time after which a migration's absence ends even without an ``end`` event.
     :raises ValueError: ``command`` is empty or contains a NUL character.
     """
 
@@ -102,6 +108,7 @@ class VmwareAdapter:
         poll_s: float,
         timeout_s: float,
         margin_s: float,
+        limit_s: float = 1800.0,
     ) -> None:
         if not command or any("\0" in word for word in command):
             raise ValueError("command: expected a program and its arguments")
@@ -112,6 +119,8 @@ class VmwareAdapter:
         self._poll_s = poll_s
         self._timeout_s = timeout_s
         self._margin_s = margin_s
+        self._limit = OperationLimit(limit_s, context.timeouts.seconds)
+        self._length_s = max(LENGTH_S, 2 * poll_s)
         self._token_path = context.data_dir / "vmware.token"
         self._token = ""
         self._children: set[ChildProcess] = set()
@@ -144,6 +153,8 @@ class VmwareAdapter:
         for _ in range(EVENTS_PER_POLL_MAX):
             if not await self._check_for_event():
                 break
+        for source_id in self._limit.enforce(self._sink, self._sink.in_progress()):
+            self._sink.update(source_id, {"expected_s": self._length_s})
         self._sink.connected(f"the VMware host through {self._command[0]}, as {self._app_name!r}")
 
     async def _check_for_event(self) -> bool:
@@ -236,7 +247,10 @@ class VmwareAdapter:
     def _on_start(self, reply: _Reply, operation_id: int) -> None:
         kind = "migrate_out" if reply.op_type == "host-migration" else "custom"
         hold_s = max(0.0, _left_s(reply) - self._margin_s)
-        clearance = self._sink.begin(kind, {"operation": reply.op_type}, str(operation_id), hold_s > 0, hold_s=hold_s)
+        facts = {"operation": reply.op_type, "expected_s": self._length_s}
+        clearance = self._sink.begin(
+            kind, facts, str(operation_id), hold_s > 0, hold_s=hold_s, keep_vote=True, copying=True, during_copies=True
+        )
         clearance.addCallback(lambda _: self._begin_acknowledging(operation_id))
 
     def _begin_acknowledging(self, operation_id: int) -> None:

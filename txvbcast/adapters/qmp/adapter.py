@@ -277,6 +277,7 @@ class QmpAdapter:
                     holdable=False,
                     sequence=self._next_sequence(at_us),
                     member=self._settings.member,
+                    keep_vote=True,
                 )
             elif change.facts != self._reported[name]:
                 self._sink.update(name, change.facts, self._next_sequence(at_us))

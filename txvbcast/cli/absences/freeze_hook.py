@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import click
 
+from txvbcast.admin_client.announcing import post_announcement
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
 from txvbcast.admin_client.local_node import local_nodes
@@ -26,6 +27,8 @@ from txvbcast.runtime.text import printable
 
 #: The source of the hook's absences, by which ``thaw`` finds them.
 SOURCE: Final = "freeze-hook"
+#: The fields of every hook's announcement: it takes no vote, and does not wait for guests that are only being copied.
+HOOK_FLAGS: Final = {"keep_vote": True, "during_copies": True}
 #: The time that a node gets to respond, in addition to the wait for an absence slot. With the default wait, the total
 #: is below the 30 s that Velero and Azure Backup allow.
 RESPONSE_S: Final = 7.0
@@ -77,8 +80,8 @@ def _announce(api: Api, wait_s: float, expect_s: float) -> None:
     wait_ms = 1 if is_alone else max(to_ms(until_s - time.monotonic()), 1)
     # Unlike expected_ms, this fact yields to a longer learned duration, and is capped at inactivity.max.
     body = {"kind": "snapshot", "source": SOURCE, "facts": {"expected_s": expect_s}, "wait_ms": wait_ms}
-    response = api.send("POST", "/v1/inactive", body=body, wait_s=wait_s + RESPONSE_S).to_json()
-    if not response.get("confirmed") and not is_alone:
+    response = post_announcement(api, {**body, **HOOK_FLAGS}, wait_s + RESPONSE_S).to_json()
+    if not (response.get("confirmed") or response.get("has_turn") or is_alone):
         _warn(f"the freeze is announced, but not confirmed: {response.get('unsafe') or 'the cluster did not respond'}")
 
 

@@ -19,10 +19,11 @@ from xml.etree import ElementTree
 import attrs
 import click
 
+from txvbcast.admin_client.announcing import post_announcement
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.absences.absence_end import end_change
-from txvbcast.cli.absences.freeze_hook import freeze, freeze_fail, thaw
+from txvbcast.cli.absences.freeze_hook import HOOK_FLAGS, freeze, freeze_fail, thaw
 from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
@@ -151,6 +152,7 @@ class SavedAnnouncement:
 class Verdict:
     """The cluster's response to an announcement.
 
+    :ivar confirmed: whether the cluster has confirmed the absence, or given it its turn.
     :ivar unsafe: why the absence is unsafe, or an empty string.
     :ivar is_veto: whether to reject the guest. A node without a quorum may report "unsafe", but cannot veto.
     """
@@ -220,10 +222,11 @@ class LibvirtHook:
         """
         if before is not None and self._reuse(before):
             return Verdict(before.change_id, confirmed=True)
-        response = self.session.api.send("POST", "/v1/inactive", body=self._body(guest))
+        response = post_announcement(self.session.api, self._body(guest), self.bound_s)
         unsafe = str(response.to_json().get("unsafe") or "")
         is_veto = bool(unsafe) and self.veto_status is not None and self._has_quorum()
-        return Verdict(response.field("change_id", int), response.field("confirmed", bool), unsafe, is_veto)
+        may_proceed = response.field("confirmed", bool) or bool(response.to_json().get("has_turn"))
+        return Verdict(response.field("change_id", int), may_proceed, unsafe, is_veto)
 
     def _reuse(self, saved: SavedAnnouncement) -> bool:
         """Try to reuse an open announcement after libvirt has restarted the operation. Return whether that worked.
@@ -248,7 +251,7 @@ class LibvirtHook:
 
     def _body(self, guest: str) -> dict[str, Any]:
         wait_ms = max(to_ms(self.bound_s * (1 - _OVERHEAD)), 1)
-        body = {"kind": "migrate_in", "source": "hook", "facts": _facts(guest), "wait_ms": wait_ms}
+        body = {"kind": "migrate_in", "source": "hook", "facts": _facts(guest), "wait_ms": wait_ms, **HOOK_FLAGS}
         return body if self.expect_s is None else {**body, "expected_ms": to_ms(self.expect_s)}
 
     # --- in progress ---
