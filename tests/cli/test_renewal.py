@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from typing import Any
 
 import attrs
@@ -16,6 +17,7 @@ from tests.security.samples import DAY
 from tests.tiers import extended
 from txvbcast import Service
 from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.api.http import enrolment
 from txvbcast.cli.diagnostics import doctor
 from txvbcast.errors import ConfigError
 from txvbcast.security import renewal
@@ -32,6 +34,7 @@ from txvbcast.security.ca import (
 from txvbcast.security.credentials import read_authorities
 from txvbcast.security.expiry import now
 from txvbcast.security.files import encode_certificates, write_certificates, write_key
+from txvbcast.security.signing_requests import signing_request
 from txvbcast.service import certificates
 from txvbcast.service.components import load_credentials
 
@@ -142,6 +145,27 @@ class SignerTests(RenewalCase):
         write_certificates(own.files.certificate, [old])
         self.assertIn("vbcast cert rotate", await self.rejected_offline("h1"))
 
+    async def test_expired_certificate_is_renewed_by_the_timer_or_after_the_start(self) -> None:
+        await self.signer.stopService()
+        config = self.host("h1").config()
+        self.certs.create_ca("rack", config.cluster_id, now() - 1000 * DAY)
+        self.certs.renew("node1", now() - 800 * DAY)
+        self.assertEqual(await self.renew_if_due("h1"), [str(config.security.cert)])
+        old = self.age("h1", 800)
+        for change in ({"auto_renew": False}, {"ca_key": None}):
+            other = attrs.evolve(config, security=attrs.evolve(config.security, **change))
+            self.assertIn("expired", str(self.assertRaises(ConfigError, Service, other)))
+        self.assertIn("expired", (await self.vbcast("check-config", config.file)).stderr)
+        self.assertEqual(config.security.cert.read_text(), encode_certificates([old]))
+        node = await self.start("h1")
+        await until(lambda: security(node)["valid_ms"] > 0 and not security(node)["problems"])
+        self.assertEqual(in_use(node).chain[0].not_valid_before_utc, old.not_valid_before_utc)
+
+    async def test_certificate_that_expires_after_the_handshake_cannot_renew(self) -> None:
+        self.patch(enrolment, "now", lambda: now() + NODE_LIFETIME + DAY)
+        body = {"csr": signing_request(new_key()), "hosts": []}
+        self.assertIn("has expired", str(await self.post(self.client("h1", "node1"), "/v1/certificates", body)))
+
     async def rejected_offline(self, name: str) -> str:
         return str((await self.on(name, "cert", "renew", "--if-due", code=ExitCode.REFUSED)).exception)
 
@@ -151,12 +175,13 @@ class MemberTests(RenewalCase):
     async def test_member_renews_once_the_signer_is_back_and_follows_a_rotation(self) -> None:
         second = await self.add("h2")
         await self.signer.stopService()
-        self.age("h2", 729)
+        old = self.age("h2", 729)
         await until(lambda: has_problem(second, self.address))
         previous, rotated = self.certs.authority(), self.certs.rotate_ca(now())
         await self.start("h1")
         await until(lambda: is_issued_by(in_use(second).chain[0], rotated.certificate))
         self.assertEqual(in_use(second).authorities, (rotated.certificate, previous.certificate))
+        self.assertEqual(in_use(second).chain[0].not_valid_before_utc, old.not_valid_before_utc)
         self.assertIn("kept.example", hosts_of(in_use(second).chain[0]))
         await until(lambda: not security(second)["problems"])
 
@@ -197,6 +222,35 @@ class MemberTests(RenewalCase):
         second.config.file.write_text(second.config.file.read_text().replace("auto_renew: false, ", ""))
         self.assertEqual(await self.renew_if_due("h2"), [str(second.config.security.cert)])
         await until(lambda: in_use(second).chain[0].not_valid_after_utc > old.not_valid_after_utc + DAY)
+
+    async def revoke(self, *words: object) -> tuple[Any, str]:
+        result = await self.vbcast("cert", "revoke", *words, "--json")
+        return json.loads(result.stdout), result.stderr
+
+    async def test_revocation_warns_if_it_costs_the_quorum_and_its_advice_restores_it(self) -> None:
+        await self.add("h2")
+        own, copy = self.host("h2").certs.files("node2"), self.certs.files("node2")
+        self.assertEqual((await self.revoke(self.certs.files("admin").certificate, "--dry-run"))[1], "")
+        planned, _ = await self.revoke(own.certificate, "--dry-run")
+        self.assertEqual((planned["member"], planned["loses_quorum"]), (2, True))
+        self.assertEqual(json.loads((await self.vbcast("cert", "revoked", "--json")).stdout)["revocations"], [])
+        _, warning = await self.revoke(planned["key_id"])
+        self.assertRegex(warning, "no quorum.*'vbcast cert renew DIR node2 --new-key'")
+        await until(lambda: "owner and mode" in str(self.signer.status()["objections"]))
+        shutil.copy(own.certificate, copy.certificate)
+        await self.vbcast("cert", "renew", self.certs.path, "node2", "--new-key")
+        copy.certificate.replace(own.certificate)
+        copy.key.replace(own.key)
+        await until(lambda: self.signer.status()["members"][1]["linked"] and self.signer.status()["quorum"]["ok"])
+        self.assertEqual((await self.revoke(planned["key_id"], "--dry-run", "--timeout", "60s"))[1], "")
+
+    async def test_revocation_costs_the_quorum_of_three_only_while_a_voter_is_down(self) -> None:
+        await self.add("h2")
+        third, certificate = await self.add("h3"), self.certs.files("node1").certificate
+        self.assertIs((await self.revoke(certificate, "--dry-run"))[0]["loses_quorum"], False)
+        await third.stopService()
+        await until(lambda: not self.signer.status()["members"][2]["linked"])
+        self.assertIs((await self.revoke(certificate, "--dry-run"))[0]["loses_quorum"], True)
 
     async def reconnect(self, *nodes: Any) -> None:
         """Replace all links, and wait until every node has shown its certificate to every other."""

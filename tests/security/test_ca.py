@@ -12,7 +12,15 @@ from OpenSSL import crypto
 from twisted.trial import unittest
 
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, node, user
-from txvbcast.security.ca import BACKDATED, CertificateAuthority, hosts_of, new_authority
+from txvbcast.security.ca import (
+    BACKDATED,
+    DUE_FRACTION,
+    CertificateAuthority,
+    hosts_of,
+    life_of,
+    new_authority,
+    new_key,
+)
 from txvbcast.security.identity import NodeIdentity
 
 
@@ -103,3 +111,27 @@ class CertificateTests(unittest.TestCase):
 
     def uses(self, certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:
         return set(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
+
+
+class RenewalTests(unittest.SynchronousTestCase):
+    def setUp(self) -> None:
+        self.authority, self.key = new_authority("rack", "id", NOW, 9000 * DAY), new_key().public_key()
+
+    def issue(self, at: datetime.datetime, days: int, previous: x509.Certificate | None) -> x509.Certificate:
+        return self.authority.certify_node(NodeIdentity("id", 1), self.key, at, (), days * DAY, previous)
+
+    def test_interval_and_validity_are_constant_for_20_years_and_a_fast_clock_is_harmless(self) -> None:
+        for days in (90, 720):
+            at, certificate = NOW, self.issue(NOW, days, None)
+            while at < NOW + 20 * 365 * DAY:
+                self.assertLess(self.issue(at + 800 * DAY, days, certificate).not_valid_before_utc, at)
+                due = certificate.not_valid_after_utc - life_of(certificate) * DUE_FRACTION
+                self.assertEqual(due - at, days * DAY * 2 / 3)
+                at, certificate = due, self.issue(due, days, certificate)
+                self.assertEqual(at - certificate.not_valid_before_utc, days * DAY * 2 / 3 + BACKDATED)
+
+    def test_repeated_renewals_while_the_clock_is_a_year_ahead_stay_valid(self) -> None:
+        certificate = self.issue(NOW, 730, None)
+        for _ in range(3):
+            certificate = self.issue(NOW + 545 * DAY, 730, certificate)
+            self.assertLess(certificate.not_valid_before_utc, NOW + 180 * DAY)

@@ -22,6 +22,7 @@ from txvbcast.errors import RemoteProtocolError
 from txvbcast.security import sealing
 from txvbcast.security.contexts import NodeTLS, keying_material, peer_key_of, peer_of
 from txvbcast.security.credentials import Credentials
+from txvbcast.security.expiry import new_key_advice
 from txvbcast.security.identity import NodeIdentity, Principal
 from txvbcast.security.sealing import Seals
 from txvbcast.security.transport import start_tls
@@ -161,7 +162,7 @@ class Encryption:
 
 def revoked_reason(node_id: int) -> str:
     """Return the reason for rejecting a member whose key is revoked."""
-    return f"the key of node {node_id} is revoked; replace it with 'vbcast cert renew DIR node{node_id} --new-key'"
+    return f"the key of node {node_id} is revoked; {new_key_advice(node_id)}"
 
 
 @implementer(IHandshakeListener)

@@ -208,15 +208,21 @@ class Enrolment:
         return self._admin.users.is_withdrawn(auth)
 
     def certify(
-        self, node_id: int, public_key: CertificatePublicKeyTypes, hosts: list[str], lifetime: datetime.timedelta | None
+        self,
+        node_id: int,
+        public_key: CertificatePublicKeyTypes,
+        hosts: list[str],
+        lifetime: datetime.timedelta | None,
+        previous: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issue a certificate for a member. The caller must have authenticated that member.
 
+        :param previous: the certificate that the new one renews.
         :raises ConfigError: if the CA has expired.
         """
         self._check_certifiable(public_key, hosts)
         node = NodeIdentity(self.credentials.principal.cluster_id, node_id)
-        certificate = self.issuer().certify_node(node, public_key, _utc(self._wall_s()), hosts, lifetime)
+        certificate = self.issuer().certify_node(node, public_key, _utc(self._wall_s()), hosts, lifetime, previous)
         log.info("issued a certificate for node {node_id} at {hosts}", node_id=node_id, hosts=", ".join(hosts))
         return certificate
 

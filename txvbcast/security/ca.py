@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime
 import ipaddress
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import attrs
@@ -28,6 +29,14 @@ USER_LIFETIME: Final = datetime.timedelta(days=365)
 
 #: Certificates are backdated by this much, because other machines' clocks may be slow.
 BACKDATED: Final = datetime.timedelta(days=2)
+
+#: A certificate is due for renewal in this last part of its life.
+DUE_FRACTION: Final = 1 / 3
+
+#: A renewed certificate records its time of issue as the start of its private key usage period (RFC 3280, 4.2.1.4).
+#: The format gives that extension's DER encoding, because older versions of ``cryptography`` have no class for it.
+_ISSUED_OID: Final = x509.ObjectIdentifier("2.5.29.16")
+_ISSUED_FORMAT: Final = "\x30\x11\x80\x0f%Y%m%d%H%M%SZ"
 
 #: Included in every node certificate, so that clients on the same machine can verify the host name.
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
@@ -93,17 +102,24 @@ class CertificateAuthority:
         now: datetime.datetime,
         hosts: Iterable[str] = (),
         lifetime: datetime.timedelta | None = NODE_LIFETIME,
+        previous: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issue a certificate that binds ``public_key`` to ``node``, for both server and client authentication.
 
         :param now: the current time, timezone-aware.
         :param hosts: the node's host names and IP addresses, in addition to :data:`LOCAL_HOSTS`.
         :param lifetime: the validity period, or None for the default. The certificate never outlives the CA's own.
+        :param previous: the certificate that this one renews; see :func:`_renewed_start`.
         :raises ConfigError: if the CA has expired.
         """
         names = [x509.UniformResourceIdentifier(uri_of(node)), *_host_names((*hosts, *LOCAL_HOSTS))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        builder = _builder(_name(f"node{node.node_id}"), public_key, now, self._end(now, lifetime or NODE_LIFETIME))
+        end = self._end(now, lifetime or NODE_LIFETIME)
+        start = now if previous is None else _renewed_start(previous, now, end)
+        builder = _builder(_name(f"node{node.node_id}"), public_key, start, end)
+        if start != now:
+            issued = now.astimezone(datetime.UTC).strftime(_ISSUED_FORMAT).encode("latin-1")
+            builder = builder.add_extension(x509.UnrecognizedExtension(_ISSUED_OID, issued), critical=False)
         return self._certify(builder, names, uses)
 
     def certify_user(
@@ -171,9 +187,27 @@ def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
 
 
 def life_of(certificate: x509.Certificate) -> datetime.timedelta:
-    """Return the time from a certificate's issue to its expiry. Unless that leaves nothing, it counts as backdated."""
+    """Return the time from a certificate's issue to its expiry.
+
+    A certificate that does not record its time of issue counts as backdated, unless that leaves nothing.
+    """
+    with suppress(x509.ExtensionNotFound, ValueError):
+        recorded = certificate.extensions.get_extension_for_oid(_ISSUED_OID).value.public_bytes().decode("latin-1")
+        issued = datetime.datetime.strptime(recorded, _ISSUED_FORMAT).replace(tzinfo=datetime.UTC)
+        return certificate.not_valid_after_utc - issued
     validity = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     return validity - BACKDATED if validity > BACKDATED else validity
+
+
+def _renewed_start(previous: x509.Certificate, now: datetime.datetime, end: datetime.datetime) -> datetime.datetime:
+    """Return the start of a renewed certificate, before backdating.
+
+    The clock may be ahead, so the certificate reaches back to the issue of its predecessor, and at least by one
+    renewal interval if the predecessor did. It does not simply keep the old start, because version 0.3.0 derives the
+    time of renewal from the start, and would renew ever more often.
+    """
+    issued, interval = previous.not_valid_after_utc - life_of(previous), (end - now) * (1 - DUE_FRACTION)
+    return min(now, max(previous.not_valid_before_utc + BACKDATED, min(issued, now - interval)))
 
 
 def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:

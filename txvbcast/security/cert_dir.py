@@ -214,7 +214,7 @@ class CertDirectory:
         authority = self.authority()
         key = new_key() if with_new_key else read_key(files.key)
         hosts, has_common_name = tuple(hosts) or hosts_of(before), bool(_name_of(before))
-        certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name)
+        certificate = _certify(authority, principal, key, now, hosts, lifetime, has_common_name, before)
         if with_new_key:
             replace_key(files.certificate, files.key, certificate, key, authority.cross_certificates)
         else:
@@ -248,9 +248,10 @@ def _certify(
     hosts: Iterable[str],
     lifetime: datetime.timedelta | None,
     has_common_name: bool,
+    previous: x509.Certificate | None = None,
 ) -> x509.Certificate:
     if isinstance(principal, NodeIdentity):
-        return authority.certify_node(principal, key.public_key(), now, hosts, lifetime)
+        return authority.certify_node(principal, key.public_key(), now, hosts, lifetime, previous)
     return authority.certify_user(principal, key.public_key(), now, lifetime or USER_LIFETIME, has_common_name)
 
 

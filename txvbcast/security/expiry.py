@@ -11,14 +11,13 @@ from twisted.logger import Logger
 from txvbcast.config import Config
 from txvbcast.config.addresses import is_wildcard
 from txvbcast.runtime.callbacks import periodic
+from txvbcast.security.ca import DUE_FRACTION as DUE_FRACTION
 from txvbcast.security.ca import life_of
 from txvbcast.security.credentials import Credentials, format_time, subject_of
 from txvbcast.wire.status import CertificateStatus
 
 #: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
-#: A certificate is due for renewal in this last part of its life.
-DUE_FRACTION: Final = 1 / 3
 
 _MS: Final = datetime.timedelta(milliseconds=1)
 
@@ -44,6 +43,15 @@ def renewal_advice(hosts: Sequence[str], where: str = "the node's host") -> str:
     options = " ".join(f"--host {host}" for host in hosts)
     return (
         f"run 'vbcast cert renew {options}' on {where}, or 'vbcast cert renew DIR NODE {options}' where the CA key is"
+    )
+
+
+def new_key_advice(node_id: int) -> str:
+    """Return the advice for a node that cannot authenticate a renewal. It needs no quorum."""
+    name = f"node{node_id}"
+    return (
+        f"copy {name}.pem into the directory DIR that has ca-key.pem, run 'vbcast cert renew DIR {name} --new-key', "
+        f"and move {name}.pem and {name}-key.pem back, with the old files' owner and mode"
     )
 
 

@@ -5,6 +5,7 @@ A renewal keeps the key and the host names, and never removes a CA.
 
 from __future__ import annotations
 
+import datetime
 import http.client
 import json
 import os
@@ -20,9 +21,15 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import REPLACE_CA, format_time, hosts_of, is_issued_by, life_of
 from txvbcast.security.client_credentials import ClientCredentials
-from txvbcast.security.credentials import Credentials, is_trusted_by, load
+from txvbcast.security.credentials import CredentialFiles, Credentials, is_trusted_by, load
 from txvbcast.security.expiry import DUE_FRACTION, now
-from txvbcast.security.files import FILE_BYTES_MAX, decode_certificates, write_certificates
+from txvbcast.security.files import (
+    FILE_BYTES_MAX,
+    certificate_file,
+    decode_certificates,
+    read_certificates,
+    write_certificates,
+)
 from txvbcast.security.identity import NodeIdentity, cluster_of
 from txvbcast.security.signing_requests import signing_request
 from txvbcast.security.tls_errors import explain
@@ -46,6 +53,28 @@ def is_due(config: Config, credentials: Credentials) -> bool:
     return now() >= end - life * DUE_FRACTION and is_automatic(config, credentials)
 
 
+def load_renewable(config: Config) -> Credentials | None:
+    """Load a node's credentials, or return None without TLS. A signer's may have expired, if it will renew them.
+
+    :raises ConfigError: if they are unusable for another reason.
+    """
+    if (security := config.security) is None:
+        return None
+    files = CredentialFiles(security.ca, security.cert, security.key, security.ca_key)
+    node = NodeIdentity(config.cluster_id, config.node_id)
+    if files.ca_key is not None:
+        with suppress(ConfigError):
+            leaf = read_certificates(certificate_file(files.certificate, files.key))[0]
+            found = load(files, min(now(), _last_moment(leaf)), node)
+            if is_automatic(config, found) and now() < found.ca_end:
+                return found
+    return load(files, now(), node)
+
+
+def _last_moment(certificate: x509.Certificate) -> datetime.datetime:
+    return certificate.not_valid_after_utc - datetime.timedelta(seconds=1)
+
+
 def renew(config: Config, credentials: Credentials, addresses: Iterable[str]) -> bool:
     """Replace a node's certificate file, with the node's own CA key or through a signer.
 
@@ -59,7 +88,7 @@ def renew(config: Config, credentials: Credentials, addresses: Iterable[str]) ->
         _check_writable(credentials)
         node, hosts = NodeIdentity(config.cluster_id, config.node_id), hosts_of(credentials.chain[0])
         leaf = credentials.issuer.certify_node(
-            node, credentials.key.public_key(), now(), hosts, config.security.cert_lifetime
+            node, credentials.key.public_key(), now(), hosts, config.security.cert_lifetime, credentials.chain[0]
         )
         _install(credentials, credentials.issuer.chain_of(leaf), credentials.authorities)
         return True
@@ -113,7 +142,7 @@ def _install(credentials: Credentials, chain: _Certificates, offered: _Certifica
             f"a new certificate would not last beyond {format_time(end)}; raise the signer's security.cert_lifetime, "
             f"or {REPLACE_CA}"
         )
-    if load(files, now()) != credentials:
+    if load(files, min(now(), _last_moment(credentials.chain[0]))) != credentials:
         raise ConfigError("the files were replaced during the renewal")
     added = [each for each in offered if each not in credentials.authorities and is_issued_by(chain[0], each)]
     if added:

@@ -99,7 +99,7 @@ class FileWatcher(_Task):
             return
         self._used = None
         try:
-            found = await self._calls.run(lambda: _read(config))
+            found = await self._calls.run(lambda: _complete(load_credentials(config)))
         except ConfigError as error:
             self._report(f"keeping the previous certificate: {error}")
             return
@@ -188,8 +188,7 @@ def _stamps(paths: Iterable[Path | None]) -> _Stamps:
     return stamps
 
 
-def _read(config: Config) -> Credentials:
-    credentials = load_credentials(config)
+def _complete(credentials: Credentials | None) -> Credentials:
     assert credentials is not None
     check_complete(credentials.files.ca)
     check_complete(credentials.files.certificate)
@@ -197,6 +196,6 @@ def _read(config: Config) -> Credentials:
 
 
 def _renew(config: Config, addresses: Iterable[str]) -> None:
-    on_disk = _read(config)
+    on_disk = _complete(renewal.load_renewable(config))
     if renewal.is_due(config, on_disk):
         renewal.renew(config, on_disk, addresses)

@@ -30,6 +30,7 @@ from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
 from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.security import credentials, etcd_credentials, identity
 from txvbcast.security.expiry import ExpiryMonitor, client_hosts, now
+from txvbcast.security.renewal import load_renewable
 from txvbcast.security.users import Users
 from txvbcast.wire import arguments
 
@@ -80,7 +81,7 @@ class Components:
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
         self.memory_bytes = memory_limit_bytes()
-        self.credentials = self.reloaded_credentials = load_credentials(config)
+        self.credentials = self.reloaded_credentials = load_renewable(config)
         self.etcd_credentials = self.reloaded_etcd_credentials = etcd_credentials.load(config)
         self.expiry_monitor = None
         if self.credentials is not None:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterable
+from functools import lru_cache
 
 from txvbcast.runtime.version import VERSION
 from txvbcast.security import renewal
 from txvbcast.security.etcd_credentials import status_of
 from txvbcast.security.expiry import now
+from txvbcast.security.files import decode_certificates, encode_certificates
+from txvbcast.security.signing_requests import key_id
 from txvbcast.service.components import Components
 from txvbcast.service.lifecycle import Started
 from txvbcast.service.running_node import RunningNode, dashboards
-from txvbcast.wire.status import NodeDetails, SecurityStatus
+from txvbcast.wire.status import MemberKeyStatus, NodeDetails, SecurityStatus
 
 
 def status_details(
@@ -65,7 +68,24 @@ def _security(components: Components, started: Started, problems: Iterable[str])
         "plain_members": network.plain(),
         **components.expiry_monitor.to_json(),
         "client_valid_ms": None if client_end is None else (client_end - now()) // datetime.timedelta(milliseconds=1),
+        "member_keys": _member_keys(components, started),
         "auto_renew": components.credentials is not None and renewal.is_automatic(config, components.credentials),
         "problems": [problem for problem in problems if problem],
         "etcd": None if config.listen.etcd is None else status_of(config, components.etcd_credentials, now()),
     }
+
+
+def _member_keys(components: Components, started: Started) -> list[MemberKeyStatus]:
+    assert components.credentials is not None
+    chains = started.node.network.certificates()
+    chains[components.config.node_id] = encode_certificates(components.credentials.chain)
+    keys = {node_id: _key_id(chain) for node_id, chain in sorted(chains.items()) if chain}
+    return [{"node_id": node_id, "key_id": key} for node_id, key in keys.items() if key]
+
+
+@lru_cache
+def _key_id(chain: str) -> str:
+    try:
+        return key_id(decode_certificates(chain.encode())[0].public_key()).hex()
+    except ValueError:
+        return ""

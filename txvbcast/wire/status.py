@@ -272,12 +272,20 @@ class EtcdPortStatus(TypedDict):
     missing_hosts: list[str]
 
 
+class MemberKeyStatus(TypedDict):
+    """The key of the latest certificate that a member has presented."""
+
+    node_id: int
+    key_id: str
+
+
 class SecurityStatus(CertificateStatus):
     """The node's use of TLS."""
 
     mode: str
     plain_members: list[int]
     client_valid_ms: NotRequired[int | None]
+    member_keys: NotRequired[list[MemberKeyStatus]]
     auto_renew: NotRequired[bool]
     problems: NotRequired[list[str]]
     etcd: NotRequired[EtcdPortStatus | None]

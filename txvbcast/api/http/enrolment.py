@@ -30,7 +30,8 @@ from txvbcast.errors import ConfigError
 from txvbcast.node.enrolment import MASTER_S, Enrolment, InvalidToken, OtherNodeJoining
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import NotChanged
-from txvbcast.security.contexts import peer_of
+from txvbcast.security.contexts import peer_chain_of, peer_of
+from txvbcast.security.expiry import now
 from txvbcast.security.files import encode_certificates
 from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.invitations import TTL_S_MAX
@@ -218,8 +219,11 @@ class EnrolmentRequests:
             raise Problem("forbidden", f"node {caller.node_id} is not a member")
         if self._enrolment.is_withdrawn(auth_of(request)):
             raise Problem("forbidden", f"the key of node {caller.node_id} is revoked")
+        previous = peer_chain_of(channel.transport)[0]
+        if previous.not_valid_after_utc < now():  # a connection outlasts its certificate
+            raise Problem("forbidden", f"the certificate of node {caller.node_id} has expired")
         with _as_problems():
-            certificate = self._enrolment.certify(caller.node_id, public_key, body.hosts, self._lifetime())
+            certificate = self._enrolment.certify(caller.node_id, public_key, body.hosts, self._lifetime(), previous)
             return respond(request, self._issued(certificate))
 
     def _lifetime(self) -> datetime.timedelta | None:

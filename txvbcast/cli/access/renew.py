@@ -19,8 +19,8 @@ from txvbcast.errors import ConfigError
 from txvbcast.security import renewal
 from txvbcast.security.ca import format_time, hosts_of, new_key
 from txvbcast.security.client_credentials import ClientCredentials
-from txvbcast.security.credentials import CredentialFiles, load, load_authority, read_authorities
-from txvbcast.security.expiry import client_hosts, now
+from txvbcast.security.credentials import load_authority, read_authorities
+from txvbcast.security.expiry import client_hosts, new_key_advice, now
 from txvbcast.security.files import (
     PrivateKey,
     certificate_file,
@@ -52,7 +52,11 @@ def renew_node(config: Config, hosts: Sequence[str], with_new_key: bool, signer:
     if files.ca_key is not None:
         node = NodeIdentity(config.cluster_id, config.node_id)
         issuer = load_authority(files.ca, files.ca_key)
-        chain = issuer.chain_of(issuer.certify_node(node, key.public_key(), now(), names, files.cert_lifetime))
+        previous = None
+        with suppress(ConfigError):  # with --host, this also replaces a lost certificate
+            previous = _current(files)
+        leaf = issuer.certify_node(node, key.public_key(), now(), names, files.cert_lifetime, previous)
+        chain = issuer.chain_of(leaf)
     else:
         chain, authorities = _from_signer(config, files, key, names, signer)
         if authorities != read_authorities(files.ca):
@@ -71,11 +75,8 @@ def renew_if_due(config: Config) -> list[Path]:
 
     :raises ConfigError: if a file is unusable, or the certificate is due and cannot be renewed.
     """
-    files = config.security
-    if files is None:
-        return []
-    credentials = load(CredentialFiles(files.ca, files.cert, files.key, files.ca_key), now())
-    if not renewal.is_due(config, credentials):
+    files, credentials = config.security, renewal.load_renewable(config)
+    if files is None or credentials is None or not renewal.is_due(config, credentials):
         return []
     if not renewal.renew(config, credentials, _known_addresses(config) or _guessed_addresses(config)):
         return []
@@ -115,7 +116,7 @@ def _from_signer(
             raise
         raise failed.with_detail(
             f"node {config.node_id} is not a member of the signer's cluster, or its key is revoked; "
-            "to join again, remove the member if it still is one, and run 'vbcast reset' and 'vbcast join'"
+            f"if it was removed, run 'vbcast reset' and 'vbcast join'; otherwise {new_key_advice(config.node_id)}"
         ) from failed
     return certificates_in(response, "certificate"), certificates_in(response, "ca")
 

@@ -15,8 +15,8 @@ from txvbcast.node.processes.hooks import hook_problems
 from txvbcast.runtime.text import printable
 from txvbcast.security import etcd_credentials
 from txvbcast.security.expiry import client_hosts, host_warnings, now
+from txvbcast.security.renewal import load_renewable
 from txvbcast.service import Service
-from txvbcast.service.components import load_credentials
 
 
 @click.command("check-config", short_help="Validate a configuration file.")
@@ -34,7 +34,7 @@ def check_config(file: Path, as_json: bool) -> None:
     except ConfigError as error:
         raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
     warnings = hook_problems(config.hooks) + action_problems(config.actions)
-    if (credentials := load_credentials(config)) is not None:
+    if (credentials := load_renewable(config)) is not None:
         warnings += [*credentials.warnings(now()), *host_warnings(credentials, client_hosts(config))]
         warnings += etcd_credentials.warnings(config, etcd_credentials.load(config), now())
     if as_json:
