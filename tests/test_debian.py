@@ -199,7 +199,11 @@ class DebianTests(unittest.TestCase):
     def check_purge(self) -> None:
         run = self.host.run
         run("vbcast backup /tmp/backup; cp -a /usr/lib/txvbcast /opt/environment")
+        run("cp /var/lib/dpkg/info/txvbcast.postrm /tmp/postrm")
         run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
+        volume = "/var/lib/txvbcast/node1"
+        run(f"mount --mkdir -t tmpfs volume {volume}; touch {volume}/data; /tmp/postrm purge; test ! -e {volume}/data")
+        run(f"umount {volume}; rmdir {volume} /var/lib/txvbcast")
         self.assertEqual(run("find /etc/systemd/system -lname '*txvbcast*'; pgrep --uid txvbcast || true"), "")
 
     def check_service_without_the_package(self) -> None:
@@ -211,12 +215,16 @@ class DebianTests(unittest.TestCase):
         self.assertIn("belongs to another user", run(f"chown 1234 /opt/environment; ! {restore}"))
         self.assertIn("cannot run txvbcast", run(f"chown 0 /opt/environment; chmod 700 /opt/environment; ! {restore}"))
         run("test ! -e /etc/txvbcast; chmod 755 /opt/environment")
+        run("mount --mkdir -t tmpfs -o mode=755 volume /var/lib/txvbcast/node1")
+        run("mkdir /var/lib/txvbcast/node1/lost+found")
         self.assertIn("Started the service txvbcast@node1", run(f"umask 077; {restore}"))
         self.assert_serves()
         self.assertEqual((self.service("User"), self.service("UnitFileState")), ("txvbcast", "enabled"))
         self.assertIn("/var/lib/txvbcast/node1", self.service("RequiresMountsFor"))
         run("systemctl start txvbcast-renew@node1.service; vbcast reset --yes")
         self.assertEqual((self.service("ActiveState"), self.service("UnitFileState")), ("inactive", "disabled"))
+        run("cd /var/lib/txvbcast/node1; test -e node1.old-*/log.sqlite -a ! -e log.sqlite -a -O lost+found")
+        run(f"{restore} --no-start")
         create = "vbcast create --host 127.0.0.1 --systemd --home '/srv/a %n $b'"
         self.assertIn("remove it if it is unused", run(f"! {create}"))
         run(f"rm /etc/systemd/system/txvbcast@.service; {create}; test -e /srv/a*/node1/log.sqlite")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gzip
+import io
 import os
 import stat
+from contextlib import redirect_stderr
 from pathlib import Path
 
 from twisted.trial import unittest
@@ -38,8 +40,9 @@ class DataFileTests(unittest.SynchronousTestCase):
         self.path = Path(self.mktemp())
 
     def written_mode(self) -> int:
-        with data_file(str(self.path)) as file:
+        with redirect_stderr(io.StringIO()) as errors, data_file(str(self.path)) as file:
             file.write(b"values")
+        self.assertEqual("every user can read" in errors.getvalue(), bool(self.path.stat().st_mode & stat.S_IROTH))
         return stat.S_IMODE(self.path.stat().st_mode)
 
     def test_new_file_is_private_and_existing_file_keeps_its_mode_unless_anybody_can_write_it(self) -> None:

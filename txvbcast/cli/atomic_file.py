@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import signal
 import stat
 import threading
@@ -13,7 +12,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+import click
+
 from txvbcast.runtime.files import replacing, sync_directory, unique_draft
+from txvbcast.runtime.links import open_target, pinned_target
+from txvbcast.runtime.text import printable
 
 
 @contextmanager
@@ -26,19 +29,18 @@ def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
     :raises OSError: if the file cannot be written.
     """
     if os.path.exists(name) and not os.path.isfile(name):
-        with open(name, "wb") as device:  # a device or pipe must not be replaced
+        with open(name, "wb", opener=open_target) as device:  # a device or pipe must not be replaced
             yield device
         return
-    path = Path(name).resolve()  # replace the target of a symbolic link, not the link
-    draft = unique_draft(path)
-    with _removed_if_terminated(draft), replacing(path, draft) as file:
-        if keep_mode:
-            before = path.stat()
-            with suppress(PermissionError):  # only root can give a file to another user
-                os.fchown(file.fileno(), before.st_uid, before.st_gid)
-            shutil.copymode(path, draft)
-        yield file
-    _sync_rename(path.parent)
+    with pinned_target(Path(name)) as path:  # replace the target of a symbolic link, not the link
+        draft = unique_draft(path)
+        with _removed_if_terminated(draft), replacing(path, draft) as file:
+            if keep_mode and stat.S_ISREG((before := path.lstat()).st_mode):
+                with suppress(PermissionError):  # only root can give a file to another user
+                    os.fchown(file.fileno(), before.st_uid, before.st_gid)
+                os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
+            yield file
+        _sync_rename(path.parent)
 
 
 @contextmanager
@@ -49,11 +51,14 @@ def data_file(name: str) -> Iterator[IO[bytes]]:
     """
     with atomic_write(name) as file:
         yield file
-        with suppress(OSError):  # the file then stays private
-            before = os.stat(name)
+        with suppress(OSError), pinned_target(Path(name)) as path:  # the file then stays private
+            before = path.lstat()
             if stat.S_ISREG(before.st_mode) and before.st_uid == os.geteuid() and not before.st_mode & stat.S_IWOTH:
                 os.fchown(file.fileno(), -1, before.st_gid)
                 os.fchmod(file.fileno(), before.st_mode & 0o777)
+                if before.st_mode & stat.S_IROTH:
+                    kept = f"{name} keeps its mode {before.st_mode & 0o777:04o}, so every user can read its data"
+                    click.echo(printable(f"Warning: {kept}; to prevent that, run chmod o-r on it"), err=True)
 
 
 @contextmanager

@@ -18,6 +18,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.conformance.target import DEFAULT_COMMAND, PROFILES, Target, split_command
+from txvbcast.runtime.links import open_target
 
 if TYPE_CHECKING:
     from txvbcast.conformance.catalog import Case
@@ -120,7 +121,8 @@ def _list(cases: Sequence[Case], profile: str, as_json: bool) -> None:
 
 def _write(path: Path, data: bytes, code: ExitCode) -> None:
     try:
-        path.write_bytes(data)
+        with open(path, "wb", opener=open_target) as file:
+            file.write(data)
     except OSError as error:
         raise CommandError("bad-request", f"cannot write {path}: {error.strerror}", code=code) from None
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +13,7 @@ from cryptography import x509
 from txvbcast.deploy.etcd_flags import EtcdFlags
 from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.links import pinned
 from txvbcast.security.credentials import format_time
 from txvbcast.security.etcd_credentials import check_usable
 from txvbcast.security.expiry import now
@@ -76,8 +79,12 @@ class EtcdCertificates:
 
         :param home: the directory of the node's configuration file.
         """
-        (home / ETCD_CERTS).mkdir(exist_ok=True)
-        (home / ETCD_CERTS).chmod(0o755)
+        with pinned((home / ETCD_CERTS).parent) as certs, suppress(FileExistsError):
+            umask = os.umask(0o022)
+            try:
+                (certs / ETCD_CERTS.name).mkdir()
+            finally:
+                os.umask(umask)
         if self.authorities:
             write_certificates(home / COPIES["client_ca"], self.authorities)
         write_key(home / COPIES["key"], self.key)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import os
 import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,6 +21,8 @@ from txvbcast.config.names import check_name
 from txvbcast.config.schema import COPIED
 from txvbcast.deploy.unit import unit, unit_name
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.links import make_directories, pinned
+from txvbcast.store.directory import node_files
 
 DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_NAME: Final = "vbcast"
@@ -230,12 +233,14 @@ def write_nodes(
     folders = [directory / node.name for node in nodes] if data is None else []
     permits = {folder / PERMIT: PERMIT_TEXT for folder in folders if cluster.is_new}
     try:
-        _reject_existing([*configs, *folders, *units])
-        directory.mkdir(parents=True, exist_ok=True)
+        _reject_existing(
+            [*configs, *(each for each in folders if not os.path.ismount(each) or node_files(each)), *units]
+        )
+        make_directories(directory)
         for folder in folders:
-            folder.mkdir(mode=0o700)
+            make_directories(folder, 0o700)
         for path, text in (configs | units | permits).items():
-            with path.open("x", encoding="utf-8") as file:
+            with pinned(path.parent) as parent, (parent / path.name).open("x", encoding="utf-8") as file:
                 file.write(text)
     except OSError as error:
         raise ConfigError(f"{error.filename or directory}: cannot be written: {error.strerror}") from error

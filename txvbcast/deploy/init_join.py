@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import os
 import shutil
 import socket
 import time
@@ -22,6 +23,7 @@ from txvbcast.deploy.init_files import CERTS, PORTS_PER_NODE, NodeSpec, bare, ce
 from txvbcast.deploy.join_settings import fetch_settings, joined_cluster
 from txvbcast.deploy.unit import unit_name
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.links import pinned
 from txvbcast.security.cert_dir import CertDirectory
 
 #: Client timeout for a membership change. The cluster's own timeout is shorter.
@@ -157,6 +159,8 @@ def own_address(url: str) -> str:
 
 def _clear(directory: Path, node: NodeSpec) -> None:
     """Remove the files of a node that the cluster did not accept."""
-    shutil.rmtree(directory / node.name, ignore_errors=True)
-    for name in (f"{node.name}.yaml", unit_name(node.name)):
-        (directory / name).unlink(missing_ok=True)
+    with pinned(directory) as parent:
+        if not os.path.ismount(parent / node.name):
+            shutil.rmtree(parent / node.name, ignore_errors=True)
+        for name in (f"{node.name}.yaml", unit_name(node.name)):
+            (parent / name).unlink(missing_ok=True)

@@ -19,6 +19,7 @@ import attrs
 from cryptography import x509
 
 from txvbcast.errors import ConfigError
+from txvbcast.runtime.links import make_directories
 from txvbcast.security.ca import (
     USER_LIFETIME,
     CertificateAuthority,
@@ -147,7 +148,7 @@ class CertDirectory:
         :return: the paths of the new files.
         """
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
+            make_directories(self.path)
         except OSError as error:
             raise ConfigError(f"{self.path}: cannot create the directory: {error.strerror}") from error
         written = []

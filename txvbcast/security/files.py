@@ -21,6 +21,7 @@ from OpenSSL import crypto
 
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.files import replacing, sync_directory, unique_draft
+from txvbcast.runtime.links import pinned
 
 #: The key types that TLS can use.
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
@@ -213,10 +214,10 @@ def _group_access(found: os.stat_result) -> int:
 def _write(path: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically, and preserve its owner and group. The umask does not apply."""
     try:
-        with replacing(path, unique_draft(path), mode) as file:
+        with pinned(path.parent) as at, replacing(at / path.name, unique_draft(at / path.name), mode) as file:
             file.write(content)
             os.fchmod(file.fileno(), mode)
-            _keep_owner(file.fileno(), path)
+            _keep_owner(file.fileno(), at / path.name)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written: {error.strerror}") from error
 

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -15,6 +16,9 @@ from txvbcast.runtime.files import sync_directory
 from txvbcast.runtime.machine_id import difference
 
 LOCK_NAME = "lock"
+LOST_AND_FOUND = "lost+found"
+#: The name of the folder in which ``vbcast reset`` keeps a node's files if its data directory is a mount point.
+_SET_ASIDE = re.compile(r".+\.old-[0-9]{8}-[0-9]{6}")
 
 #: Longer than any process id in decimal.
 _PID_BYTES_MAX = 32
@@ -54,6 +58,11 @@ def make_directory(directory: Path) -> None:
         raise _directory_error(f"{directory} cannot be created", error) from error
     if not directory.is_dir():
         raise StoreError(f"data_dir {directory} is not a directory; move that file away, or set another data_dir")
+
+
+def node_files(directory: Path) -> set[str]:
+    """Return the names in a data directory, without those that an unused volume may have."""
+    return {name for name in os.listdir(directory) if name != LOST_AND_FOUND and not _SET_ASIDE.fullmatch(name)}
 
 
 def file_fingerprint(path: Path) -> dict[str, str]:

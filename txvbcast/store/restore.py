@@ -7,7 +7,6 @@ ignored without it.
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -26,7 +25,7 @@ from txvbcast.node.formats.snapshot_format import DeltaHeader, End, Frame, Packe
 from txvbcast.runtime.files import sync_directory, sync_file
 from txvbcast.store import database, database_open
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
-from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory
+from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, node_files
 from txvbcast.store.private_files import open_private
 from txvbcast.store.snapshot_files import DIRECTORY_NAME
 from txvbcast.wire.messages import LEVEL, Entry
@@ -43,7 +42,7 @@ def reject_used_directory(config: Config) -> None:
     """
     data_dir = config.data_dir
     with database.store_errors(data_dir):
-        found = set(os.listdir(data_dir)) if data_dir.exists() else set()
+        found = node_files(data_dir) if data_dir.exists() else set()
     if UNFINISHED_NAME in found and DATABASE_NAME not in found:
         return
     if any(data_dir / name != config.bootstrap_permit for name in found - {LOCK_NAME}):

@@ -43,7 +43,8 @@ def force_quorum(config: Path, yes: bool, small_jump: bool | None, as_json: bool
     """
     try:
         node = load(config)
-        found = inspect_survivor(node)
+        with keeping_owner(node.data_dir):
+            found = inspect_survivor(node)
         if not yes:
             _describe_only(node, found)
         if found.cluster_id == node.qualified_cluster_id:

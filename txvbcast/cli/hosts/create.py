@@ -37,6 +37,7 @@ from txvbcast.deploy.init_files import DEFAULT_NAME, ClusterSpec, NodeSpec, bare
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
 from txvbcast.node.formats.backup_format import BackupHeader, unpack
+from txvbcast.runtime.links import pinned
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import load, read_authorities
@@ -202,6 +203,7 @@ def _install(host: Host, node: NodeSpec, cluster: ClusterSpec, kept: CertDirecto
         certs.add_user(ADMIN, now())
     files = certs.files(node.name)
     for path in (files.certificate, files.key):  # those of the old cluster's node 1, if its directory was copied here
-        path.unlink(missing_ok=True)
+        with pinned(path.parent) as directory:
+            (directory / path.name).unlink(missing_ok=True)
     certs.add_node(NodeIdentity(cluster.cluster_id, node.number), now(), client_hosts(host.plan(node, cluster)))
     return host.install(node, cluster)

@@ -25,6 +25,9 @@ import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.cli.atomic_file import atomic_write
+from txvbcast.cli.hosts.ownership import check_links
+from txvbcast.cli.hosts.ownership import hand_over as hand_over
+from txvbcast.cli.hosts.ownership import keeping_owner as keeping_owner
 from txvbcast.cli.platform.summary import of_new_node
 from txvbcast.config import Config
 from txvbcast.config.addresses import check_host
@@ -42,9 +45,11 @@ from txvbcast.deploy.init_files import (
     config_text,
 )
 from txvbcast.errors import ConfigError, StoreError
+from txvbcast.runtime.files import replace_file, sync_directory
+from txvbcast.runtime.links import open_target, pinned
 from txvbcast.runtime.memory import memory_limit_bytes
 from txvbcast.runtime.text import printable
-from txvbcast.store.directory import make_directory
+from txvbcast.store.directory import node_files
 
 if TYPE_CHECKING:
     from txvbcast.deploy.etcd_certificates import EtcdCertificates
@@ -244,6 +249,7 @@ class Host:
             reject_used_directory(config)
         except StoreError:
             raise ConfigError(f"{config.data_dir} holds the data of an earlier node; move it away") from None
+        check_links(config.data_dir)
         for key, address in config.listen.by_key().items():
             try:
                 family, _, _, _, where = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
@@ -269,16 +275,22 @@ class Host:
             system_service.add_account(PACKAGE_USER, PACKAGE_DATA)
         missing = [path for path in (self.certs.path, *self.certs.path.parents) if not path.exists()]
         for path in reversed(missing):
-            path.mkdir()
-            if self.is_packaged:
-                path.chmod(0o755)
+            with pinned(path, 0o777) as directory:
+                if self.is_packaged:
+                    directory.chmod(0o755)
         return missing
 
     def make_data_directory(self, config: Config) -> None:
-        """Create the data directory, unless it exists."""
+        """Create the data directory, unless it exists, and give it to the service's account."""
         if self.is_packaged:
             self.make_directories()
-        make_directory(config.data_dir)
+        missing = [path for path in (config.data_dir, *config.data_dir.parents) if not path.exists()]
+        with pinned(config.data_dir, 0o700):
+            for path in missing:
+                sync_directory(path.parent)
+        if self.is_packaged:
+            account = pwd.getpwnam(PACKAGE_USER)
+            hand_over(config.data_dir, account.pw_uid, account.pw_gid)
 
     def install(self, node: NodeSpec, cluster: ClusterSpec) -> Config:
         """Create the data directory and the configuration of a node whose certificate is in place.
@@ -288,10 +300,9 @@ class Host:
         config = self.plan(node, cluster)
         self.make_data_directory(config)
         if cluster.is_new and config.bootstrap_permit is not None:
-            config.bootstrap_permit.write_text(PERMIT_TEXT)
+            with keeping_owner(config.data_dir), pinned(config.data_dir) as directory:
+                replace_file(directory / config.bootstrap_permit.name, PERMIT_TEXT.encode(), 0o666)
         if self.is_packaged:
-            account = pwd.getpwnam(PACKAGE_USER)
-            hand_over(config.data_dir, account.pw_uid, account.pw_gid)
             for key in [self.certs.files(node.name).key, *([self.certs.ca_key] if node.is_signer else [])]:
                 _share_key(key)
         if self.installs_service:
@@ -389,29 +400,11 @@ def report_existing(config: Config, setup_platform: bool, as_json: bool) -> None
         click.echo(printable(f"{text}; nothing {'else ' * is_changed}was changed."))
 
 
-def hand_over(data_dir: Path, uid: int, gid: int) -> None:
-    """Give a data directory and its files to the account that runs the node. Symbolic links are not followed."""
-    for _, directories, files, descriptor in os.fwalk(data_dir, topdown=False):
-        for name in (*directories, *files):
-            os.chown(name, uid, gid, dir_fd=descriptor, follow_symlinks=False)
-    os.chown(data_dir, uid, gid, follow_symlinks=False)
-
-
-@contextlib.contextmanager
-def keeping_owner(data_dir: Path) -> Iterator[None]:
-    """Give files that root writes in the block the owner of the data directory or, if that is new, of its parent."""
-    owner = next(path for path in (data_dir, *data_dir.parents) if path.exists()).stat()
-    try:
-        yield
-    finally:
-        if os.geteuid() == 0 != owner.st_uid and data_dir.exists():
-            hand_over(data_dir.resolve(), owner.st_uid, owner.st_gid)
-
-
 def _share_key(key: Path) -> None:
     """Let the service read a key, but not change it."""
-    os.chown(key, 0, pwd.getpwnam(PACKAGE_USER).pw_gid)
-    key.chmod(0o640)
+    with open(key, "rb", opener=open_target) as file:
+        os.fchown(file.fileno(), 0, pwd.getpwnam(PACKAGE_USER).pw_gid)
+        os.fchmod(file.fileno(), 0o640)
 
 
 def _unit(config: Config) -> str:
@@ -428,6 +421,27 @@ def _systemctl(action: str, config: Config, failure: str) -> None:
 
 
 def set_aside(paths: Iterable[Path]) -> list[Path]:
-    """Rename those of the files and directories that exist to ``NAME.old-TIME``, and return their new paths."""
+    """Rename those of the files and directories that exist to ``NAME.old-TIME``, and return their new paths.
+
+    A mount point cannot be renamed, so its files move into a folder of that name within it.
+    """
     suffix = time.strftime(".old-%Y%m%d-%H%M%S", time.gmtime())
-    return [path.rename(path.with_name(path.name + suffix)) for path in paths if path.exists()]
+    return [_set_aside(path, path.name + suffix) for path in paths if path.exists()]
+
+
+def _set_aside(path: Path, name: str) -> Path:
+    from txvbcast.store.database import DATABASE_NAME  # imported late: slow to load
+
+    if not os.path.ismount(path):
+        try:
+            with pinned(path.parent) as parent:
+                (parent / path.name).rename(parent / name)
+            return path.with_name(name)
+        except OSError as error:
+            if error.errno != errno.EBUSY or not path.is_dir():  # a bind mount is recognized only by this error
+                raise
+    with pinned(path) as volume, pinned(path / name, 0o700) as folder:
+        # The database moves first, so that a node never starts from a part of its files.
+        for each in sorted(node_files(volume), key=lambda each: each != DATABASE_NAME):
+            (volume / each).rename(folder / each)
+    return path / name

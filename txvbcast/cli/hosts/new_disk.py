@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.cli.hosts.ownership import keeping_owner
 from txvbcast.cli.session import json_command
 from txvbcast.errors import StoreError
 from txvbcast.runtime.text import printable
@@ -28,7 +29,8 @@ def new_disk(data_dir: Path, as_json: bool) -> None:
     place with older contents. Run it as the user that runs the node.
     """
     try:
-        disk_id, was = draw_disk_id(data_dir)
+        with keeping_owner(data_dir):
+            disk_id, was = draw_disk_id(data_dir)
     except StoreError as error:
         raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
     if as_json:

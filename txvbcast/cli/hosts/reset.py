@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from txvbcast.cli.hosts.host import Host, home_option, refusing, set_aside
+from txvbcast.cli.hosts.ownership import keeping_owner
 from txvbcast.cli.session import json_command
 from txvbcast.config import Config
 from txvbcast.deploy.etcd_certificates import ETCD_CERTS
@@ -24,9 +25,9 @@ from txvbcast.store.directory import DirectoryLock
 def reset(yes: bool, home: Path | None, as_json: bool) -> None:
     """Set this host's node aside, so that the host can join or restore a cluster again.
 
-    With the Debian package, this stops and disables the service; otherwise stop the node first. Its configuration,
+    If the node is a service, this stops and disables it; otherwise stop the node first. Its configuration,
     certificate, key and data directory are renamed to NAME.old-TIME. Nothing is deleted, and a signer's CA stays in
-    place for vbcast restore.
+    place for vbcast restore. If the data directory is a mount point, its files move into such a folder within it.
 
     The cluster is not contacted. If it still runs, first remove the node with vbcast members remove.
     """
@@ -40,10 +41,11 @@ def reset(yes: bool, home: Path | None, as_json: bool) -> None:
         )
     host.stop(config)
     if config.data_dir.exists():
-        try:
-            DirectoryLock.take(config.data_dir).release()
-        except StoreError as error:
-            raise ConfigError(f"stop node {config.node_id} first: {error.problem}") from error
+        with keeping_owner(config.data_dir):
+            try:
+                DirectoryLock.take(config.data_dir).release()
+            except StoreError as error:
+                raise ConfigError(f"stop node {config.node_id} first: {error.problem}") from error
     renamed = set_aside(paths)
     if as_json:
         click.echo(json.dumps({"node_id": config.node_id, "files": [str(path) for path in renamed]}))
