@@ -62,7 +62,8 @@ def _warn(status: NodeStatus, key: str, named: int | None, dry_run: bool) -> tup
 
     :param named: the node that the key's certificate names. It is presumed to use the key if its key is unknown.
     """
-    keys = {each["node_id"]: each["key_id"] for each in status["security"]["member_keys"]}
+    known = status["security"]["member_keys"] if status["security"] else []
+    keys = {each["node_id"]: each["key_id"] for each in known}
     unknown = [each["node_id"] for each in status["members"] if each["node_id"] not in keys]
     member = next((each for each in keys if keys[each] == key), named if named in unknown else None)
     if member is None:
