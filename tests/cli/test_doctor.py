@@ -463,7 +463,7 @@ class PauseTests(DoctorCase):
     async def test_working_hook_replaces_the_warning_about_adapters(self) -> None:
         self.node.adapters = []
         self.node.past = past(3.0, member=1, kind="snapshot", source="freeze-hook")
-        await self.expect(OK, "platform", "; announced: backups")
+        await self.expect(OK, "platform", "; seen working: backups")
 
 
 class MachineTests(DoctorCase):

@@ -327,7 +327,7 @@ class InstallTests(HookCase):
     async def test_script_starts_no_python_for_unannounced_guests(self) -> None:
         await self.install()
         script = self.path.read_text()
-        self.path.write_text(script.replace(str(Path(hook._executable())), "/nonexistent"))
+        self.path.write_text(script.replace(str(Path(hook.own_program())), "/nonexistent"))
         for moment in (
             ("prepare", "begin"), ("start", "begin"), ("started", "begin"), ("reconnect", "begin"), ("attach", "begin"),
             ("of a later version", "begin"), ("stopped", "end"), ("release", "end"),
@@ -367,12 +367,12 @@ class InstallTests(HookCase):
             ):
                 program.write_text(f"#!{sys.executable}\n{broken}\n")
                 program.chmod(0o755)
-                self.path.write_text(script.replace(str(hook._executable()), str(program)))
+                self.path.write_text(script.replace(str(hook.own_program()), str(program)))
                 self.assertEqual((await self.move_in())[0], 0, broken)
 
     async def test_script_installed_by_an_older_version_still_works(self) -> None:
         words = (
-            f"{shlex.quote(hook._executable())} hook libvirt --node {self.url} --bound 5s --state {self.state} --veto"
+            f"{shlex.quote(hook.own_program())} hook libvirt --node {self.url} --bound 5s --state {self.state} --veto"
         )
         self.path.parent.mkdir(parents=True)
         self.path.write_text(OLDER_SCRIPT.format(state=self.state, command=words))

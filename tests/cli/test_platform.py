@@ -8,17 +8,21 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from twisted.trial import unittest
 
+from tests.tiers import extended
+from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.cli.main import main
-from txvbcast.cli.platform import coverage
+from txvbcast.cli.platform import coverage, guest_agents, setup
 from txvbcast.cli.platform.adapter_list import with_adapters, without_added
 from txvbcast.cli.platform.coverage import AdapterView, Coverage, report
-from txvbcast.cli.platform.guest_agents import RUN_SETUP, script_text
+from txvbcast.cli.platform.guest_agents import RUN_SETUP
+from txvbcast.cli.platform.hook_script import HookScript
 from txvbcast.cli.platform.machine import AGENT_PORT, ROOT_VARIABLE, Machine, Platform
 from txvbcast.config.file import load
 from txvbcast.deploy.init_files import write_cluster
@@ -66,6 +70,8 @@ class PlatformCase(unittest.SynchronousTestCase):
         }
         self.enterContext(mock.patch.dict(os.environ, variables))
         self.patch(coverage, "find_spec", lambda name: name)
+        for module in (setup, guest_agents):  # any user may own this checkout
+            self.patch(module, "owner_of", lambda program: 0)
 
     def vbcast(self, *words: str, code: int = 0) -> str:
         out = io.StringIO()
@@ -239,7 +245,7 @@ class SetupTests(PlatformCase):
         self.assertRegex(out, "Platform: QEMU.*not announced: backups.*\nRun 'vbcast platform setup'")
         self.assertFalse(self.machine.has(CONF, SCRIPT))
         out = self.vbcast(*words, str(self.directory / "second"), "--setup-platform")
-        self.assertRegex(out, f"(?s)Done: write {SCRIPT}.*; announced: backups;")
+        self.assertRegex(out, f"(?s)Done: write {SCRIPT}.*; installed: backups;")
 
     def test_repeated_create_completes_the_setup_of_an_existing_node(self) -> None:
         words = ["create", "--json", "--if-missing", "--host", "127.0.0.1", "--port", str(self.port + 10)]
@@ -250,15 +256,85 @@ class SetupTests(PlatformCase):
 
     def test_script_succeeds_if_the_program_fails_or_is_gone(self) -> None:
         program = self.machine.path("/opt/it's here/vbcast")
-        put(self.machine, SCRIPT, script_text(str(program), {"WHO": "a b"}))
-        put(self.machine, "/opt/it's here/vbcast", '#!/bin/sh\necho "$WHO: $*"; exit 1\n')
+        put(self.machine, SCRIPT, HookScript(str(program), account=4242).text)
+        put(self.machine, "/opt/it's here/vbcast", '#!/bin/sh\necho "$VBCAST_NODE_USER: $*"; exit 1\n')
         run = [self.machine.path(SCRIPT), "freezeFail"]
-        self.assertEqual(subprocess.check_output(run), b"a b: hook freezeFail\n")
+        self.assertEqual(subprocess.check_output(run), b"4242: hook freezeFail\n")
         program.unlink()
         self.assertEqual(subprocess.check_output(run), b"")
         self.assert_backups_need(RUN_SETUP)
         self.set_up()
         self.assertIn(str(Path(sys.executable).with_name("vbcast")), self.machine.read(SCRIPT))
+
+
+class EvidenceTests(PlatformCase):
+    def setUp(self) -> None:
+        super().setUp()
+        make_qemu_guest(self.machine)
+        self.set_up()
+
+    def backups(self, uid: int) -> Coverage:
+        """Return the coverage if a user's node is said to run at an address where nothing listens."""
+        return report(self.machine, [], nodes={f"127.0.0.1:{self.port + 12}": uid}).pauses[0]
+
+    def test_source_is_only_installed_until_it_has_announced_itself(self) -> None:
+        for hook, adapter, verdict in ("operator", "operator", "installed"), ("freeze-hook", "logind", "seen working"):
+            past = [{"kind": "snapshot", "source": hook, "began": 1}, {"kind": "reboot", "source": adapter, "began": 2}]
+            found = self.pauses(AdapterView("logind"), absences=past)
+            self.assertEqual([found[each].verdict for each in ("backups", "reboots")], [verdict] * 2)
+
+    def test_hook_that_does_not_trust_the_nodes_user_does_not_count(self) -> None:
+        self.assertEqual(self.backups(4242), Coverage("backups", "no", remedy=RUN_SETUP))
+        put(self.machine, SCRIPT, 'vbcast hook "$1"\n')
+        self.assertIn("set VBCAST_NODE_USER=4242", self.backups(4242).remedy)
+
+    def test_hook_that_fails_its_test_does_not_count(self) -> None:
+        put(self.machine, SCRIPT, HookScript(own_program(), os.geteuid()).text)
+        found = self.backups(os.geteuid())
+        self.assertEqual(found.announced, "no")
+        self.assertIn("does not reach the node (vbcast hook: no node is running", found.remedy)
+
+    def test_program_that_an_image_names_is_not_run(self) -> None:
+        put(self.machine, "/program", '#!/bin/sh\ntouch "$0.ran"\n')
+        put(self.machine, SCRIPT, HookScript(str(self.machine.path("/program")), os.geteuid()).text)
+        self.assertEqual((self.backups(0).evidence, self.machine.has("/program.ran")), ("installed", False))
+
+    def test_setup_takes_the_user_of_the_running_node_and_keeps_it_afterwards(self) -> None:
+        with mock.patch.object(setup, "nodes_to_reach", return_value={"127.0.0.1:1": 4242}):
+            self.assertEqual(self.set_up(), [f"write {SCRIPT} for the node of user 4242"])
+        self.assertEqual(self.set_up(), [])
+
+    def test_selinux_boolean_is_named_while_it_confines_the_hook(self) -> None:
+        for enforce, boolean, is_named in ("1", "0 0", True), ("1", "1 1", False), ("0", "0 0", False):
+            put(self.machine, "/sys/fs/selinux/enforce", enforce)
+            put(self.machine, "/sys/fs/selinux/booleans/virt_qemu_ga_run_unconfined", boolean)
+            self.assertEqual("setsebool -P virt_qemu_ga_run_unconfined on" in self.pauses()["backups"].remedy, is_named)
+
+    def test_vsphere_backups_also_need_the_vcenter_adapter(self) -> None:
+        put(self.machine, "/sys/class/dmi/id/sys_vendor", "VMware, Inc.\n")
+        put(self.machine, "/usr/bin/vmtoolsd")
+        self.set_up()
+        self.assertIn("configure the vcenter adapter", self.pauses()["backups"].remedy)
+        self.assertEqual(self.pauses(AdapterView("vcenter"))["backups"].remedy, "")
+
+    def test_hook_on_kubevirt_gets_a_time_limit(self) -> None:
+        put(self.machine, "/sys/class/dmi/id/sys_vendor", "KubeVirt\n")
+        self.assertEqual(self.pauses()["backups"].remedy, RUN_SETUP)
+        self.set_up()
+        self.assertIn("VBCAST_HOOK_LIMIT=3s ", self.machine.read(SCRIPT))
+        self.assertEqual(self.pauses()["backups"].remedy, "")
+
+    @extended
+    def test_program_in_a_users_directory_runs_as_that_user(self) -> None:
+        if os.geteuid():
+            raise unittest.SkipTest("needs root")
+        home = Machine(Path(self.enterContext(tempfile.TemporaryDirectory(dir="/tmp"))))
+        put(home, "/vbcast", "#!/bin/sh\nid -u; id -G\n")
+        os.chown(home.root, 4242, 4242)
+        self.patch(setup, "own_program", lambda: str(home.path("/vbcast")))
+        self.patch(setup, "owner_of", owner_of)
+        self.assertEqual(self.set_up(), [f"write {SCRIPT}, to run as 4242, who owns this installation"])
+        self.assertEqual(subprocess.check_output([self.machine.path(SCRIPT), "freeze"], env={}), b"4242\n4242\n")
 
 
 class AdapterListTests(unittest.SynchronousTestCase):

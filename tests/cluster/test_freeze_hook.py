@@ -25,6 +25,7 @@ from txvbcast.config.file import load
 from txvbcast.deploy.local_cluster import LocalNode
 
 FREEZE_S = 3
+LONG_ABSENCE = {"kind": "snapshot", "expected_ms": 300_000, "wait_ms": 60_000}
 
 
 def address(node: LocalNode) -> str:
@@ -90,6 +91,25 @@ class HookTests(GuestCase):
             self.restart(each)
         self.wait_home()
 
+    def test_hook_waits_neither_beyond_its_limit_nor_for_a_failed_member(self) -> None:
+        cluster = self.start(3)
+        node = cluster[2]
+        other = cluster[3].api.send("POST", "/v1/inactive", body=LONG_ABSENCE, wait_s=60).field("change_id", int)
+        self.vbcast(node, "hook", "freeze", "--wait", "10m", "--limit", "1s")
+        self.wait_until("the announcement", lambda: any(each["outcome"] is None for each in self.changes(node)))
+        self.vbcast(node, "hook", "thaw")
+
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(self.vbcast, node, "hook", "freeze", "--wait", "10m")
+            self.wait_until("the hook is queued", lambda: bool(node.api.get("/v1/inactive").objects("queued")))
+            cluster[1].kill()
+            waiting.result(100)
+        self.assertEqual([each["outcome"] for each in self.changes(node)].count(None), 1)
+        self.vbcast(node, "hook", "thaw")
+        cluster[3].api.send("DELETE", f"/v1/inactive/{other}")
+        self.restart(1)
+        self.wait_home()
+
     def test_setup_starts_adapters_in_the_running_node_and_undo_stops_them(self) -> None:
         os.environ["PATH"] = str(self.machine.path("/nowhere"))  # the node must not find the real VMware Tools
         node = self.start(1)[1]
@@ -105,12 +125,14 @@ class HookTests(GuestCase):
             return next(each for each in json.loads(out.getvalue())["findings"] if each["about"] == "platform")
 
         self.assertIn("vbcast platform setup", platform_finding()["advice"])
-        self.assertIn("Done: reload the node", self.vbcast(node, "platform", "setup", "--config", str(node.config)))
+        out = self.vbcast(node, "platform", "setup", "--config", str(node.config))
+        self.assertRegex(out, "(?s)Done: reload the node.*; installed and tested: backups")
+        self.assertEqual(self.changes(node), [])
         self.assertEqual(adapters(), ["vmware", "pause"])
         for step in ("freeze", "thaw"):
             self.vbcast(node, "hook", step)
-        self.assertRegex(self.vbcast(node, "platform"), r"backups +yes +the hook of VMware Tools +\d{4}-")
-        self.assertIn("VMware; announced: backups", platform_finding()["detail"])
+        self.assertRegex(self.vbcast(node, "platform"), r"backups +seen working +the hook of VMware.* \d{4}-")
+        self.assertIn("VMware; seen working: backups", platform_finding()["detail"])
         self.vbcast(node, "platform", "setup", "--undo", "--config", str(node.config))
         self.assertEqual(adapters(), ["pause"])
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -46,15 +46,21 @@ def only_node(over_tcp: bool) -> str | None:
 
     :param over_tcp: return the address on which the node listens, instead of one that leads to its local socket.
     """
-    found = list(islice(_trusted_nodes(), 2))
+    found = list(islice((each for each in _owned(_registered()) if is_trusted(each[2])), 2))
     if len(found) != 1:
         return None
     return _address(*found[0], over_tcp)
 
 
-def local_nodes() -> list[str]:
-    """Return an address that leads to the local socket of each trusted node in this network namespace."""
-    return sorted(_address(*each, over_tcp=False) for each in _trusted_nodes())
+def node_owners(host: str = "", port: int | None = None) -> dict[str, int]:
+    """Return an address that leads to each local socket in this network namespace, with its user's ID, trusted or not.
+
+    :param port: if given, only the node that serves HTTP at ``host`` and this port counts.
+    """
+    names = {each for each in _registered() if port is None or each in (("", port), (loopback_of(host), port))}
+    # Two sockets can share an address, and another user's must not hide the node's.
+    found = sorted(_owned(sorted(names)), key=lambda each: is_trusted(each[2]))
+    return {_address(*each, over_tcp=False): each[2] for each in found}
 
 
 def _address(host: str, port: int, uid: int, over_tcp: bool) -> str:
@@ -64,12 +70,11 @@ def _address(host: str, port: int, uid: int, over_tcp: bool) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
 
 
-def _trusted_nodes() -> Iterator[tuple[str, int, int]]:
-    """Yield the loopback address (if the name has one), the port and the owner of each trusted local socket."""
-    for host, port in _registered():
+def _owned(names: Iterable[tuple[str, int]]) -> Iterator[tuple[str, int, int]]:
+    """Yield the loopback address (if the name has one), the port and the owner of each of these local sockets."""
+    for host, port in names:
         with suppress(OSError), _connect(socket_name(host, port), 0) as connection:
-            if is_trusted(uid := uid_of(connection)):
-                yield host, port, uid
+            yield host, port, uid_of(connection)
 
 
 def _registered() -> set[tuple[str, int]]:

@@ -40,13 +40,23 @@ class UntrustedListener(OSError):
         if uid is None:
             super().__init__("cannot tell which local user listens there; to use it anyway, give --node with http://")
             return
-        try:
-            name = pwd.getpwuid(uid).pw_name
-        except KeyError:
-            name = str(uid)
+        name = user_name(uid)
         super().__init__(
             f"another local user ({name}) listens there; if that user runs the node, set {ACCOUNT_VARIABLE}={name}"
         )
+
+
+def user_name(uid: int) -> str:
+    """Return a user's name, or the ID if the user has none."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def is_node_account(uid: int) -> bool:
+    """Return whether every caller trusts ``uid``, because the package or a system unit runs a node as that user."""
+    return uid in _node_uids()
 
 
 def is_trusted(uid: int) -> bool:
@@ -72,6 +82,10 @@ def _trusted_uids() -> Iterator[int]:
             yield _uid_of(named)
         except KeyError:
             raise CommandError("bad-request", f"${ACCOUNT_VARIABLE}: there is no user {named!r}") from None
+    yield from _node_uids()
+
+
+def _node_uids() -> Iterator[int]:
     for account in _NODE_ACCOUNTS:
         with suppress(KeyError):
             yield pwd.getpwnam(account).pw_uid

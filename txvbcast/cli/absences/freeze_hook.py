@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -18,7 +19,8 @@ import click
 from txvbcast.admin_client.announcing import post_announcement
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
-from txvbcast.admin_client.local_node import local_nodes
+from txvbcast.admin_client.local_node import node_owners
+from txvbcast.admin_client.local_trust import UntrustedListener, is_trusted
 from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.session import DURATION, NODE_VARIABLE, Duration, to_ms
@@ -32,42 +34,69 @@ HOOK_FLAGS: Final = {"keep_vote": True, "during_copies": True}
 #: The time that a node gets to respond, in addition to the wait for an absence slot. With the default wait, the total
 #: is below the 30 s that Velero and Azure Backup allow.
 RESPONSE_S: Final = 7.0
+LIMIT_VARIABLE: Final = "VBCAST_HOOK_LIMIT"
+#: The word before the URL of each node in the output of ``check``.
+REACHED: Final = "reached"
+#: The largest part of ``--limit`` that is spent waiting for an absence slot.
+_WAIT_FRACTION: Final = 2 / 3
+_POLL_INTERVAL_S: Final = 0.5
+_DRY_RUN: Final = {"kind": "snapshot", "source": SOURCE, "dry_run": True, **HOOK_FLAGS}
 
 _node_option: Final = click.option(
     "--node",
     metavar="HOST:PORT",
     help=f"HTTP addresses of the nodes that are frozen (A,B). Default: ${NODE_VARIABLE}, or all on this machine.",
 )
+_limit_option: Final = click.option(
+    "--limit", type=DURATION, envvar=LIMIT_VARIABLE, help=f"Return within this time. Default: ${LIMIT_VARIABLE}."
+)
 
 
 @click.command(short_help="Announce that a backup is about to freeze this machine.")
 @click.option("--wait", type=DURATION, default="20s", show_default=True, help="Time to wait for an absence slot.")
 @click.option("--expect", type=Duration(1.0), default="1m", show_default=True, help="Expected time until the thaw.")
+@_limit_option
 @_node_option
-def freeze(wait: float, expect: float, node: str | None) -> None:
+def freeze(wait: float, expect: float, limit: float | None, node: str | None) -> None:
     """Announce that a backup or a VM snapshot is about to freeze this machine.
 
     While another member is absent, the command waits up to --wait, so that simultaneous backups freeze one node after
-    the other. It then announces regardless. A repeated call extends the absence.
+    the other. It then announces regardless. It does not wait for a member that has failed. A repeated call extends the
+    absence.
 
     Always exits with 0. Problems go to stderr and syslog. vbcast platform setup makes the QEMU guest agent and VMware
     Tools run this command.
     """
-    _on_each_node(node, partial(_announce, wait_s=wait, expect_s=expect), wait + RESPONSE_S)
+    wait_s = min(wait, limit * _WAIT_FRACTION) if limit else wait
+    _on_each_node(_nodes(node), partial(_announce, wait_s=wait_s, expect_s=expect), limit or wait + RESPONSE_S)
 
 
 @click.command()
+@_limit_option
 @_node_option
-def thaw(node: str | None) -> None:
+def thaw(limit: float | None, node: str | None) -> None:
     """End the absence of vbcast hook freeze, if there is one. Always exits with 0."""
-    _on_each_node(node, partial(_end, outcome="done"), 2 * RESPONSE_S)
+    _on_each_node(_nodes(node), partial(_end, outcome="done"), limit or 2 * RESPONSE_S)
 
 
 @click.command(name="freezeFail")
+@_limit_option
 @_node_option
-def freeze_fail(node: str | None) -> None:
+def freeze_fail(limit: float | None, node: str | None) -> None:
     """Like thaw, but record that the freeze failed."""
-    _on_each_node(node, partial(_end, outcome="failed"), 2 * RESPONSE_S)
+    _on_each_node(_nodes(node), partial(_end, outcome="failed"), limit or 2 * RESPONSE_S)
+
+
+@click.command(hidden=True)
+@click.argument("addresses", nargs=-1)
+def check(addresses: tuple[str, ...]) -> None:
+    """Print the nodes that freeze would find and may announce to, among ADDRESSES if given. Announce nothing."""
+
+    def try_announcing(api: Api) -> None:
+        post_announcement(api, _DRY_RUN, RESPONSE_S)
+        click.echo(f"{REACHED} {api.url}")
+
+    _on_each_node(_nodes(None, addresses), try_announcing, 4 * RESPONSE_S)
 
 
 def _announce(api: Api, wait_s: float, expect_s: float) -> None:
@@ -76,13 +105,60 @@ def _announce(api: Api, wait_s: float, expect_s: float) -> None:
         with suppress(CommandError):  # it has just expired
             api.send("PATCH", f"/v1/inactive/{change['change_id']}", body={"expected_ms": to_ms(expect_s)})
             return
-    is_alone = len(api.get("/v1/status", wait_s=RESPONSE_S).objects("members")) == 1  # no slot can become free
-    wait_ms = 1 if is_alone else max(to_ms(until_s - time.monotonic()), 1)
     # Unlike expected_ms, this fact yields to a longer learned duration, and is capped at inactivity.max.
-    body = {"kind": "snapshot", "source": SOURCE, "facts": {"expected_s": expect_s}, "wait_ms": wait_ms}
-    response = post_announcement(api, {**body, **HOOK_FLAGS}, wait_s + RESPONSE_S).to_json()
-    if not (response.get("confirmed") or response.get("has_turn") or is_alone):
+    body = {"kind": "snapshot", "source": SOURCE, "facts": {"expected_s": expect_s}, **HOOK_FLAGS}
+    response = (
+        _wait_for_turn(api, body, until_s) or post_announcement(api, {**body, "wait_ms": 1}, RESPONSE_S).to_json()
+    )
+    if not (response.get("confirmed") or response.get("has_turn") or len(_members(api)) == 1):
         _warn(f"the freeze is announced, but not confirmed: {response.get('unsafe') or 'the cluster did not respond'}")
+
+
+def _wait_for_turn(api: Api, body: dict[str, Any], until_s: float) -> dict[str, Any] | None:
+    """Queue the announcement, and return the response. Withdraw it and return None as soon as no turn can come."""
+    if not _can_turn_come(api):
+        return None
+    response: Future[dict[str, Any]] = Future()
+
+    def post() -> None:
+        wait_ms = max(to_ms(until_s - time.monotonic()), 1)
+        try:
+            response.set_result(
+                post_announcement(api, {**body, "wait_ms": wait_ms}, wait_ms / 1000 + RESPONSE_S).to_json()
+            )
+        except CommandError as failed:
+            response.set_exception(failed)
+
+    threading.Thread(target=post, daemon=True).start()
+    while True:
+        with suppress(TimeoutError):
+            return response.result(_POLL_INTERVAL_S)
+        if not _can_turn_come(api) and not response.done():
+            _end(api, "cancelled")
+            return None
+
+
+def _can_turn_come(api: Api) -> bool:
+    """Return whether the cluster can spare the node, at the latest when the members that are merely absent are back."""
+    status = api.get("/v1/status", wait_s=RESPONSE_S)
+    members, own_id = status.objects("members"), status.field("node_id", int)
+    others = [each for each in members if each.get("node_id") != own_id and each.get("role") != "learner"]
+    # Without a master, nobody records a failure.
+    has_master = status.to_json().get("master") is not None
+    failed = [each for each in others if each.get("standing") == "failed" or not has_master and _is_unlinked(each)]
+    if not failed:
+        return bool(others)
+    if len(others) - len(failed) > 1 + sum(bool(each.get("voter")) for each in failed):
+        return True
+    return post_announcement(api, _DRY_RUN, RESPONSE_S).field("safe", bool)
+
+
+def _is_unlinked(member: dict[str, Any]) -> bool:
+    return member.get("standing") == "normal" and member.get("linked") is False
+
+
+def _members(api: Api) -> list[dict[str, Any]]:
+    return api.get("/v1/status", wait_s=RESPONSE_S).objects("members")
 
 
 def _end(api: Api, outcome: str) -> None:
@@ -98,18 +174,27 @@ def _own_changes(api: Api) -> list[dict[str, Any]]:
     return [each for each in changes if each.get("source") == SOURCE and each.get("outcome") is None]
 
 
-def _on_each_node(node: str | None, call: Callable[[Api], None], limit_s: float) -> None:
-    """Run ``call`` for all nodes at once, and return after ``limit_s`` at the latest."""
-    until_s = time.monotonic() + limit_s
+def _nodes(node: str | None, only: Collection[str] = ()) -> list[Api]:
+    """Return the given nodes, or this machine's trusted ones, among the addresses ``only`` if there are any."""
     root_node, _ = click.get_current_context().find_object(tuple) or (None, False)
     try:
-        given = node or root_node or os.environ.get(NODE_VARIABLE)
-        nodes = apis(given) if given else [Api(f"http://{each}", checks_owner=True) for each in local_nodes()]
+        if given := node or root_node or os.environ.get(NODE_VARIABLE):
+            return apis(given)
+        owners = {address: uid for address, uid in node_owners().items() if not only or address in only}
     except (CommandError, ValueError) as error:
         _warn(str(error))
-        return
-    if not nodes:
+        return []
+    skipped = [address for address, uid in owners.items() if not is_trusted(uid)]
+    if skipped:
+        _warn(f"skipped {skipped[0]}: {UntrustedListener(owners[skipped[0]])}")
+    elif not owners:
         _warn("no node is running on this machine")
+    return [Api(f"http://{address}", checks_owner=True) for address in owners if address not in skipped]
+
+
+def _on_each_node(nodes: Collection[Api], call: Callable[[Api], None], limit_s: float) -> None:
+    """Run ``call`` for all nodes at once, and return after ``limit_s`` at the latest."""
+    until_s = time.monotonic() + limit_s
 
     def run(api: Api) -> None:
         try:

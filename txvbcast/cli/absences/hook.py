@@ -21,10 +21,12 @@ import click
 
 from txvbcast.admin_client.announcing import post_announcement
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
+from txvbcast.admin_client.local_trust import user_name
 from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.absences.absence_end import end_change
-from txvbcast.cli.absences.freeze_hook import HOOK_FLAGS, freeze, freeze_fail, thaw
+from txvbcast.cli.absences.freeze_hook import HOOK_FLAGS, check, freeze, freeze_fail, thaw
 from txvbcast.cli.absences.hook_syslog import log_warning
+from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.runtime.text import printable
@@ -56,7 +58,7 @@ _ENDS = ("stopped end", "release end")
 Result = TypeVar("Result")
 
 
-@click.group(commands=[freeze, thaw, freeze_fail])
+@click.group(commands=[freeze, thaw, freeze_fail, check])
 def hook() -> None:
     """Hook scripts that announce VM changes for a hypervisor or its guest agent."""
 
@@ -290,7 +292,7 @@ class LibvirtHook:
             return
         # libvirt calls no hook when a migration succeeds. If the node has a libvirt adapter, that adapter's
         # announcement takes over. Wait for it in a detached process, so that libvirt is not blocked.
-        arguments = [_executable(), "hook", "hand-over", "--node", self.session.api.address, "--state", str(self.state)]
+        arguments = [own_program(), "hook", "hand-over", "--node", self.session.api.address, "--state", str(self.state)]
         nothing = subprocess.DEVNULL
         subprocess.Popen(
             [*arguments, "--", guest], stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
@@ -407,10 +409,6 @@ def _facts(guest: str) -> dict[str, object]:
 # --- the script -------------------------------------------------------------------------------
 
 
-def _executable() -> str:
-    return str(Path(sys.executable).with_name("vbcast"))
-
-
 def _install(hook: LibvirtHook, path: Path) -> int:
     options = ["--node", hook.session.api.address, "--bound", format_duration(hook.bound_s)]
     options += ["--state", str(hook.state)]
@@ -420,7 +418,7 @@ def _install(hook: LibvirtHook, path: Path) -> int:
         options += ["--veto", "--veto-status", str(REFUSED_STATUS)]
     script = _SCRIPT.format(
         state=shlex.quote(str(hook.state)),
-        command=shlex.join([_executable(), "hook", "libvirt", *options]),
+        command=shlex.join([own_program(), "hook", "libvirt", *options]),
         last="exit 0" if hook.veto_status is None else f'[ "$?" -ne {REFUSED_STATUS} ]',
     )
     if path.exists() and _MARK not in path.read_text(errors="replace"):
@@ -431,6 +429,8 @@ def _install(hook: LibvirtHook, path: Path) -> int:
         path.chmod(0o755)
     except OSError as error:
         raise click.UsageError(f"--path: cannot write {str(path)!r}: {error.strerror}") from error
+    if os.geteuid() == 0 and (owner := owner_of(own_program())):
+        warn(f"libvirt will run {own_program()} as root, although {user_name(owner)} can change it; install it as root")
     text = f"wrote {path}; restart libvirt's daemon (virtqemud or libvirtd) if it had no hooks before"
     hook.session.emit({"path": str(path)}, text)
     return ExitCode.DONE

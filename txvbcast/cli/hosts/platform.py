@@ -16,6 +16,7 @@ from txvbcast.admin_client.status_fields import read_status
 from txvbcast.cli.hosts.host import PACKAGE_HOME, PACKAGE_UNIT, Host, home_option, refusing
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.platform.coverage import NOT_APPLICABLE, Coverage, Report, configured_adapters, report
+from txvbcast.cli.platform.hook_check import nodes_to_reach
 from txvbcast.cli.platform.machine import ROOT_VARIABLE, Machine
 from txvbcast.cli.platform.setup import apply, setup_steps, undo_steps
 from txvbcast.cli.platform.summary import is_local, of_running_node
@@ -39,9 +40,9 @@ _root_option: Final = click.option(
 def platform(session: CommandSession, root: Path | None) -> None:
     """Name this machine's platform, and show which of its pauses will be announced.
 
-    For backups, VM snapshots, migrations and reboots, the command shows whether they will be announced, when one last
-    was, and what to do if not. An adapter that is called best effort cannot hold the platform, and can miss a short
-    operation. Detection reads only local files.
+    For backups, VM snapshots, migrations and reboots, the command shows whether a hook or adapter is installed or has
+    been seen working, and what to do if not. As root, it tests that the hook reaches the node, without announcing. An
+    adapter that is called best effort cannot hold the platform, and can miss a short operation.
     """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
@@ -57,7 +58,7 @@ def platform(session: CommandSession, root: Path | None) -> None:
         config = None
         with suppress(ConfigError, OSError):
             config = _config(Path(home) if (home := os.environ.get("VBCAST_HOME")) else None)
-        found = report(machine, configured_adapters(config) if config else [])
+        found = report(machine, configured_adapters(config) if config else [], nodes=nodes_to_reach(config))
     if session.json:
         session.emit(found.to_json(), "")
         return
@@ -78,13 +79,16 @@ def setup(dry_run: bool, undo: bool, file: Path | None, home: Path | None, root:
     """Set up this machine so that its pauses are announced. Run it as root.
 
     Installs the freeze hook for the QEMU guest agent or VMware Tools, and enables it in the agent, which may restart
-    the agent. Adds the adapters that need no credential to the node's configuration, and reloads the node.
+    the agent. Adds the adapters that need no credential to the node's configuration, and reloads the node. Then tests
+    the hook, if the node is running.
 
     The command prints each change, and can be repeated. It never replaces or activates another program's hook.
     """
     machine, config = _machine(root), load(file) if file else _config(home)
     if config is None and not undo:
-        click.echo("vbcast: found no node on this host, so no adapter is added; specify --config or --home", err=True)
+        click.echo(
+            "vbcast: found no node's configuration, so no adapter is added; specify --config or --home", err=True
+        )
     steps = (undo_steps if undo else setup_steps)(machine, config)
     say = (lambda text: None) if as_json else click.echo
     if dry_run:
@@ -92,7 +96,9 @@ def setup(dry_run: bool, undo: bool, file: Path | None, home: Path | None, root:
             say(printable(f"Would {step.text}"))
     else:
         apply(steps, lambda step: say(printable(f"Done: {step.text}")))
-    found = report(machine, configured_adapters(load(config.file)) if config and config.file else [])
+    found = report(
+        machine, configured_adapters(load(config.file)) if config and config.file else [], nodes=nodes_to_reach(config)
+    )
     if as_json:
         click.echo(json.dumps({**found.to_json(), "changes": [step.text for step in steps], "dry_run": dry_run}))
         return
@@ -117,7 +123,7 @@ def _config(home: Path | None) -> Config | None:
 def _row(coverage: Coverage) -> list[str]:
     never = "" if coverage.announced == NOT_APPLICABLE else "never"
     last = never if coverage.last is None else datetime.fromtimestamp(coverage.last).isoformat(" ", "seconds")
-    return [coverage.pause, coverage.announced, coverage.by, last]
+    return [coverage.pause, coverage.verdict, coverage.by, last]
 
 
 def _print_remedies(found: Report) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 
 import yaml
 
-from txvbcast.cli.platform.guest_agents import SETUP
+from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.errors import ConfigError
 
 _MARK: Final = f"  # added by '{SETUP}'\n"

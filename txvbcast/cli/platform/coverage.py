@@ -9,13 +9,25 @@ from typing import Any, Final
 import attrs
 
 from txvbcast.cli.absences.freeze_hook import SOURCE
-from txvbcast.cli.platform.guest_agents import MANUAL, RUN_SETUP, SETUP, agent_of, cloud_script_announces
+from txvbcast.cli.platform.guest_agents import (
+    MANUAL,
+    RUN_SETUP,
+    QemuAgent,
+    agent_of,
+    cloud_script,
+    script_advice,
+    selinux_advice,
+)
+from txvbcast.cli.platform.hook_check import HookCheck, check_hook
+from txvbcast.cli.platform.hook_script import SETUP
 from txvbcast.cli.platform.machine import Machine, Platform
 from txvbcast.config import Config
 from txvbcast.wire.status import NodeStatus
 
 YES, BEST_EFFORT, PARTLY, NO, NOT_APPLICABLE = "yes", "best effort", "partly", "no", "not applicable"
 BACKUPS, SNAPSHOTS, MIGRATIONS, REBOOTS = "backups", "snapshots", "migrations", "reboots"
+#: The evidence that a source works. A tested hook has reached the node, but was not run by the platform.
+INSTALLED, TESTED, SEEN = "installed", "installed and tested", "seen working"
 
 #: The kinds of VM change that belong to each pause. A backup is a VM snapshot that the freeze hook announces.
 _KINDS: Final = {
@@ -46,6 +58,7 @@ _API_ADAPTER: Final = {
     Platform.VMWARE: "vcenter",
     Platform.KUBEVIRT: "kubevirt",
 }
+_FOR_REMOVALS: Final = "removing the VM snapshot runs no hook; configure the vcenter adapter (docs/adapters/vcenter.md)"
 _FROM_HOST: Final = f"wrap the operation in 'vbcast inactive run --member'; see {MANUAL}"
 
 
@@ -75,11 +88,13 @@ def configured_adapters(config: Config) -> list[AdapterView]:
 
 
 def running_adapters(status: NodeStatus) -> list[AdapterView]:
-    """Return the adapters of a running node. Further instances of a plugin have a number in their name."""
-    return [
-        AdapterView(each["adapter"].rstrip("0123456789").removesuffix("-"), each["kinds"], each["problem"])
-        for each in status["adapters"]
-    ]
+    """Return the adapters of a running node."""
+    return [AdapterView(_plugin_of(each["adapter"]), each["kinds"], each["problem"]) for each in status["adapters"]]
+
+
+def _plugin_of(adapter: str) -> str:
+    """Return an adapter's plugin. Further instances of a plugin have a number in their name."""
+    return adapter.rstrip("0123456789").removesuffix("-")
 
 
 @attrs.frozen
@@ -90,6 +105,7 @@ class Coverage:
     :ivar by: the hook or adapter that announces it.
     :ivar remedy: what to do for better coverage.
     :ivar last: the Unix time of the latest announcement.
+    :ivar evidence: ``installed``, ``installed and tested`` or ``seen working``, or empty if nothing announces it.
     """
 
     pause: str
@@ -97,6 +113,14 @@ class Coverage:
     by: str = ""
     remedy: str = ""
     last: float | None = None
+    evidence: str = ""
+
+    @property
+    def verdict(self) -> str:
+        """The coverage for display, which claims no more than the evidence."""
+        if self.announced == YES:
+            return self.evidence
+        return f"{self.announced} ({self.evidence})" if self.evidence else self.announced
 
 
 @attrs.frozen
@@ -130,9 +154,12 @@ class Report:
     @property
     def brief(self) -> str:
         """The platform and the coverage, in one line."""
-        labels = {YES: "announced", BEST_EFFORT: "best effort", PARTLY: "partly announced", NO: "not announced"}
-        groups = {label: [each.pause for each in self.pauses if each.announced == key] for key, label in labels.items()}
-        return "; ".join([self.platform.value, *(f"{key}: {', '.join(each)}" for key, each in groups.items() if each)])
+        groups: dict[str, list[str]] = {}
+        for announced in (YES, BEST_EFFORT, PARTLY, NO):
+            for each in self.pauses:
+                if each.announced == announced:
+                    groups.setdefault("not announced" if announced == NO else each.verdict, []).append(each.pause)
+        return "; ".join([self.platform.value, *(f"{label}: {', '.join(each)}" for label, each in groups.items())])
 
     @property
     def advice(self) -> str:
@@ -164,15 +191,24 @@ def _missing(machine: Machine, plugin: str) -> str:
     return " and ".join(name for name, is_present in needs.items() if not is_present)
 
 
-def report(machine: Machine, adapters: Sequence[AdapterView], absences: Sequence[Mapping[str, Any]] = ()) -> Report:
+def report(
+    machine: Machine,
+    adapters: Sequence[AdapterView],
+    absences: Sequence[Mapping[str, Any]] = (),
+    nodes: Mapping[str, int] | None = None,
+) -> Report:
     """Return the coverage on a machine.
 
     :param absences: the past absences of the machine's node, as in ``GET /v1/inactive/history``.
+    :param nodes: the addresses and user IDs of the running nodes, with which the hook is tested.
     """
     platform, pauses = machine.platform(), []
+    has_run = any(_belongs(each, BACKUPS) for each in absences)
+    hook = list(_hook_coverage(machine, platform, adapters, has_run, nodes or {}))
     for pause in _KINDS:
-        times = [each["began"] for each in absences if _belongs(each, pause)]
-        sources = [*_hook_coverage(machine, platform, pause, bool(times)), *_adapter_coverage(adapters, pause)]
+        past = [each for each in absences if _belongs(each, pause)]
+        seen = {_plugin_of(str(each.get("source"))) for each in past}
+        sources = [*(each for each in hook if each.pause == pause), *_adapter_coverage(adapters, pause, seen)]
         best = min(sources, key=lambda each: (YES, BEST_EFFORT, PARTLY, NO).index(each.announced), default=None)
         best = best or Coverage(pause, NO)
         if best.announced == NO and not best.remedy and platform is Platform.NONE and pause != REBOOTS:
@@ -180,7 +216,7 @@ def report(machine: Machine, adapters: Sequence[AdapterView], absences: Sequence
         elif best.announced in (NO, PARTLY) and not best.remedy:
             broken = next((each.remedy for each in sources if each.remedy), "")
             best = attrs.evolve(best, remedy=broken or _remedy(machine, platform, pause, adapters))
-        pauses.append(attrs.evolve(best, last=max(times, default=None)))
+        pauses.append(attrs.evolve(best, last=max((each["began"] for each in past), default=None)))
     return Report(platform, pauses)
 
 
@@ -192,26 +228,41 @@ def _belongs(absence: Mapping[str, Any], pause: str) -> bool:
     return absence.get("source") == SOURCE if pause == BACKUPS else absence.get("kind") in _KINDS[pause]
 
 
-def _hook_coverage(machine: Machine, platform: Platform, pause: str, has_run: bool) -> Iterator[Coverage]:
+def _hook_coverage(
+    machine: Machine, platform: Platform, adapters: Sequence[AdapterView], has_run: bool, nodes: Mapping[str, int]
+) -> Iterator[Coverage]:
     """Yield what the freeze hook covers: backups, and those VM snapshots that freeze the file systems."""
-    if pause not in (BACKUPS, SNAPSHOTS):
-        return
     agent = agent_of(machine, platform)
-    if agent is not None and (remedy := agent.remedy()):
-        yield Coverage(pause, NO, remedy=remedy)
-    elif agent is not None or cloud_script_announces(machine, platform):
-        by = "the hook of " + (agent.name if agent is not None else "the platform's backups")
-        yield Coverage(pause, YES, by) if pause == BACKUPS else Coverage(pause, PARTLY, f"{by}, if quiesced")
-    elif pause == BACKUPS and has_run:  # Veeam uploads its scripts for each backup, so only the history shows them
-        yield Coverage(pause, YES, "a script that runs 'vbcast hook'")
+    path = agent.script if agent else cloud_script(machine, platform)
+    if not path:
+        if has_run:  # Veeam uploads its scripts for each backup, so only the history shows them
+            yield Coverage(BACKUPS, YES, "a script that runs 'vbcast hook'", evidence=SEEN)
+        return
+    remedy = agent.remedy() if agent else ""
+    check = HookCheck(remedy=remedy) if remedy else check_hook(machine, path, nodes, has_run)
+    if check.remedy:
+        yield from (Coverage(pause, NO, remedy=check.remedy) for pause in (BACKUPS, SNAPSHOTS))
+        return
+    by = "the hook of " + (agent.name if agent else "the platform's backups")
+    evidence = SEEN if has_run else TESTED if check.reached else INSTALLED
+    yield Coverage(SNAPSHOTS, PARTLY, f"{by}, if quiesced", evidence=evidence)
+    advice = script_advice(machine, platform, path)
+    if isinstance(agent, QemuAgent):  # neither the test nor a run by hand has the agent's SELinux domain
+        advice = advice or selinux_advice(machine)
+    elif platform is Platform.VMWARE:
+        by += ", if quiesced"
+        if not any(each.plugin == "vcenter" for each in adapters):
+            advice = advice or _FOR_REMOVALS
+    yield Coverage(BACKUPS, YES, by, advice, evidence=evidence)
 
 
-def _adapter_coverage(adapters: Sequence[AdapterView], pause: str) -> Iterator[Coverage]:
+def _adapter_coverage(adapters: Sequence[AdapterView], pause: str, seen: set[str]) -> Iterator[Coverage]:
     for each in adapters:
         if each.covers(pause) != NO and each.problem:
             yield Coverage(pause, NO, remedy=f"repair the {each.plugin} adapter: {each.problem}")
         elif each.covers(pause) != NO:
-            yield Coverage(pause, each.covers(pause), f"the {each.plugin} adapter")
+            evidence = SEEN if each.plugin in seen else INSTALLED
+            yield Coverage(pause, each.covers(pause), f"the {each.plugin} adapter", evidence=evidence)
 
 
 def _remedy(machine: Machine, platform: Platform, pause: str, adapters: Sequence[AdapterView]) -> str:

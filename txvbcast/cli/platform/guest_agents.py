@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import subprocess
 from contextlib import suppress
 from functools import partial
@@ -13,23 +12,16 @@ from typing import Final, Protocol
 
 import attrs
 
+from txvbcast.admin_client.local_trust import user_name
+from txvbcast.cli.absences.freeze_hook import LIMIT_VARIABLE
+from txvbcast.cli.absences.installation import owner_of
+from txvbcast.cli.platform.hook_script import LIMITS, MARK, SETUP, HookScript
 from txvbcast.cli.platform.machine import AGENT_PORT, Machine, Platform, Step
 from txvbcast.errors import ConfigError
 
-SETUP: Final = "vbcast platform setup"
 RUN_SETUP: Final = f"run '{SETUP}'"
 MANUAL: Final = "docs/operations/planned-pauses.md"
 
-_MARK: Final = f"# Written by '{SETUP}'."
-_SCRIPT: Final = f"""\
-#!/bin/sh
-{_MARK} Remove it only with '{SETUP} --undo':
-# the QEMU guest agent fails every backup if its configured hook is missing.
-case "$1" in
-    freeze | thaw | freezeFail) [ -x {{program}} ] && {{variables}}{{program}} hook "$1" ;;
-esac
-exit 0
-"""
 _CALLS_HOOK: Final = r"""(?m)^[^#\n]*\bvbcast['"]? +hook +(?!libvirt)"""
 
 _QEMU_CONF: Final = "/etc/qemu/qemu-ga.conf"
@@ -38,19 +30,14 @@ _QEMU_DISPATCHERS: Final = ("/etc/qemu-ga/fsfreeze-hook", "/etc/qemu/fsfreeze-ho
 _QEMU_SCRIPT: Final = "/etc/qemu/fsfreeze-hook.d/txvbcast"
 _QEMU_SERVICE: Final = "qemu-guest-agent"
 _QEMU_KEY: Final = f"fsfreeze-hook={_QEMU_SCRIPT}\n"
-_QEMU_GROUP: Final = f"{_MARK}\n[general]\n"
+_QEMU_GROUP: Final = f"{MARK}\n[general]\n"
 #: The values by which QEMU's dispatcher finds the directory beside itself. The second follows symbolic links.
 _BESIDE, _BESIDE_TARGET = '$(dirname -- "$0")/fsfreeze-hook.d', '$(dirname -- "$(realpath $0)")/fsfreeze-hook.d'
 _RESTART_S: Final = 120.0
+_UNCONFINED: Final = "virt_qemu_ga_run_unconfined"
 
 _VMWARE_SCRIPT: Final = "/etc/vmware-tools/backupScripts.d/txvbcast"
 _VMWARE_CONF: Final = "/etc/vmware-tools/tools.conf"
-
-
-def script_text(program: str, variables: dict[str, str]) -> str:
-    """Return a hook script that runs ``program`` with the given environment, and succeeds even if it is gone."""
-    assignments = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
-    return _SCRIPT.format(program=shlex.quote(program), variables=assignments)
 
 
 class GuestAgent(Protocol):
@@ -60,10 +47,14 @@ class GuestAgent(Protocol):
     def name(self) -> str:
         """The agent's display name."""
 
+    @property
+    def script(self) -> str:
+        """The path of the script that runs ``vbcast hook`` for the agent, or that would do so."""
+
     def remedy(self) -> str:
         """Return what to do so that the agent runs ``vbcast hook``, or an empty string if it does."""
 
-    def install(self, script: str) -> list[Step]:
+    def install(self, script: HookScript) -> list[Step]:
         """Return the steps that make the agent run ``script``, as far as that touches no other hook."""
 
     def remove(self) -> list[Step]:
@@ -79,13 +70,32 @@ def agent_of(machine: Machine, platform: Platform) -> GuestAgent | None:
     return None
 
 
-def cloud_script_announces(machine: Machine, platform: Platform) -> bool:
-    """Return whether the user's script for Azure Backup or Google's snapshots runs ``vbcast hook``."""
+def cloud_script(machine: Machine, platform: Platform) -> str:
+    """Return the user's script for Azure Backup or Google's snapshots if it runs the hook, or an empty string."""
     path = "/etc/google/snapshots/pre.sh" if platform is Platform.GCE else ""
     if platform is Platform.AZURE:
         with suppress(ValueError, LookupError, TypeError):
             path = str(json.loads(machine.read("/etc/azure/VMSnapshotScriptPluginConfig.json"))["preScriptLocation"])
-    return _calls_hook(machine, path)
+    return path if _calls_hook(machine, path) else ""
+
+
+def script_advice(machine: Machine, platform: Platform, path: str) -> str:
+    """Return what to do if a working script may wait too long or runs a user's files as root, or an empty string."""
+    text, limit = machine.read(path), LIMITS.get(platform)
+    lacks_limit = limit is not None and not re.search(f"{LIMIT_VARIABLE}|--limit", text)
+    if script := HookScript.parse(text):
+        return RUN_SETUP if lacks_limit or script.owner != owner_of(script.program) else ""
+    return f"set {LIMIT_VARIABLE}={limit} for 'vbcast hook' in {path}" if lacks_limit else ""
+
+
+def selinux_advice(machine: Machine) -> str:
+    """Return what to do if SELinux confines the hooks of the QEMU guest agent, or an empty string."""
+    enforcing, allowed = (
+        machine.read(f"/sys/fs/selinux/{each}")[:1] for each in ("enforce", f"booleans/{_UNCONFINED}")
+    )
+    if (enforcing, allowed) != ("1", "0"):
+        return ""
+    return f"SELinux may keep the guest agent's hook from reaching the node; run 'setsebool -P {_UNCONFINED} on'"
 
 
 def _calls_hook(machine: Machine, path: str) -> bool:
@@ -93,7 +103,7 @@ def _calls_hook(machine: Machine, path: str) -> bool:
 
 
 def _is_ours(machine: Machine, path: str) -> bool:
-    return _MARK in machine.read(path)
+    return MARK in machine.read(path)
 
 
 def _is_foreign(machine: Machine, path: str) -> bool:
@@ -103,14 +113,19 @@ def _is_foreign(machine: Machine, path: str) -> bool:
 def _script_remedy(machine: Machine, path: str) -> str:
     if _is_foreign(machine, path):
         return "" if _calls_hook(machine, path) else f"rename {path}, which is someone else's hook, and {RUN_SETUP}"
-    program = re.search(r"\[ -x (.+?) \] && ", machine.read(path))
-    return "" if program and machine.can_run(path) and os.path.exists(shlex.split(program[1])[0]) else RUN_SETUP
+    script = HookScript.parse(machine.read(path))
+    return "" if script and machine.can_run(path) and os.path.exists(script.program) else RUN_SETUP
 
 
-def _write_script(machine: Machine, path: str, script: str) -> list[Step]:
-    if _is_foreign(machine, path) or machine.read(path) == script and machine.can_run(path):
+def _write_script(machine: Machine, path: str, script: HookScript) -> list[Step]:
+    if _is_foreign(machine, path) or machine.read(path) == script.text and machine.can_run(path):
         return []
-    return [Step(f"write {path}", partial(machine.write, path, script, 0o755))]
+    action = f"write {path}"
+    if script.account:
+        action += f" for the node of user {user_name(script.account)}"
+    if script.owner:
+        action += f", to run as {user_name(script.owner)}, who owns this installation"
+    return [Step(action, partial(machine.write, path, script.text, 0o755))]
 
 
 def _remove_script(machine: Machine, path: str) -> list[Step]:
@@ -135,6 +150,7 @@ class VmwareTools:
 
     machine: Machine
     name = "VMware Tools"
+    script = _VMWARE_SCRIPT
 
     def remedy(self) -> str:
         """See :meth:`GuestAgent.remedy`."""
@@ -144,7 +160,7 @@ class VmwareTools:
             return f"remove execScripts=false from {_VMWARE_CONF}, which disables all backup scripts"
         return _script_remedy(self.machine, _VMWARE_SCRIPT)
 
-    def install(self, script: str) -> list[Step]:
+    def install(self, script: HookScript) -> list[Step]:
         """See :meth:`GuestAgent.install`."""
         return _write_script(self.machine, _VMWARE_SCRIPT, script) if self.machine.has_program("vmtoolsd") else []
 
@@ -163,6 +179,12 @@ class QemuAgent:
 
     machine: Machine
     name = "the QEMU guest agent"
+
+    @property
+    def script(self) -> str:
+        """See :attr:`GuestAgent.script`."""
+        hook = self._hook()
+        return self._script_for(hook) or hook
 
     def remedy(self) -> str:
         """See :meth:`GuestAgent.remedy`."""
@@ -185,7 +207,7 @@ class QemuAgent:
             return f"start the service {_QEMU_SERVICE}"
         return ""
 
-    def install(self, script: str) -> list[Step]:
+    def install(self, script: HookScript) -> list[Step]:
         """See :meth:`GuestAgent.install`."""
         machine, hook = self.machine, self._hook()
         path = self._script_for(hook)

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 from txvbcast.admin_client.http_client import SHORT_S, Api
 from txvbcast.admin_client.local_node import dial
-from txvbcast.admin_client.local_trust import ACCOUNT_VARIABLE
+from txvbcast.admin_client.local_trust import is_node_account
 from txvbcast.api.listeners.local_socket import loopback_of
+from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.platform.adapter_list import added_adapters, with_adapters, without_added
 from txvbcast.cli.platform.coverage import wanted_adapters
-from txvbcast.cli.platform.guest_agents import QemuAgent, VmwareTools, agent_of, script_text
+from txvbcast.cli.platform.guest_agents import QemuAgent, VmwareTools, agent_of
+from txvbcast.cli.platform.hook_check import nodes_to_reach
+from txvbcast.cli.platform.hook_script import LIMITS, HookScript
 from txvbcast.cli.platform.machine import Machine, Step
 from txvbcast.config import Address, Config
 from txvbcast.errors import ConfigError
@@ -37,7 +38,8 @@ def setup_steps(machine: Machine, config: Config | None) -> list[Step]:
             text = with_adapters(config.file, config.file.read_text("utf-8"), plugins)
             steps += _edit(config, f"add {_adapters(plugins)} to {config.file}", text)
     if agent := agent_of(machine, machine.platform()):
-        steps += agent.install(script_text(str(Path(sys.executable).with_name("vbcast")), _trust(config)))
+        program, account = own_program(), _account(config, HookScript.parse(machine.read(agent.script)))
+        steps += agent.install(HookScript(program, owner_of(program), account, LIMITS.get(machine.platform(), "")))
     return steps
 
 
@@ -71,12 +73,15 @@ def _adapters(plugins: list[str]) -> str:
     return f"the adapter{'s' * (len(plugins) > 1)} {' and '.join(plugins)}"
 
 
-def _trust(config: Config | None) -> dict[str, str]:
-    """Return the environment in which the hook, which runs as root, trusts the owner of the node's data."""
+def _account(config: Config | None, installed: HookScript | None) -> int:
+    """Return the ID of the node's user: the owner of its data, or of its socket, or the one in the installed script."""
     with suppress(OSError):
         if config is not None and (uid := config.data_dir.stat().st_uid):
-            return {ACCOUNT_VARIABLE: str(uid)}
-    return {}
+            return uid
+    users = {uid for uid in nodes_to_reach(config).values() if uid and not is_node_account(uid)}
+    if len(users) == 1:
+        return users.pop()
+    return installed.account if installed else 0
 
 
 def _edit(config: Config, action: str, text: str) -> list[Step]:

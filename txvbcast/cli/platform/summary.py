@@ -7,8 +7,10 @@ from urllib.parse import urlsplit
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import Api
+from txvbcast.admin_client.local_node import node_owners
 from txvbcast.admin_client.local_tcp import is_own_address
 from txvbcast.cli.platform.coverage import Report, configured_adapters, report, running_adapters
+from txvbcast.cli.platform.hook_check import nodes_to_reach
 from txvbcast.cli.platform.machine import Machine
 from txvbcast.cli.platform.setup import apply, setup_steps
 from txvbcast.config import Config
@@ -30,7 +32,8 @@ def of_running_node(machine: Machine, api: Api, status: NodeStatus) -> Report:
     except CommandError:
         absences = []
     own = [each for each in absences if each.get("member") == status["node_id"]]
-    return report(machine, running_adapters(status), own)
+    url = urlsplit(api.url)
+    return report(machine, running_adapters(status), own, node_owners(url.hostname or "", url.port or 0))
 
 
 def of_new_node(config: Config, set_up: bool, say: Callable[[str], object]) -> dict[str, object]:
@@ -46,6 +49,6 @@ def of_new_node(config: Config, set_up: bool, say: Callable[[str], object]) -> d
         apply(steps, lambda step: say(printable(f"Done: {step.text}")))
     except (ConfigError, CommandError) as error:
         raise ConfigError(f"the node is installed, but: {error}; then run 'vbcast platform setup'") from error
-    found = report(machine, configured_adapters(load(config.file) if steps else config))
+    found = report(machine, configured_adapters(load(config.file) if steps else config), nodes=nodes_to_reach(config))
     say(f"Platform: {found.brief}." + (f"\n{found.advice[0].upper()}{found.advice[1:]}." if found.advice else ""))
     return {**found.to_json(), "changes": [step.text for step in steps]}
