@@ -399,10 +399,12 @@ class Clearance:
     :ivar confirmed: whether the other members have confirmed the absence and are continuing without this node.
     :ivar unsafe: the reason why the cluster cannot tolerate the absence. Empty if the absence is safe, or if the
         cluster did not respond in time.
+    :ivar has_turn: whether the change may proceed unconfirmed, because the other absent members are only being copied.
     """
 
     confirmed: bool
     unsafe: str = ""
+    has_turn: bool = False
 
 
 class IChangeSink(Interface):

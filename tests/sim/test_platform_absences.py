@@ -157,3 +157,65 @@ class LeaseTests(PlatformCase):
         world.restart(2)
         world.run(2 * TTL_S)
         self.assertEqual(self.holders.ended, 0)
+
+
+class TurnTests(PlatformCase):
+    def take_turns(self, notice, gap_s):
+        """Pause each node once it is released. Return the masters at those times."""
+        world, masters = self.world, {}
+        absences = self.begin(notice, 1, 2, 3, gap_s=gap_s)
+        waiting = {node_id: absence.go for node_id, absence in absences.items()}
+        while waiting:
+            world.run_until(lambda: any(each.called for each in waiting.values()), 3.0, "a turn", 0.01)
+            (node_id,) = (each for each in waiting if waiting[each].called)
+            self.assertEqual(self.successResultOf(waiting.pop(node_id)).unsafe, "")
+            masters[node_id] = world.master()
+            world.run(0.5)
+            world.freeze(node_id)
+            outcome = world.submit(node_id % 3 + 1, b"%d" % node_id)
+            world.run(2.0)
+            self.assertEqual(outcome.kind, "committed")
+            self.assertFalse(any(each.called for each in waiting.values()))
+            world.thaw(node_id)
+            absences[node_id].end("done")
+        return masters
+
+    def test_hooks_take_turns_during_copies_and_none_pauses_the_master(self):
+        for seed, copied in enumerate(((1, 2, 3), (3, 2, 1), (2, 3), (2,), ())):
+            for gap_s in (0.0, 0.2):
+                self.start(seed=seed)
+                self.begin(COPY, *copied, gap_s=gap_s)
+                for node_id, master in self.take_turns(HOOK, gap_s).items():
+                    self.assertNotIn(master, (0, node_id))
+
+    def test_hooks_take_turns_with_a_configured_floor(self):
+        self.start(quorum=QuorumConfig(planned_floor=2))
+        self.begin(COPY, 1, 2, 3)
+        self.assertEqual(len(self.take_turns(HOOK, 0.0)), 3)
+
+    def test_vmotions_take_turns_with_and_without_a_second_adapter(self):
+        for copied in ((1, 2, 3), ()):
+            self.start()
+            self.begin(COPY, *copied)
+            self.assertEqual(len(self.take_turns(VMOTION, 0.0)), 3)
+
+    def test_hook_does_not_wait_for_a_vmotion(self):
+        self.start()
+        self.begin(VMOTION, 3)
+        self.assertEqual(self.successResultOf(self.begin(HOOK, 2, gap_s=1.0)[2].go).unsafe, "")
+
+    def test_hook_waits_while_a_copied_member_is_paused(self):
+        world = self.start()
+        self.begin(COPY, 3)
+        world.freeze(3)
+        world.run(1.0)
+        released = self.begin(HOOK, 2, gap_s=2.0)[2].go
+        self.assertNoResult(released)
+        world.thaw(3)
+        world.run(2.0)
+        self.assertEqual(self.successResultOf(released).unsafe, "")
+
+    def test_other_callers_wait_for_a_copy(self):
+        self.start()
+        self.begin(COPY, 3)
+        self.assertNoResult(self.begin(attrs.evolve(HOOK, during_copies=False), 2, gap_s=3.0)[2].go)

@@ -99,7 +99,8 @@ class AbsenceRequests:
             raise Problem("bad-request", str(error)) from error
         # Klein cancels the handler when the client disconnects.
         clearance = await absence.wait(ends_if_cancelled=body.on_timeout is not None)
-        if notice.refusable and not clearance.confirmed:
+        may_proceed = clearance.confirmed or clearance.has_turn
+        if notice.refusable and not may_proceed:
             absence.end("cancelled")
         document = {
             "change_id": absence.change_id,
@@ -107,7 +108,9 @@ class AbsenceRequests:
             "confirmed": clearance.confirmed,
             "expected_ms": round(absence.announced_s * 1000),
         }
-        if not clearance.confirmed and (notice.refusable or clearance.unsafe == CHANGE_ENDED):
+        if clearance.has_turn:
+            document["has_turn"] = True
+        if not may_proceed and (notice.refusable or clearance.unsafe == CHANGE_ENDED):
             document["refused"] = True
         return respond(request, {**document, **({"unsafe": clearance.unsafe} if clearance.unsafe else {})})
 

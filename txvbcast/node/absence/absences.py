@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from txvbcast import errors
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.config.units import DURATION_S_MAX, format_duration
+from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.core import effects, inputs
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.membership_table import unsafe_now
@@ -24,6 +24,7 @@ from txvbcast.core.restarts import BEGUN, concluded, unfinished
 from txvbcast.core.view import ReplicaView
 from txvbcast.core.vm_changes import is_from, owner_in
 from txvbcast.interfaces import Clearance
+from txvbcast.node.absence import slots
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, AbsenceState, Notice, check_outcome
 from txvbcast.node.event_log import EventLog
@@ -252,24 +253,8 @@ class Absences:
         :param member: the member, or None for this node.
         :param expected_s: the expected duration of the absence in seconds.
         """
-        view, config = self._view, self._view.config
-        node = self._known_member(member)
-        if not view.master:
-            return "no master is known, so the absence cannot be checked"
-        if view.master != node and view.standing_of(view.master) is Standing.INACTIVE:
-            return f"the master, node {view.master}, is absent, and no member has taken over"
-        if expected_s is not None and expected_s > config.inactivity.max_s:
-            longest = format_duration(config.inactivity.max_s)
-            return f"{format_duration(expected_s)} is longer than inactivity.max ({longest}), the limit for an absence"
-        unsafe = view.unsafe_without(node, keep_vote)
-        if unsafe:
-            return unsafe
-        absent = [
-            f"node {other.id} is {view.standing_of(other.id).value}{_for(view.absence_kind_of(other.id))}"
-            for other in view.members
-            if other.id != node and view.standing_of(other.id) in (Standing.INACTIVE, Standing.CATCHING_UP)
-        ]
-        return self._slots_full(absent)
+        notice = Notice("", {}, "", holdable=True, expected_s=expected_s, keep_vote=keep_vote)
+        return slots.refusal(self._view, self._known_member(member), notice)
 
     def blocked_reason(self, absence: Absence) -> str:
         """Return why a queued absence cannot be announced now, or an empty string if it can."""
@@ -278,30 +263,21 @@ class Absences:
             return f"node {member} is no longer a member"
         if member != view.node_id and view.standing_of(member) is Standing.CATCHING_UP:
             return f"node {member} is catching up"  # after a pause, it would take the announcement for a stale one
-        return self.refusal(member, absence.notice.expected_s, absence.notice.keep_vote)
+        return slots.refusal(view, member, absence.notice)
 
     def came_before(self, absence: Absence) -> str:
-        """Return why an announced absence must be postponed, or an empty string if it may proceed.
-
-        It must wait if ``inactivity.at_once`` other members are already inactive, and their absences were logged first.
-        """
-        table, member = self._view.table, absence.member
-        own = table.get(member)
-        if own is None:
+        """Return why an announced absence must be postponed, or an empty string if it need not."""
+        if self._view.table.get(absence.member) is None:
             return self.blocked_reason(absence)
-        since = own.since if own.standing is Standing.INACTIVE else self._view.tail + 1
-        absent = [
-            f"node {other.node_id} is inactive{_for(other.kind)}"
-            for other in table.members
-            if other.node_id != member and other.standing is Standing.INACTIVE and other.since < since
-        ]
-        return self._slots_full(absent)
+        unsafe = absence.record.unsafe if absence.record and absence.is_in_effect else ""
+        return slots.came_before(self._view, absence.member, absence.notice, unsafe)
 
-    def _slots_full(self, absent: list[str]) -> str:
-        at_once = self._view.config.inactivity.at_once
-        if len(absent) < at_once:
-            return ""
-        return f"{', '.join(absent)}; inactivity.at_once allows only {at_once} absent at a time"
+    def offer_turn(self, absence: Absence) -> None:
+        """Release an absence that is unsafe only because other members are being copied, if its turn has come."""
+        record = absence.record
+        if record is not None and record.unsafe and slots.has_turn(self._view, absence.member, absence.notice):
+            absence.record = replace(record, unsafe="")
+            self._respond(absence, Clearance(confirmed=False, has_turn=True), record.announced_s)
 
     # --- records -----------------------------------------------------------------------------
 
@@ -388,21 +364,23 @@ class Absences:
         self._report_estimate(absence, now_s)
 
     def on_answered(self, effect: effects.ChangeAnswered) -> None:
-        """Record the cluster's response to an announcement, and pass it to the caller.
-
-        A confirmation waits for the drain. Its limit starts only now, because calls cannot finish during a handover.
-        """
+        """Record the cluster's response to an announcement, and pass it to the caller."""
         absence, record = self._announced(effect.change_id)
         absence.record = replace(record, confirmed=effect.confirmed, unsafe=effect.unsafe)
+        if not (effect.unsafe and absence.takes_turn and absence.notice.during_copies):  # see offer_turn
+            self._respond(absence, Clearance(effect.confirmed, effect.unsafe), record.announced_s)
+
+    def _respond(self, absence: Absence, clearance: Clearance, announced_s: float) -> None:
+        """Pass on a response. A positive one waits for the drain, in which calls can finish only after a handover."""
         began_s, left_s = absence.began_s, absence.left_s
 
         def respond(_: None = None) -> None:
             if absence.began_s == began_s:  # it was not withdrawn and announced again during the drain
-                absence.on_response(Clearance(effect.confirmed, effect.unsafe))
+                absence.on_response(clearance)
 
-        if effect.confirmed and left_s > 0:
+        if (clearance.confirmed or clearance.has_turn) and left_s > 0:
             delay_s = self._allow_for_delay(absence, left_s)
-            limit_s = min(DRAIN_FRACTION * record.announced_s, (left_s - delay_s) / 2)
+            limit_s = min(DRAIN_FRACTION * announced_s, (left_s - delay_s) / 2)
             self.wait_for_drain(absence.member, limit_s, delay_s).addCallback(respond)
         else:
             respond()
@@ -473,7 +451,3 @@ class Absences:
 
 def _at_least_0(seconds: float) -> float:
     return min(seconds, DURATION_S_MAX) if seconds > 0 else 0.0
-
-
-def _for(kind: str) -> str:
-    return f" ({kind})" if kind else ""

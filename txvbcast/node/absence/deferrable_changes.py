@@ -78,6 +78,9 @@ class Announcer(Protocol):
     def came_before(self, absence: Absence, /) -> str:
         """Return why an announced absence must give way to one that was logged first, or an empty string."""
 
+    def offer_turn(self, absence: Absence, /) -> None:
+        """Release an announced absence that needs no confirmation, if its turn has come."""
+
     def announce(self, absence: Absence, holdable: bool, /) -> None:
         """Begin the absence's VM change in the protocol core."""
 
@@ -271,6 +274,8 @@ class Absence:
             # There may never be a response: a master without a successor does not log its own absence.
             if reason := absences.came_before(self):
                 self.machine.withdraw(reason)
+            else:
+                absences.offer_turn(self)
         elif (reason := absences.blocked_reason(self)) or now_s < self._retry_s:
             self.blocked_reason, self._free_since_s = reason or self.blocked_reason, inf
         else:
@@ -291,7 +296,7 @@ class Absence:
     def _on_deadline(self) -> None:
         self.deadline_s = min(self.deadline_s, self.absences.clock.seconds())
         if self.state is not AbsenceState.QUEUED:
-            self.machine.clear(Clearance(confirmed=False))
+            self.machine.clear(Clearance(confirmed=False, unsafe=self.record.unsafe if self.record else ""))
         elif self.notice.refusable:
             self.machine.end("cancelled", self.blocked_reason)
         else:

@@ -7,15 +7,12 @@ only being copied. The master cannot confirm it then, so the log order alone rel
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from txvbcast.config.units import format_duration
 from txvbcast.core.membership_table import Member, is_quorum
 from txvbcast.core.view import ReplicaView
+from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.wire.messages import Standing
-
-if TYPE_CHECKING:
-    from txvbcast.node.absence.deferrable_changes import Notice
 
 
 def refusal(view: ReplicaView, member: int, notice: Notice) -> str:
@@ -41,19 +38,19 @@ def refusal(view: ReplicaView, member: int, notice: Notice) -> str:
     return _slots_full(view, absent)
 
 
-def must_withdraw(view: ReplicaView, member: int, notice: Notice, is_unsafe: bool) -> bool:
-    """Return whether an announced change must wait again, because of absences that the log has before it.
+def came_before(view: ReplicaView, member: int, notice: Notice, unsafe: str) -> str:
+    """Return why an announced change must give way to absences that the log has before it, or an empty string.
 
-    :param is_unsafe: whether the master has responded that the normal voters are no quorum.
+    :param unsafe: the master's reason for not confirming the change, if it has given one.
     """
     own = view.table[member]
     position = _position(own) if own.standing is Standing.INACTIVE else view.tail + 1
     others = [each for each in view.table.members if each is not own and each.standing is Standing.INACTIVE]
     later = [each.node_id for each in others if _position(each) >= position]
-    if is_unsafe and not _others_can_commit(view, member, notice, later):
-        return True
-    before = sum(_occupies_slot(each, notice) for each in others if each.node_id not in later)
-    return before >= view.config.inactivity.at_once
+    if unsafe and not _others_can_commit(view, member, notice, later):
+        return unsafe
+    before = [each for each in others if each.node_id not in later and _occupies_slot(each, notice)]
+    return _slots_full(view, [_describe(each.node_id, each.standing, each.kind) for each in before])
 
 
 def has_turn(view: ReplicaView, member: int, notice: Notice) -> bool:
