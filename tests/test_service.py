@@ -293,7 +293,7 @@ class EmbeddingApiTests(EmbeddedCase):
         first, second = Clearing(), RecordingObserver()
         for observer in (first, second):
             service.observe(observer)
-        service.driver.emit_event("adapter_lost", "a test", {})
+        service.driver.emit_event({"kind": "adapter_lost", "reason": "a test"})
         self.assertEqual((first.events, second.events), ([("adapter_lost", 1)],) * 2)
         self.assertRaises(TypeError, service.observe, None)
 

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from twisted.internet.defer import Deferred
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.view import ReplicaView
 from txvbcast.errors import Committed, SubmissionError
+from txvbcast.events import Event
 from txvbcast.wire.messages import Label, Mode
-
-#: An event as subscribers receive it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and further details.
-Event = dict[str, Any]
 
 
 class EventSource(Protocol):
@@ -123,5 +121,5 @@ class DataNode(Protocol):
     def missing_level_reason(self, level: int, /) -> str:
         """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+    def emit_event(self, event: Event) -> None:
         """Emit an event about this node."""

@@ -72,11 +72,18 @@ groups:
           action: "see the log of the node with the higher ID for the reason"
 
       - alert: TxvbcastMasterChangesOften
-        expr: max by (job) (increase(txvbcast_master_changes_total[30m])) > 10
+        expr: max by (job) (increase(txvbcast_failovers_total[30m])) > 10
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the master has changed {{ $value | printf \"%.0f\" }} times in half an hour"
+          summary: "{{ $labels.job }}: the master was lost {{ $value | printf \"%.0f\" }} times in half an hour"
           action: "check the load on the machines, or increase heartbeat.timeout"
+
+      - alert: TxvbcastUnannouncedPause
+        expr: increase(txvbcast_unannounced_pauses_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} was paused without an announcement"
+          action: "run vbcast doctor and vbcast platform on that machine"
 
       - alert: TxvbcastCommitsSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(txvbcast_commit_seconds_bucket[5m]))) > 1

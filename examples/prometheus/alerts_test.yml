@@ -118,21 +118,33 @@ tests:
               action: 'see the log of the node with the higher ID for the reason'
   - interval: 15s
     input_series:
-      - {series: 'txvbcast_master_changes_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '1+0.25x200'}
+      - {series: 'txvbcast_failovers_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '1+0.25x200'}
     alert_rule_test:
       - alertname: TxvbcastMasterChangesOften
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast'}
             exp_annotations:
-              summary: 'txvbcast: the master has changed 30 times in half an hour'
+              summary: 'txvbcast: the master was lost 30 times in half an hour'
               action: 'check the load on the machines, or increase heartbeat.timeout'
+  - interval: 15s
+    input_series:
+      - {series: 'txvbcast_unannounced_pauses_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '0x10 1x10'}
+    alert_rule_test:
+      - alertname: TxvbcastUnannouncedPause
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
+            exp_annotations:
+              summary: 'txvbcast: 192.0.2.1:8412 was paused without an announcement'
+              action: 'run vbcast doctor and vbcast platform on that machine'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_commit_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",mode="broadcast",le="1.0"}', values: '0+0x80'}
       - {series: 'txvbcast_commit_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",mode="broadcast",le="2.0"}', values: '0+100x80'}
       - {series: 'txvbcast_commit_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",mode="broadcast",le="+Inf"}', values: '0+100x80'}
     alert_rule_test:
+      - {alertname: TxvbcastUnannouncedPause, eval_time: 45m}
       - {alertname: TxvbcastCommitsSlow, eval_time: 0s}
       - alertname: TxvbcastCommitsSlow
         eval_time: 15m
@@ -304,7 +316,9 @@ tests:
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2",standing="failed"}', values: '0x200'}
       - {series: 'txvbcast_member_remaining_seconds{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2"}', values: '7200-15x200'}
       - {series: 'txvbcast_member_linked{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2"}', values: '0x200'}
-      - {series: 'txvbcast_master_changes_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '1x100 2x50 3x50'}
+      - {series: 'txvbcast_master_changes_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '1+1x200'}
+      - {series: 'txvbcast_failovers_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '1x200'}
+      - {series: 'txvbcast_unannounced_pauses_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '0x200'}
       - {series: 'txvbcast_commit_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",mode="broadcast",le="1.0"}', values: '0+100x200'}
       - {series: 'txvbcast_commit_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",mode="broadcast",le="+Inf"}', values: '0+100x200'}
       - {series: 'txvbcast_transactions_failed_total{job="txvbcast",instance="192.0.2.1:8412",kind="aborted"}', values: '0+3x200'}
@@ -324,6 +338,7 @@ tests:
       - {alertname: TxvbcastNodeCutOff, eval_time: 45m}
       - {alertname: TxvbcastLinkMissing, eval_time: 45m}
       - {alertname: TxvbcastMasterChangesOften, eval_time: 45m}
+      - {alertname: TxvbcastUnannouncedPause, eval_time: 45m}
       - {alertname: TxvbcastCommitsSlow, eval_time: 45m}
       - {alertname: TxvbcastOverloaded, eval_time: 45m}
       - {alertname: TxvbcastDiskFull, eval_time: 45m}

@@ -12,6 +12,7 @@ from zope.interface.verify import verifyObject
 
 from txvbcast.adapters import sink as sinks
 from txvbcast.adapters.sink import ChangeSink
+from txvbcast.events import Event, details_of
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Notice
 
@@ -68,8 +69,8 @@ class RecordingNode:
     def stop_for(self, reason: str) -> None:
         self.calls.append(("stop_for", reason))
 
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        self.calls.append(("emit_event", kind, reason, facts))
+    def emit_event(self, event: Event) -> None:
+        self.calls.append(("emit_event", event["kind"], event["reason"], details_of(event)))
 
 
 class SinkTests(unittest.SynchronousTestCase):

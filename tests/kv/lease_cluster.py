@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +12,7 @@ from twisted.internet.task import Clock
 from txvbcast.config.settings import LimitsConfig
 from txvbcast.core import epochs
 from txvbcast.errors import NoQuorum
+from txvbcast.events import Event
 from txvbcast.interfaces import Run
 from txvbcast.kv.lessor import Lessor
 from txvbcast.kv.manager import KeyValueManager
@@ -104,8 +105,8 @@ class Node:
         self.callLater(self.cluster.delay_s(), commit if error is None else lambda: done.errback(error))
         return done
 
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        self.events.add(kind, self.node_id, reason, 0.0, dict(facts))
+    def emit_event(self, event: Event) -> None:
+        self.events.add({"node_id": self.node_id, **event}, 0.0)
 
     def follow(self) -> None:
         """Learn of the current epoch."""
@@ -115,7 +116,7 @@ class Node:
             term = SimpleNamespace(epoch=cluster.epoch, opened=True, paused="")
             view.preceding_epoch = cluster.follows
             view.term = term if view.master == self.node_id else None
-            self.emit_event("mastership", "", {})
+            self.emit_event({"kind": "mastership", "reason": ""})
             self.callLater(0.0, self.on_commit, 0)
 
 
@@ -168,7 +169,7 @@ class LeaseCluster:
         self.peers[member].core = SimpleNamespace(standing=standing, kind=kind)
         if standing is Standing.INACTIVE:
             for node in self.nodes.values():
-                node.callLater(0.0, node.emit_event, "node_inactive", "", {})
+                node.callLater(0.0, node.emit_event, {"kind": "node_inactive", "reason": ""})
 
     def stall(self, seconds: float) -> None:
         """Stall the master from now on."""

@@ -287,7 +287,7 @@ class HomeTests(unittest.SynchronousTestCase):
         self.flights = count(1)
 
     def enter(self, state: str) -> None:
-        self.events.add("own_standing", 1, "", 0.0, {"state": state})
+        self.events.add({"kind": "own_standing", "node_id": 1, "reason": "", "state": state}, 0.0)
 
     def prepare(self) -> Deferred[Any]:
         tx = Tx("journal", b"even", Mode.TWO_PHASE, f"1.1.{next(self.flights)}", 0)

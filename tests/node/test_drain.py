@@ -98,7 +98,7 @@ class DrainTests(SynchronousTestCase):
 
     def enter(self, state: str, node_id: int = 1) -> None:
         self.replicas[node_id].own.core.state = OwnState(state)
-        self.events[node_id].add("own_standing", node_id, "", 0.0, {"state": state})
+        self.events[node_id].add({"kind": "own_standing", "node_id": node_id, "reason": "", "state": state}, 0.0)
         self.clock.advance(0)
 
     def announce(self) -> Any:
@@ -266,7 +266,7 @@ class DrainTests(SynchronousTestCase):
         self.clock.advance(0)
         self.successResultOf(self.drains[2].wait(1, LIMIT_S))
         self.enter("normal")
-        self.events[2].add("node_inactive", 1, "", 0.0, {})
+        self.events[2].add({"kind": "node_inactive", "node_id": 1, "reason": ""}, 0.0)
         self.assertNoResult(self.drains[2].wait(1, LIMIT_S))
 
     def test_unannounced_pause_drains_nothing(self) -> None:

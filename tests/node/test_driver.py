@@ -252,7 +252,9 @@ class EffectTests(ScriptedCase):
         self.assertEqual(self.ledger.told[-1], ("abort", b"b"))
 
     def test_notify_adds_an_event_with_wall_time_and_details(self) -> None:
-        self.execute(effects.Notify("node_failed", 3, "it is silent", {"standing": "failed"}))
+        self.execute(
+            effects.Notify({"kind": "node_failed", "node_id": 3, "reason": "it is silent", "standing": "failed"})
+        )
         (event,) = self.driver.events.since(0)
         self.assertEqual(
             event,
@@ -268,7 +270,7 @@ class EffectTests(ScriptedCase):
 
     def test_events_and_candidacies_are_counted(self) -> None:
         for role in ("probing", "claiming", "follower", "claiming"):
-            self.execute(effects.Notify("mastership", 1, "for the test", {"role": role}))
+            self.execute(effects.Notify({"kind": "mastership", "node_id": 1, "reason": "for the test", "role": role}))
         self.assertEqual((self.driver.node_metrics.events["mastership"], self.driver.node_metrics.elections), (4, 2))
 
 

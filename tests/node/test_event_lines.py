@@ -9,39 +9,42 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial import unittest
 
 from tests.node.test_driver import ScriptedCase
-from txvbcast.config import EVENT_KINDS
 from txvbcast.core.effects import Notify
-from txvbcast.node.event_lines import SUMMARIES, EventLevels, describe
+from txvbcast.events import Event
+from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.sim.world import World
 
 
-def role_change(before: str, role: str, epoch: int = 1) -> Notify:
+def role_change(before: str, role: str, epoch: int = 1) -> Event:
     """Return the event for a change of node 1's role."""
-    return Notify("mastership", 1, "a reason", {"role": role, "before": before, "epoch": epoch})
+    return {"kind": "mastership", "node_id": 1, "reason": "a reason", "role": role, "before": before, "epoch": epoch}
 
 
 class WordingTests(ScriptedCase):
     def test_line_has_summary_reason_remaining_details_and_kind(self) -> None:
         details = {"standing": "failed", "seq": 7, "source": ""}
         with capturedLogs() as logged:
-            self.execute(Notify("node_failed", 3, "it is silent", details))
+            self.execute(Notify({"kind": "node_failed", "node_id": 3, "reason": "it is silent", **details}))
         (line,) = logged
         self.assertEqual(formatEvent(line), "node 3 has failed: it is silent (seq=7) [node_failed]")
         self.assertEqual((line["kind"], line["event"]["standing"]), ("node_failed", "failed"))
 
-    def test_every_event_kind_has_a_summary(self) -> None:
-        self.assertEqual({*SUMMARIES, "mastership"}, set(EVENT_KINDS))
-
     def test_summary_states_the_new_role_standing_or_master(self) -> None:
         for event, summary in (
             (role_change("follower", "probing"), "probing for a master"),
-            (Notify("mastership", 2, "", {"suspect": 2}), "node 2 is suspected of failure"),
+            ({"kind": "mastership", "node_id": 2, "reason": "", "suspect": 2}, "node 2 is suspected of failure"),
             (
-                Notify("own_standing", 1, "", {"state": "catching_up", "before": "returning"}),
+                {"kind": "own_standing", "node_id": 1, "reason": "", "state": "catching_up", "before": "returning"},
                 "this node is catching up",
             ),
-            (Notify("master_changed", 2, "", {"master": 2, "before": None}), "node 2 became master"),
-            (Notify("master_changed", 2, "", {"master": 2, "before": 1}), "node 2 replaced node 1 as master"),
+            (
+                {"kind": "master_changed", "node_id": 2, "reason": "", "master": 2, "before": None},
+                "node 2 became master",
+            ),
+            (
+                {"kind": "master_changed", "node_id": 2, "reason": "", "master": 2, "before": 1},
+                "node 2 replaced node 1 as master",
+            ),
         ):
             self.assertEqual(describe(event), (summary, ""))
 
@@ -72,6 +75,16 @@ class LevelTests(unittest.SynchronousTestCase):
             self.assertEqual(sum(event["kind"] == "mastership" for event in events.since(newest_id)), len(levels))
             world.network.heal()
 
+    def test_failed_member_and_lost_quorum_are_the_only_warnings_of_an_outage(self) -> None:
+        world = World(1, 3)
+        with capturedLogs() as logged:
+            world.run_until(world.quiet, 30.0, "everything is settled")
+            for node_id in (3, 2):
+                world.crash(node_id)
+                world.run(10.0)
+        warnings = {line["kind"] for line in logged if "kind" in line and line["log_level"] is LogLevel.warn}
+        self.assertEqual(warnings, {"node_failed", "quorum_lost"})
+
     def test_probe_after_a_new_master_or_epoch_is_logged_at_info(self) -> None:
         """The core forgets when it last heard from a master if that master's process is gone."""
         levels = EventLevels(lambda: float("-inf"))
@@ -80,8 +93,8 @@ class LevelTests(unittest.SynchronousTestCase):
             (role_change("follower", "probing"), LogLevel.debug),
             (role_change("probing", "claiming"), LogLevel.info),
             (role_change("follower", "probing", epoch=2), LogLevel.info),
-            (Notify("master_changed", 2, "", {}), LogLevel.info),
+            ({"kind": "master_changed", "node_id": 2, "reason": ""}, LogLevel.info),
             (role_change("follower", "probing", epoch=2), LogLevel.info),
-            (Notify("log_diverged", 2, "", {}), LogLevel.warn),
+            ({"kind": "log_diverged", "node_id": 2, "reason": ""}, LogLevel.warn),
         ):
             self.assertIs(levels.level_of(event), expected, event)

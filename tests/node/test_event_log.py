@@ -7,8 +7,9 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from tests.properties import given
+from txvbcast.events import Event
 from txvbcast.node import event_log
-from txvbcast.node.event_log import Event, EventLog
+from txvbcast.node.event_log import EventLog
 
 
 class EventLogTests(unittest.TestCase):
@@ -21,14 +22,16 @@ class EventLogTests(unittest.TestCase):
     def add(self, count: int = 1) -> None:
         """Add ``count`` events."""
         for _ in range(count):
-            self.log.add("node_normal", 2, "it has caught up", 1e9, {})
+            self.log.add({"kind": "node_normal", "node_id": 2, "reason": "it has caught up"}, 1e9)
 
     def ids(self, since: int) -> list[object]:
         """Return the IDs of the events after ``since``."""
         return [event["id"] for event in self.log.since(since)]
 
     def test_event_has_id_kind_node_reason_time_and_details(self) -> None:
-        event = self.log.add("node_failed", 3, "it is silent", 1.5e9, {"standing": "failed"})
+        event = self.log.add(
+            {"kind": "node_failed", "node_id": 3, "reason": "it is silent", "standing": "failed"}, 1.5e9
+        )
         expected = {
             "id": 1,
             "kind": "node_failed",
@@ -61,7 +64,7 @@ class EventLogTests(unittest.TestCase):
         self.patch(event_log, "EVENTS_KEPT", 10_000)
         log = EventLog()
         for _ in range(10_001):
-            log.add("mastership", 1, "", 0.0, {})
+            log.add({"kind": "mastership", "node_id": 1, "reason": ""}, 0.0)
         self.assertEqual((log.oldest_id, log.newest_id), (2, 10_001))
 
     def test_subscriber_gets_new_events_until_it_unsubscribes(self) -> None:

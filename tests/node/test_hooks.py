@@ -91,7 +91,7 @@ class HooksCase(unittest.TestCase):
 
     def emit(self, kind: str = "node_inactive", node_id: int = 2, reason: str = "", **facts: Any) -> None:
         """Emit an event."""
-        self.events.add(kind, node_id, reason, 1.5, facts)
+        self.events.add({"kind": kind, "node_id": node_id, "reason": reason, **facts}, 1.5)
 
     async def until(self, condition: Callable[[], object]) -> None:
         """Wait for a condition; the test's own timeout limits the wait."""

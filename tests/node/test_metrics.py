@@ -22,8 +22,8 @@ class FailoverTests(SynchronousTestCase):
     def test_candidate_counts_an_election_after_a_pre_vote_but_not_a_handover(self) -> None:
         metrics = NodeMetrics()
         for before, failovers in (("follower", 0), ("probing", 1), ("follower", 1)):
-            metrics.note("mastership", {"role": "claiming", "before": before})
-            metrics.note("master_changed", {})
+            metrics.note({"kind": "mastership", "role": "claiming", "before": before})
+            metrics.note({"kind": "master_changed"})
             self.assertEqual(metrics.failovers, failovers)
 
     def test_voter_counts_a_claim_for_silence_once_but_not_a_handover(self) -> None:
@@ -31,7 +31,7 @@ class FailoverTests(SynchronousTestCase):
         for reasons, failovers in (([ClaimWhy.HANDOVER], 0), ([ClaimWhy.SILENCE] * 2, 1), ([], 1)):
             for why in reasons:
                 metrics.note_claim(Claim(2, why, 1))
-            metrics.note("master_changed", {})
+            metrics.note({"kind": "master_changed"})
             self.assertEqual(metrics.failovers, failovers)
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted.logger import capturedLogs
 from twisted.trial import unittest
 
 from tests.node.test_absences import AbsencesCase
 from tests.store.samples import absence
 from txvbcast.core.inputs import PastAbsence
-from txvbcast.node.absence.pause_history import DAY_S, STORED_PER_DAY_MAX, PauseHistory
+from txvbcast.node.absence.pause_history import DAY_S, LATE_REPORT_S, STORED_PER_DAY_MAX, PauseHistory
+from txvbcast.node.metrics import NodeMetrics
 
 NOW_S = 100.0 * DAY_S
 
@@ -24,6 +26,7 @@ class ClusterTests(AbsencesCase):
         for _ in range(2):
             self.world.nodes[2].driver.was_paused(2.0, "its marker has moved")
         self.assertEqual(self.counts(), (0, 1))
+        self.assertEqual(self.world.nodes[2].driver.node_metrics.unannounced_pauses, 1)
         held = self.hold(3)  # the record is saved with the next write
         self.until(lambda: 3 in self.clearances, "the answer")
         held.end("done")
@@ -40,6 +43,24 @@ class ClusterTests(AbsencesCase):
         held.end("done")
         self.assertEqual(self.counts(), (1, 0))
 
+    def test_only_a_pause_outside_an_absence_is_a_warning_and_counts_in_the_metric(self) -> None:
+        driver = self.world.nodes[2].driver
+
+        def pause() -> tuple[str, int]:
+            with capturedLogs() as logged:
+                driver.was_paused(1.0, "its marker has moved")
+            (line,) = (each for each in logged if "marker" in each.get("reason", ""))
+            return line["log_level"].name, driver.node_metrics.unannounced_pauses
+
+        held = self.hold(2)
+        self.until(lambda: 2 in self.clearances, "the answer")
+        self.assertEqual(pause(), ("info", 0))
+        held.end("done")
+        self.until(lambda: driver.view.is_normal, "the return")
+        self.assertEqual(pause(), ("info", 0))  # a late report of the same pause
+        self.world.run(2 * LATE_REPORT_S)
+        self.assertEqual(pause(), ("warn", 1))
+
     def test_crash_is_no_pause(self) -> None:
         self.world.crash(2)
         self.until(lambda: self.standing(1, of=2) == "failed", "the failure")
@@ -50,7 +71,7 @@ class ClusterTests(AbsencesCase):
 class HistoryTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.stored: list[PastAbsence] = []
-        self.history = PauseHistory(1, [], self.stored.append, lambda: False)
+        self.history = PauseHistory(1, [], self.stored.append, NodeMetrics())
         self.history.on_event({"kind": "own_standing", "node_id": 1, "time_s": 0.0, "state": "normal"})
 
     def fail_at(self, time_s: float, node_id: int = 1) -> None:

@@ -172,9 +172,23 @@ class ActionService:
             for alarm in alarms:
                 before = earlier.get(alarm.node_id, HostAlarm(alarm.node_id))
                 if alarm.failed_run not in ("", before.failed_run):
-                    facts = {"action": action, "run": alarm.failed_run}
-                    self._driver.emit_event("action_failed", alarm.problem, facts, alarm.node_id)
+                    self._driver.emit_event(
+                        {
+                            "kind": "action_failed",
+                            "node_id": alarm.node_id,
+                            "reason": alarm.problem,
+                            "action": action,
+                            "run": alarm.failed_run,
+                        }
+                    )
                 if alarm.dropped > before.dropped:
                     reason = "the host is too far behind, and will not apply the oldest runs that it missed"
-                    counts = {"action": action, "dropped": alarm.dropped}
-                    self._driver.emit_event("action_dropped", reason, counts, alarm.node_id)
+                    self._driver.emit_event(
+                        {
+                            "kind": "action_dropped",
+                            "node_id": alarm.node_id,
+                            "reason": reason,
+                            "action": action,
+                            "dropped": alarm.dropped,
+                        }
+                    )

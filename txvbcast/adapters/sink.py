@@ -15,6 +15,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.config import CHANGE_OUTCOMES
+from txvbcast.events import Event
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.interfaces import AbsenceControl
@@ -47,7 +48,7 @@ class SinkHost(Protocol):
     def stop_for(self, reason: str) -> None:
         """Stop the node because it is not safe for it to continue."""
 
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+    def emit_event(self, event: Event) -> None:
         """Emit an event about this node."""
 
 
@@ -203,7 +204,9 @@ class ChangeSink:
         reason = (
             f"adapter {self.source} sent contradictory reports about {source_id!r}: {what}; the node stays inactive"
         )
-        self._node.emit_event("adapter_contradiction", reason, {"adapter": self.source, "source_id": source_id})
+        self._node.emit_event(
+            {"kind": "adapter_contradiction", "reason": reason, "adapter": self.source, "source_id": source_id}
+        )
 
     def _report_rejection(self, why: str) -> None:
         """Emit an event because the node rejected a VM change, such as one for an unknown member.
@@ -214,7 +217,7 @@ class ChangeSink:
         if why != self._last_rejection:
             self._last_rejection = why
             reason = f"ignored a VM change from adapter {self.source}: {why}"
-            self._node.emit_event("adapter_refused", reason, {"adapter": self.source})
+            self._node.emit_event({"kind": "adapter_refused", "reason": reason, "adapter": self.source})
 
     def _reserve_slot(self) -> bool:
         if len(self._changes) >= CHANGES_MAX:
@@ -224,7 +227,7 @@ class ChangeSink:
         was_full, self._full = self._full, len(self._changes) >= CHANGES_MAX
         if self._full and not was_full:
             reason = f"adapter {self.source} has {CHANGES_MAX} VM changes in progress; ignoring new ones"
-            self._node.emit_event("adapter_full", reason, {"adapter": self.source})
+            self._node.emit_event({"kind": "adapter_full", "reason": reason, "adapter": self.source})
         return not self._full
 
     # --- the platform ------------------------------------------------------------------------
@@ -245,7 +248,10 @@ class ChangeSink:
             self.since_s = self._seconds()
         self.state, self.problem, self.where = state, problem, where
         reason = f"adapter {self.source}: {problem or f'connected to {where}'}"
-        self._node.emit_event(f"adapter_{state}", reason, {"adapter": self.source})
+        if state == "connected":
+            self._node.emit_event({"kind": "adapter_connected", "reason": reason, "adapter": self.source})
+        else:
+            self._node.emit_event({"kind": "adapter_lost", "reason": reason, "adapter": self.source})
 
     def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.paused`."""

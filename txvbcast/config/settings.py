@@ -49,6 +49,7 @@ from txvbcast.config.value_types import (
     OneOrList,
     OneOrMore,
 )
+from txvbcast.events import LOG_LINES
 
 #: The default duration in seconds of each kind of VM change. The ``estimates`` setting overrides individual kinds.
 ESTIMATES_S: Final[Mapping[str, float]] = {
@@ -63,12 +64,7 @@ CHANGE_KINDS = tuple(ESTIMATES_S)
 CHANGE_OUTCOMES = ("done", "cancelled", "failed")
 
 #: The kinds of cluster event, which are described in ``docs/reference/http-api.md``.
-EVENT_KINDS = (
-    "node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added", "member_removed", "node_disk",
-    "master_changed", "quorum_lost", "quorum_regained", "state_differs", "own_standing", "mastership", "lease_held",
-    "adapter_connected", "adapter_lost", "adapter_refused", "adapter_full", "adapter_contradiction", "program_refused",
-    "disk_corrupt", "node_repaired", "log_diverged", "action_failed", "action_dropped",
-)  # fmt: skip
+EVENT_KINDS = tuple(LOG_LINES)
 
 #: The wildcard with which a hook matches all event kinds.
 ANY_EVENT: Final = "*"

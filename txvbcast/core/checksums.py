@@ -134,7 +134,15 @@ class CheckResults:
         is_decided = report.verdict is Verdict.OUTVOTED or not report.pending
         if report.differing and is_decided and self.announced != (seq, report.verdict):
             self.announced = seq, report.verdict
-            self.context.notify("state_differs", 0, report.reason, {"seq": seq, "members": report.differing})
+            self.context.notify(
+                {
+                    "kind": "state_differs",
+                    "node_id": 0,
+                    "reason": report.reason,
+                    "seq": seq,
+                    "members": report.differing,
+                }
+            )
 
 
 @attrs.define(eq=False)
@@ -206,7 +214,7 @@ class SnapshotChecksums:
         if self.undecided_seq < seq:
             self.undecided_seq = seq
             reason = f"the members' snapshot checksums at seq {seq} differ, and no majority shows which is correct"
-            self.context.notify("state_differs", 0, reason, {"seq": seq})
+            self.context.notify({"kind": "state_differs", "node_id": 0, "reason": reason, "seq": seq})
 
     def compare(self, agreed: SnapshotChecksum | UnsetType) -> None:
         """Compare this node's snapshot checksum with the majority's.

@@ -7,7 +7,6 @@ Components never call each other's state machines. They queue effects for the dr
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
 
 import attrs
 
@@ -16,6 +15,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Effect, Notify, Send, SendDatagram, SetTimer
 from txvbcast.core.inputs import Identity, StoredState
 from txvbcast.core.signals import MembersChanged, Signal
+from txvbcast.events import Event
 from txvbcast.wire.messages import (
     NEW_DISK,
     Claim,
@@ -194,9 +194,10 @@ class ReplicaContext:
         """
         self.reached.add(probe)
 
-    def notify(self, kind: str, node_id: int, reason: str, facts: Mapping[str, object] | None = None) -> None:
-        """Emit an event for operators and applications."""
-        self.out.append(Notify(kind, node_id, reason, facts or {}))
+    def notify(self, event: Event) -> None:
+        """Emit an event for operators and applications. Unless it has a ``node_id``, it is about this node."""
+        event.setdefault("node_id", self.me)
+        self.out.append(Notify(event))
 
     def need_turn(self) -> None:
         """Arm the TURN timer, so that batched work is sent at the end of the current reactor turn."""

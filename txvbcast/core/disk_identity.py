@@ -306,7 +306,7 @@ class DiskRegistry:
         """Emit a ``node_disk`` event with this disk's new ID, and the evidence that it was copied or rolled back."""
         context = self.context
         reason = f"this node's disk may have been copied or rolled back ({evidence}); the cluster will re-admit it"
-        context.notify("node_disk", context.me, reason, {"disk_id": context.disk_id, "was": context.was})
+        context.notify({"kind": "node_disk", "reason": reason, "disk_id": context.disk_id, "was": context.was})
 
     def on_row(self, row: MemberRow) -> None:
         """Persist the new incarnation number, if a membership entry assigns one to this node."""

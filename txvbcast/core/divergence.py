@@ -128,7 +128,7 @@ class Divergence:
         known = self.conflicts.get(peer)
         if known is None or known.start != start:
             self.conflicts[peer] = Conflict(start, reason, was_master)
-            self.context.notify("log_diverged", peer, reason, {})
+            self.context.notify({"kind": "log_diverged", "node_id": peer, "reason": reason})
 
     def on_link(self, peer: int, identity: Identity) -> None:
         """Clear a recorded log divergence when the peer reconnects after a restart."""

@@ -8,6 +8,7 @@ from typing import Union
 import msgspec
 
 from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.events import Event, details_of
 from txvbcast.wire.messages import (
     Entry,
     Flight,
@@ -325,17 +326,29 @@ class StopAllowed(msgspec.Struct, frozen=True):
 
 
 class Notify(msgspec.Struct, frozen=True):
-    """Log an event and publish it to operators and applications.
+    """Log an event and publish it to operators and applications."""
 
-    :ivar kind: the event kind, such as ``node_inactive``, ``master_changed``, ``quorum_lost`` or ``mastership``.
-    :ivar node_id: the node that the event concerns, or 0 for the whole cluster.
-    :ivar facts: the event's details.
-    """
+    event: Event
 
-    kind: str
-    node_id: int
-    reason: str
-    facts: Mapping[str, object]
+    @property
+    def kind(self) -> str:
+        """The event's kind, for display. Compare ``event["kind"]`` instead, which the type checker verifies."""
+        return self.event["kind"]
+
+    @property
+    def node_id(self) -> int:
+        """The node that the event concerns, or 0 for the whole cluster."""
+        return self.event["node_id"]
+
+    @property
+    def reason(self) -> str:
+        """The event's explanation."""
+        return self.event["reason"]
+
+    @property
+    def facts(self) -> Mapping[str, object]:
+        """The fields that are specific to the event's kind."""
+        return details_of(self.event)
 
 
 Effect = Union[

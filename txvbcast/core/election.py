@@ -433,7 +433,7 @@ class Election:
         term = self.mastership.term
         if self.plan is not None and term is not None and self.mastership.role is not MastershipRole.HANDING_OVER:
             self.context.notify(
-                "mastership", self.context.me, f"cancelled the handover to node {self.plan.to}: {reason}", {}
+                {"kind": "mastership", "reason": f"cancelled the handover to node {self.plan.to}: {reason}"}
             )
             term.paused = ""
             self.context.signal(TermContinues())

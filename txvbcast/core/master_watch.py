@@ -77,11 +77,19 @@ class MasterWatch:
         if self.coordinator.refusing and not self.operator_requests.stopping:
             self.context.reach(CoverageProbe.QUORUM_REGAINED)
             self.coordinator.refusing = ""
-            self.context.notify("quorum_regained", 0, f"node {master} is master", {})
+            self.context.notify({"kind": "quorum_regained", "node_id": 0, "reason": f"node {master} is master"})
         if master != self.reported_master:
-            facts = {"master": master, "before": self.reported_master or None, "epoch": epoch}
-            self.reported_master = master
-            self.context.notify("master_changed", master, f"epoch {epochs.text(epoch)}", facts)
+            before, self.reported_master = self.reported_master or None, master
+            self.context.notify(
+                {
+                    "kind": "master_changed",
+                    "node_id": master,
+                    "reason": f"epoch {epochs.text(epoch)}",
+                    "master": master,
+                    "before": before,
+                    "epoch": epoch,
+                }
+            )
         self.operator_requests.on_master(master)
 
     @property
@@ -98,7 +106,7 @@ class MasterWatch:
         elif self.context.now_s - since_s > self._patience * self.context.config.heartbeat.timeout_s:
             reason = "no master is in contact with a majority of the voters"
             self.coordinator.refuse_all(reason)
-            self.context.notify("quorum_lost", 0, reason, {})
+            self.context.notify({"kind": "quorum_lost", "node_id": 0, "reason": reason})
 
     def is_master(self, peer: int, epoch: int) -> bool:
         """Return whether ``peer`` is accepted as the master of ``epoch``, and follow it if so.

@@ -125,8 +125,15 @@ class MastershipCore:
             self.candidacy = None
         if role in (MastershipRole.FOLLOWER, MastershipRole.CLAIMING):
             self.quiet_since_s = self.context.now_s
-        facts = {"role": role.value, "before": before.value, "epoch": self.journal.promised}
-        self.context.notify("mastership", self.context.me, reason, facts)
+        self.context.notify(
+            {
+                "kind": "mastership",
+                "reason": reason,
+                "role": role.value,
+                "before": before.value,
+                "epoch": self.journal.promised,
+            }
+        )
 
     def end_term(self, reason: str) -> None:
         """End this node's term as master."""

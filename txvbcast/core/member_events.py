@@ -22,6 +22,7 @@ from txvbcast.core.participant import Participant
 from txvbcast.core.proxy_announcements import REVISION, ProxyAnnouncements
 from txvbcast.core.standing import OwnStanding, PeerCore, Peers
 from txvbcast.core.vm_changes import VmChanges, silence_timeout_s
+from txvbcast.events import Event, MemberAdded, NodeCatchingUp, NodeFailed, NodeInactive, NodeNormal, StandingChange
 from txvbcast.wire.messages import (
     SELF,
     AbsenceOver,
@@ -82,7 +83,7 @@ class MemberEvents:
         self.coordinator.on_peer_absent(node_id, announced=False)
         self.coordinator.forget(node_id)
         if self.context.started:
-            self.context.notify("member_removed", node_id, reason, {"seq": seq})
+            self.context.notify({"kind": "member_removed", "node_id": node_id, "reason": reason, "seq": seq})
         term = self.mastership.core.term
         if term is not None:
             term.notify_removed(node_id)
@@ -154,17 +155,8 @@ class MemberEvents:
 
     def on_peer_changed(self, signal: signals.PeerChanged) -> None:
         """Emit an event for a member's new status, and start or stop waiting for its votes on transactions."""
-        core = self.peers[signal.node_id].core
-        is_new = signal.entry is not None and signal.entry.source == OPERATOR
-        facts: dict[str, object] = {"standing": signal.standing.value}
-        reason = signal.entry.reason if signal.entry is not None else _why(core)
-        if signal.standing is Standing.INACTIVE:
-            facts.update(change_kind=core.kind, expected_ms=core.expected_ms, source=core.source)
-        if signal.seq:
-            facts["seq"] = signal.seq
         if self.context.started:
-            kind = "member_added" if is_new else f"node_{signal.standing.value}"
-            self.context.notify(kind, signal.node_id, reason, facts)
+            self.context.notify(_event(signal, self.peers[signal.node_id].core))
         if signal.standing is Standing.NORMAL:
             self.coordinator.on_peer_present(signal.node_id)
         else:
@@ -199,6 +191,25 @@ def _standing(row: MemberRow, reason: str) -> StandingEntry:
     return StandingEntry(
         row.node_id, row.standing, row.voter, row.incarnation, row.change_id, source=source, reason=reason
     )
+
+
+def _event(signal: signals.PeerChanged, core: PeerCore) -> Event:
+    """Return the event that reports a member's new standing."""
+    reason = signal.entry.reason if signal.entry is not None else _why(core)
+    change = StandingChange(node_id=signal.node_id, reason=reason, standing=signal.standing.value)
+    if signal.seq:
+        change["seq"] = signal.seq
+    if signal.standing is Standing.INACTIVE:
+        return NodeInactive(
+            kind="node_inactive", change_kind=core.kind, expected_ms=core.expected_ms, source=core.source, **change
+        )
+    if signal.entry is not None and signal.entry.source == OPERATOR:
+        return MemberAdded(kind="member_added", **change)
+    if signal.standing is Standing.CATCHING_UP:
+        return NodeCatchingUp(kind="node_catching_up", **change)
+    if signal.standing is Standing.FAILED:
+        return NodeFailed(kind="node_failed", **change)
+    return NodeNormal(kind="node_normal", **change)
 
 
 def _why(core: PeerCore) -> str:

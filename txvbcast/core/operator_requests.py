@@ -113,7 +113,7 @@ class OperatorRequests:
         until_s = self.context.now_s + REPLACE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         self.replaces[event.ticket] = until_s
         reason = f"an operator gave up the disk of node {event.member}, including any entries that only it held"
-        self.context.notify("node_disk", event.member, reason, {})
+        self.context.notify({"kind": "node_disk", "node_id": event.member, "reason": reason})
 
     def _why_not_replace(self, member: int, small_jump: bool | None) -> str:
         term = self.election.mastership.term

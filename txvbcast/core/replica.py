@@ -552,7 +552,7 @@ class Replica:
         self.mastership.core.quiet_since_s = self.context.now_s
         self.election.on_master_heard()  # the master's silence during the pause does not count
         reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
-        self.context.notify("own_standing", self.context.me, reason, {})
+        self.context.notify({"kind": "own_standing", "reason": reason})
         self.own.machine.woke()
         if self.mastership.is_candidate:
             self.mastership.machine.stand_down("this node was paused")
@@ -731,7 +731,9 @@ class Replica:
 
     def _on_suspect(self, peer: int, message: messages.Suspect) -> None:
         reason = f"did not vote in time on a flight from node {peer}"
-        self.context.notify("mastership", message.member, reason, {"suspect": message.member})
+        self.context.notify(
+            {"kind": "mastership", "node_id": message.member, "reason": reason, "suspect": message.member}
+        )
 
     # --- the log ------------------------------------------------------------------------
 

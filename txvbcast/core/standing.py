@@ -340,7 +340,9 @@ class OwnCore:
 
     def enter(self, state: OwnState, reason: str) -> None:
         """Change the state and emit an ``own_standing`` event. All state changes go through this method."""
-        self.context.notify("own_standing", self.context.me, reason, {"state": state.value, "before": self.state.value})
+        self.context.notify(
+            {"kind": "own_standing", "reason": reason, "state": state.value, "before": self.state.value}
+        )
         self.state = state
         self.context.signal(OwnStandingChanged(state))
 

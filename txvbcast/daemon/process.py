@@ -7,10 +7,10 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from twisted.application import service
 from twisted.internet.defer import Deferred, succeed
@@ -18,7 +18,6 @@ from twisted.internet.error import ReactorNotRunning
 from twisted.internet.task import deferLater
 from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from txvbcast.config import Config
 from txvbcast.config.units import format_approximate_size
@@ -29,7 +28,7 @@ from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
 from txvbcast.errors import ConfigError, CorruptStore, DiskFull, NodeRemoved, StoreError, reason_of
-from txvbcast.interfaces import IObserver
+from txvbcast.events import Event
 from txvbcast.service import Service
 from txvbcast.store.space import Space
 
@@ -184,7 +183,6 @@ def freeze_heap() -> None:
     gc.enable()
 
 
-@implementer(IObserver)
 class NodeProcess(service.MultiService):
     """The Twisted service that runs a node.
 
@@ -279,15 +277,15 @@ class NodeProcess(service.MultiService):
             raise SystemExit(1) from None
         sys.dont_write_bytecode = True  # a late import, such as a plugin's, must not write to a frozen disk
         self._supervisor.feed()
-        self._node.observe(self)
+        self._node.driver.events.subscribe(self.observe)
         self._reactor.callWhenRunning(freeze_heap)
 
-    def observe(self, event: Mapping[str, object]) -> None:
+    def observe(self, event: Event) -> None:
         """Extend systemd's watchdog timeout during an absence that this node knows only from the cluster."""
         if event["node_id"] != self._config.node_id or self._own_estimate_s is not None:
             return
         if event["kind"] == "node_inactive":
-            self._expect_pause(cast(int, event["expected_ms"]) / 1000)
+            self._expect_pause(event["expected_ms"] / 1000)
         elif event["kind"] == "node_normal":
             self._expect_pause(None)
 
@@ -369,7 +367,7 @@ class NodeProcess(service.MultiService):
         except DiskFull:
             self._closed = self._node.disownServiceParent()  # type: ignore[no-untyped-call]
             return False
-        self._node.observe(self)
+        self._node.driver.events.subscribe(self.observe)
         freeze_heap()
         return True
 

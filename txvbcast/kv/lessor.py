@@ -40,6 +40,7 @@ from twisted.python.failure import Failure
 from txvbcast.core.epochs import master_of
 from txvbcast.data_node import DataNode
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
+from txvbcast.events import Event
 from txvbcast.kv.lease_term import BATCH_MAX, LeaseTerm
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.runtime.clock import Clock, Timer
@@ -66,7 +67,7 @@ TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
 PAUSED_AFTER_INTERVALS: Final = 3
 PAUSED_AFTER_S_MIN: Final = 0.3
 #: The events that cannot wait for the next check: a master that has handed over may be paused or stopped at once.
-_URGENT_EVENTS: Final = frozenset({"mastership", "master_changed", "node_inactive"})
+_URGENT_EVENTS: Final = ("mastership", "master_changed", "node_inactive")
 
 #: A node's request, and the link over which it arrived.
 PeerRequest = tuple[KeepLeases, object]
@@ -227,7 +228,7 @@ class Lessor:
 
     # --- changes of master ----------------------------------------------------------------------
 
-    def _on_event(self, event: Mapping[str, object]) -> None:
+    def _on_event(self, event: Event) -> None:
         if event["kind"] in _URGENT_EVENTS:
             self._confirm()
 
@@ -410,7 +411,7 @@ class Lessor:
             if leases:
                 keys = ", ".join(self._keys(leases)) or "no keys are attached"
                 reason = f"leases are suspended while node {member} is absent ({kind}): {keys}"
-                self._node.emit_event("lease_held", reason, {"member": member, "leases": len(leases)})
+                self._node.emit_event({"kind": "lease_held", "reason": reason, "member": member, "leases": len(leases)})
         state.reported, state.newly_due = set(state.absent), set()
 
     def _keys(self, leases: Iterable[int]) -> list[str]:

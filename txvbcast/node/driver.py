@@ -7,25 +7,26 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol, cast
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from txvbcast import errors
 from txvbcast.config import ProtocolConfig
-from txvbcast.core import effects, epochs, inputs
+from txvbcast.core import effects, inputs
 from txvbcast.core.context import TICK, TURN
 from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.core.view import ReplicaView
+from txvbcast.events import Event
 from txvbcast.node.absence.absences import Absences
 from txvbcast.node.absence.pause_history import PauseHistory
 from txvbcast.node.admin import AbsenceHistory, Admin, no_details
 from txvbcast.node.apply_backlog import FETCH_BYTES_MAX, HELD_EFFECTS, ApplyBacklog
 from txvbcast.node.corruption_check import CorruptionCheck
-from txvbcast.node.event_lines import EventLevels, describe
+from txvbcast.node.event_lines import EventLevels, correlation_fields, describe
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.link_monitor import LinkMonitor, MonitoredLinks
@@ -57,10 +58,6 @@ log = Logger()
 
 #: The key of the timer for the next slice of the apply backlog.
 _SLICE: Final = "slice"
-_ELECTION_EVENTS: Final = frozenset({"mastership", "master_changed", "quorum_lost", "quorum_regained"})
-_ABSENCE_EVENTS: Final = frozenset(
-    {"node_inactive", "node_catching_up", "node_normal", "node_failed", "own_standing", "lease_held"}
-)
 
 
 class LogStore(Protocol):
@@ -201,9 +198,7 @@ class Driver:
             self.events,
             self.absence_history.add,
         )
-        self.pause_history = PauseHistory(
-            config.node_id, stored.absences, store.remember, lambda: self.absences.is_announced(config.node_id)
-        )
+        self.pause_history = PauseHistory(config.node_id, stored.absences, store.remember, self.node_metrics)
         tickets = itertools.count(1)
         self.submissions = Submissions(self, clock, self._step, network.send, tickets)
         self.admin = Admin(self, self._step, wall_s, node_facts, tickets)
@@ -264,7 +259,7 @@ class Driver:
             effects.ChangeClosed: self.absences.on_closed,
             effects.MoveAnswered: self.admin.on_answered,
             effects.StopAllowed: self._stop_allowed,
-            effects.Notify: self._notify,
+            effects.Notify: lambda effect: self.emit_event(effect.event),
             **self.submissions.effect_handlers(),
         }
 
@@ -651,32 +646,23 @@ class Driver:
         """Halt immediately, and pass :class:`~txvbcast.errors.NodeFenced` with ``reason`` to ``on_halt``."""
         self._stop_with(errors.NodeFenced(reason))
 
-    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object], node_id: int | None = None) -> None:
-        """Emit an event about the member ``node_id``, by default this node."""
-        self._notify(effects.Notify(kind, node_id or self.config.node_id, reason, facts))
-
     # --- events ----------------------------------------------------------------------------
 
-    def _notify(self, effect: effects.Notify) -> None:
-        self.node_metrics.note(effect.kind, effect.facts)
-        event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
+    def emit_event(self, event: Event) -> None:
+        """Count, publish and log an event. Unless it has a ``node_id``, it is about this node."""
+        event.setdefault("node_id", self.config.node_id)
+        self.node_metrics.note(event)
+        event = self.events.add(event, self._wall_s())
         self.pause_history.on_event(event)
-        summary, details = describe(effect, self.absences.is_announced(self.config.node_id))
+        is_absent = self.pause_history.is_announced(event["time_s"])
+        summary, details = describe(event, is_absent)
         log.emit(
-            self._event_levels.level_of(effect),
+            self._event_levels.level_of(event, is_absent),
             "{summary}: {reason}{facts} [{kind}]",
             summary=summary,
-            reason=effect.reason,
+            reason=event["reason"],
             facts=f" ({details})" if details else "",
-            kind=effect.kind,
+            kind=event["kind"],
             event=event,
-            **self._correlation_fields(effect),
+            **correlation_fields(event, self.view),
         )
-
-    def _correlation_fields(self, effect: effects.Notify) -> dict[str, str]:
-        """Return the log fields that identify the absence or election that an event belongs to."""
-        if effect.kind in _ELECTION_EVENTS:
-            epoch = effect.facts.get("epoch", self.view.promised)
-            return {"epoch": epochs.text(cast(int, epoch))}
-        member = cast(int, effect.facts.get("member", effect.node_id))
-        return {"absence": self.view.absence_of(member)} if effect.kind in _ABSENCE_EVENTS else {}

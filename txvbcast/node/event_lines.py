@@ -1,4 +1,4 @@
-"""Choose the wording and the level of the log line for each event."""
+"""Build the log line of an event. Its declared summary and level are adjusted where a kind has several meanings."""
 
 from __future__ import annotations
 
@@ -7,38 +7,12 @@ from typing import Any, Final
 
 from twisted.logger import LogLevel
 
-from txvbcast.core.effects import Notify
-
-#: The start of the log line for each kind of event. ``{node}`` is the node that the event is about.
-SUMMARIES: Final[Mapping[str, str]] = {
-    "node_inactive": "node {node} is inactive",
-    "node_catching_up": "node {node} is catching up",
-    "node_normal": "node {node} is normal",
-    "node_failed": "node {node} has failed",
-    "member_added": "node {node} was added to the cluster",
-    "member_removed": "node {node} was removed from the cluster",
-    "node_disk": "the disk of node {node} is no longer trusted",
-    "master_changed": "node {node} became master",
-    "quorum_lost": "lost the quorum",
-    "quorum_regained": "regained the quorum",
-    "state_differs": "detected diverged replicas",
-    "own_standing": "detected an unannounced pause",
-    "lease_held": "postponed lease expiry",
-    "adapter_connected": "an adapter connected",
-    "adapter_lost": "an adapter lost its connection",
-    "adapter_refused": "rejected an adapter's report",
-    "adapter_full": "an adapter reached its limit",
-    "adapter_contradiction": "an adapter sent contradictory reports",
-    "program_refused": "rejected a client",
-    "disk_corrupt": "detected corruption on disk",
-    "node_repaired": "repaired the data directory",
-    "log_diverged": "the log of node {node} has diverged from this node's",
-    "action_failed": "node {node} failed to apply an action",
-    "action_dropped": "dropped a run of an action for node {node}",
-}
+from txvbcast.core import epochs
+from txvbcast.core.view import ReplicaView
+from txvbcast.events import LOG_LINES, Event, LogLine, Mastership, RoleName, details_of
 
 #: The summaries of ``mastership`` events that report a new role.
-_ROLES: Final[Mapping[object, str]] = {
+_ROLES: Final[Mapping[RoleName, str]] = {
     "follower": "became a follower",
     "probing": "probing for a master",
     "claiming": "starting an election",
@@ -50,31 +24,40 @@ _ROLES: Final[Mapping[object, str]] = {
 #: Event fields that are left out of a log line's details, because the rest of the line already shows them.
 _STATED: Final = frozenset({"standing", "state", "role", "before", "master", "epoch", "suspect"})
 
-_WARNINGS: Final = frozenset({"action_failed", "action_dropped", "state_differs", "log_diverged"})
 
-
-def describe(event: Notify, is_absent: bool = False) -> tuple[str, str]:
+def describe(event: Event, is_absent: bool = False) -> tuple[str, str]:
     """Return the summary that starts an event's log line, and the remaining details, which may be empty.
 
     :param is_absent: whether this node is in an announced absence.
     """
-    details = {key: value for key, value in event.facts.items() if key not in _STATED and value not in (None, "")}
-    return _summary(event, is_absent), ", ".join(f"{key}={value}" for key, value in details.items())
+    details = {key: value for key, value in details_of(event).items() if key not in _STATED and value not in (None, "")}
+    summary = _line(event, is_absent).summary.format(node=event["node_id"])
+    return summary, ", ".join(f"{key}={value}" for key, value in details.items())
 
 
-def _summary(event: Notify, is_absent: bool) -> str:
-    facts = event.facts
-    if event.kind == "mastership" and facts.get("role") in _ROLES:
-        return _ROLES[facts["role"]]
-    if event.kind == "mastership":
-        return f"node {event.node_id} is suspected of failure" if "suspect" in facts else "staying master"
-    if event.kind == "own_standing" and "state" in facts:
-        return f"this node is {str(facts['state']).replace('_', ' ')}"
-    if event.kind == "own_standing" and is_absent:
-        return "resumed after an announced pause"
-    if event.kind == "master_changed" and facts.get("before"):
-        return f"node {event.node_id} replaced node {facts['before']} as master"
-    return SUMMARIES.get(event.kind, "event about node {node}").format(node=event.node_id)
+def _line(event: Event, is_absent: bool) -> LogLine:
+    if event["kind"] == "mastership" and "role" in event:
+        return LogLine(_ROLES[event["role"]])
+    if event["kind"] == "mastership" and "suspect" in event:
+        return LogLine("node {node} is suspected of failure")
+    if event["kind"] == "own_standing" and "state" in event:
+        return LogLine(f"this node is {event['state'].replace('_', ' ')}")
+    if event["kind"] == "own_standing" and is_absent:
+        return LogLine("resumed after an announced pause")
+    if event["kind"] == "master_changed" and event.get("before"):
+        return LogLine(f"node {{node}} replaced node {event['before']} as master")
+    return LOG_LINES[event["kind"]]
+
+
+def correlation_fields(event: Event, view: ReplicaView) -> dict[str, str]:
+    """Return the log fields that identify the absence or election that an event belongs to."""
+    if event["kind"] in ("mastership", "master_changed"):
+        return {"epoch": epochs.text(event.get("epoch", view.promised))}
+    if event["kind"] in ("quorum_lost", "quorum_regained"):
+        return {"epoch": epochs.text(view.promised)}
+    if event["kind"] in ("node_inactive", "node_catching_up", "node_normal", "node_failed", "own_standing"):
+        return {"absence": view.absence_of(event["node_id"])}
+    return {"absence": view.absence_of(event["member"])} if event["kind"] == "lease_held" else {}
 
 
 class EventLevels:
@@ -88,20 +71,20 @@ class EventLevels:
 
     def __init__(self, master_heard_s: Callable[[], float]) -> None:
         self._master_heard_s = master_heard_s
-        self._last_probe: tuple[object, float] | None = None  # the epoch and master_heard_s when it began
+        self._last_probe: tuple[int | None, float] | None = None  # the epoch and master_heard_s when it began
         self._is_repeating = False
 
-    def level_of(self, event: Notify) -> Any:
+    def level_of(self, event: Event, is_absent: bool = False) -> Any:
         """Return the ``LogLevel`` at which to log an event. Call this once for every event, in order."""
-        if event.kind == "master_changed":
+        if event["kind"] == "master_changed":
             self._last_probe = None
-        if event.kind == "mastership" and self._is_repeated_probe(event.facts):
+        if event["kind"] == "mastership" and self._is_repeated_probe(event):
             return LogLevel.debug
-        return LogLevel.warn if event.kind in _WARNINGS else LogLevel.info
+        return LogLevel.levelWithName(_line(event, is_absent).level)
 
-    def _is_repeated_probe(self, facts: Mapping[str, object]) -> bool:
-        if facts.get("role") == "probing":
-            probe = facts.get("epoch"), self._master_heard_s()
+    def _is_repeated_probe(self, event: Mastership) -> bool:
+        if event.get("role") == "probing":
+            probe = event.get("epoch"), self._master_heard_s()
             self._is_repeating, self._last_probe = probe == self._last_probe, probe
             return self._is_repeating
-        return self._is_repeating and (facts.get("before"), facts.get("role")) == ("probing", "follower")
+        return self._is_repeating and event.get("before") == "probing" and event.get("role") == "follower"

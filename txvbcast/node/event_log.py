@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import cast
 
 from twisted.logger import Logger
+
+from txvbcast.events import Event
 
 log = Logger()
 
 #: Number of recent events that are kept for later queries.
 EVENTS_KEPT = 10_000
-
-Event = dict[str, object]
 
 
 class EventLog:
@@ -28,27 +29,23 @@ class EventLog:
         """The ID of the oldest event that is kept, or the next ID if there is none."""
         return self.newest_id - len(self._events) + 1
 
-    def add(self, kind: str, node_id: int, reason: str, time_s: float, facts: dict[str, object]) -> Event:
+    def add(self, emitted: Event, time_s: float) -> Event:
         """Assign the next ID to an event, store it, notify the subscribers, and return it.
 
         :param time_s: the wall-clock time in Unix seconds.
         """
         self.newest_id += 1
-        event: Event = {
-            "id": self.newest_id,
-            "kind": kind,
-            "node_id": node_id,
-            "reason": reason,
-            "time_s": time_s,
-            **facts,
-        }
+        order = dict.fromkeys(("id", "kind", "node_id", "reason", "time_s"))
+        event = cast(Event, {**order, **emitted, "id": self.newest_id, "time_s": time_s})
         self._events.append(event)
         for subscriber in tuple(self._subscribers):
             try:
                 subscriber(event)
             except Exception:  # noqa: BLE001
                 # Observers take no part in the protocol, so their bugs must not stop the node.
-                log.failure("an observer failed to handle event {event_id} ({kind})", event_id=event["id"], kind=kind)
+                log.failure(
+                    "an observer failed to handle event {event_id} ({kind})", event_id=event["id"], kind=event["kind"]
+                )
         return event
 
     def since(self, event_id: int) -> list[Event]:

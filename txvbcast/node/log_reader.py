@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import attrs
 from twisted.logger import Logger
@@ -11,6 +11,7 @@ from txvbcast.core.effects import ReadLog, StopForRepair
 from txvbcast.core.inputs import EntriesCorrupt, Input, LogRead
 from txvbcast.core.journal import Journal
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.events import Event
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -29,7 +30,7 @@ class LogReader:
     journal: Journal
     read_store: Callable[[int, int, int, Callable[[tuple[Entry, ...]], None], Callable[[StoreError], None]], None]
     step: Callable[[Input], None]
-    emit_event: Callable[[str, str, Mapping[str, object]], None]
+    emit_event: Callable[[Event], None]
     halt: Callable[[BaseException], None]
     _error: StoreError | None = None
 
@@ -55,7 +56,7 @@ class LogReader:
         if str(error) != str(before):
             reason = f"{error.problem}; running on from memory until the entries are replaced"
             log.warn("{reason}", reason=reason)
-            self.emit_event("disk_corrupt", reason, {})
+            self.emit_event({"kind": "disk_corrupt", "reason": reason})
         self.step(EntriesCorrupt(token, last))
 
     def stop_for_repair(self, effect: StopForRepair) -> None:

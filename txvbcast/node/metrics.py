@@ -10,6 +10,7 @@ from typing import Final
 import attrs
 
 from txvbcast import errors
+from txvbcast.events import Event
 from txvbcast.node.peer_traffic import PeerCounters
 from txvbcast.runtime.histogram import Histogram, doubling
 from txvbcast.wire.messages import Claim, ClaimWhy, Mode
@@ -61,7 +62,9 @@ class NodeMetrics:
         :data:`FAILURES`.
     :ivar events: the number of events, by kind.
     :ivar elections: the number of elections in which this node was a candidate.
+    :ivar master_changes: the number of ``master_changed`` events.
     :ivar failovers: the number of master changes that followed an election for lack of a master, not a handover.
+    :ivar unannounced_pauses: the number of pauses and disk stalls that this node noticed outside an absence.
     :ivar disk_writes: the durations of the log store's writes, which the store records.
     :ivar peers: the traffic with each peer by node ID, which the network counts.
     """
@@ -71,7 +74,9 @@ class NodeMetrics:
     failed: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(FAILURES.values(), 0))
     events: Counter[str] = attrs.field(factory=Counter)
     elections: int = 0
+    master_changes: int = 0
     failovers: int = 0
+    unannounced_pauses: int = 0
     disk_writes: Histogram = attrs.field(factory=lambda: Histogram(DISK_BOUNDS_S))
     peers: Mapping[int, PeerCounters] = attrs.field(factory=dict)
     _is_failing_over: bool = attrs.field(default=False, init=False)
@@ -80,13 +85,14 @@ class NodeMetrics:
         """Count transactions that failed with ``error``."""
         self.failed[FAILURES[type(error)]] += transactions
 
-    def note(self, kind: str, facts: Mapping[str, object]) -> None:
+    def note(self, event: Event) -> None:
         """Count an event, and the election or failover that it reports."""
-        self.events[kind] += 1
-        if facts.get("role") == "claiming":
+        self.events[event["kind"]] += 1
+        if event["kind"] == "mastership" and event.get("role") == "claiming":
             self.elections += 1
-            self._is_failing_over |= facts.get("before") == "probing"  # a handover needs no pre-vote
-        elif kind == "master_changed":
+            self._is_failing_over |= event.get("before") == "probing"  # a handover needs no pre-vote
+        elif event["kind"] == "master_changed":
+            self.master_changes += 1
             self.failovers += self._is_failing_over
             self._is_failing_over = False
 

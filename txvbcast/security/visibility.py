@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Protocol
+from typing import Protocol
 
 import attrs
 
+from txvbcast.events import Event
 from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.security.requirements import key_range_of, may_all
 from txvbcast.wire.status import LeasesStatus, NodeStatus
@@ -53,11 +54,11 @@ class Visibility:
         status = node.status(with_output=False)
         return {**status, "leases": without_keys(status["leases"])}
 
-    def event(self, event: dict[str, Any]) -> dict[str, Any]:
+    def event(self, event: Event) -> Event:
         """Return the part of an event that the caller may see. Only the reason of ``lease_held`` names keys."""
         if event["kind"] != "lease_held" or self.sees_all_keys:
             return event
-        return {**event, "reason": f"leases are suspended while node {event['member']} is absent"}
+        return event | {"reason": f"leases are suspended while node {event['member']} is absent"}
 
 
 def without_keys(leases: LeasesStatus | None) -> LeasesStatus | None:

@@ -100,4 +100,6 @@ def report_repair(driver: Driver, set_aside: corrupt_files.SetAside) -> None:
     """Log a completed repair, and publish its ``node_repaired`` event."""
     reason = f"moved the corrupt files to {set_aside.path}; rejoining the cluster as a new disk"
     log.warn("{reason}; delete the corrupt files once this node has caught up", reason=reason)
-    driver.emit_event("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})
+    driver.emit_event(
+        {"kind": "node_repaired", "reason": reason, "path": str(set_aside.path), "corruption": set_aside.reason}
+    )

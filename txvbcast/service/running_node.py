@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import attrs
 import msgspec
@@ -15,6 +15,7 @@ from txvbcast.actions.service import ActionService
 from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.config import Config
 from txvbcast.core.inputs import StoredState
+from txvbcast.events import Event
 from txvbcast.kv.lessor import Lessor
 from txvbcast.kv.limits_publisher import LimitsPublisher
 from txvbcast.net.network import Network
@@ -117,7 +118,7 @@ class RunningNode:
         """Delete the file that permits bootstrapping a new cluster, as soon as this node has a log or a master."""
         permit = self.components.config.bootstrap_permit
 
-        def on_event(event: Mapping[str, object]) -> None:
+        def on_event(event: Event) -> None:
             if event["kind"] == "master_changed":
                 unsubscribe()
                 DiskCalls(self.components.reactor).run(lambda: bootstrap_permit.use_up(permit))

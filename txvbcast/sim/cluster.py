@@ -15,6 +15,7 @@ from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.config.addresses import parse_address
 from txvbcast.core import epochs
 from txvbcast.errors import Committed
+from txvbcast.events import Event
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.clock import SimClock
@@ -79,7 +80,7 @@ class Cluster:
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""
         self.outcomes: list[Outcome] = []
         self.reads: list[ClientRead] = []
-        self.events: list[tuple[float, int, dict[str, object]]] = []
+        self.events: list[tuple[float, int, Event]] = []
         self.applied: list[Entry] = []
         self.disks = {member.id: _disk(member.id, upgraded) for member in members}
         self.disk_factor = dict.fromkeys(self.disks, 1.0)

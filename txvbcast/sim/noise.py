@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
+from typing import Final
 
 import attrs
 
@@ -25,7 +26,7 @@ from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 #: Kinds of event that are false alarms in a healthy cluster.
-ALARMS = ("node_failed", "master_changed", "quorum_lost")
+ALARMS: Final = ("node_failed", "master_changed", "quorum_lost")
 #: Time limit for a new cluster to settle before the noise starts, in seconds.
 START_S = 10.0
 #: Time limit for the cluster to settle after the noise ends, in seconds.

@@ -7,6 +7,7 @@ when behaviour does. The idea comes from the data-driven tests of etcd-io/raft.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
@@ -16,7 +17,14 @@ from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
 
 #: Kinds of event that the ``events`` command prints.
-PRINTED_EVENTS = ("node_inactive", "node_catching_up", "node_normal", "node_failed", "master_changed", "quorum_lost")
+PRINTED_EVENTS: Final = (
+    "node_inactive",
+    "node_catching_up",
+    "node_normal",
+    "node_failed",
+    "master_changed",
+    "quorum_lost",
+)
 #: Time limit for ``until`` and other commands that wait.
 TIMEOUT_S = 30.0
 

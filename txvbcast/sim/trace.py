@@ -6,6 +6,7 @@ import itertools
 import math
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 import attrs
 
@@ -19,7 +20,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, Heartbeat, HeartbeatReply, Message
 
 #: Kinds of event that report a change in a member's status.
-STANDINGS = ("node_normal", "node_inactive", "node_catching_up", "node_failed")
+STANDINGS: Final = ("node_normal", "node_inactive", "node_catching_up", "node_failed")
 #: Maximum number of messages, and of other events, in a trace. The latest ones are kept.
 KEPT_MAX = 100_000
 
@@ -240,19 +241,19 @@ class Trace(Watcher):
             self.trace_events.append(TraceEvent(next(self._order), now_s, node_id, kind, text, about, label))
 
     def _record_notification(self, node_id: int, notice: Notify) -> None:
-        facts, reason = notice.facts, notice.reason
+        event, reason = notice.event, notice.reason
         about = notice.node_id
-        if notice.kind in STANDINGS:
+        if event["kind"] in STANDINGS:
             subject = "itself" if about == node_id else f"node {about}"
             text = f"sees {subject} {notice.kind.removeprefix('node_')}: {reason}"
-        elif notice.kind == "master_changed":
+        elif event["kind"] == "master_changed":
             text = f"follows node {about}, {reason}"
-        elif "role" in facts:
-            text = f"is {facts['role']}, promised {epochs.text(int(str(facts['epoch'])))}: {reason}"
-        elif "suspect" in facts:
+        elif event["kind"] == "mastership" and "role" in event:
+            text = f"is {event['role']}, promised {epochs.text(event['epoch'])}: {reason}"
+        elif event["kind"] == "mastership" and "suspect" in event:
             text = f"suspects node {about}: {reason}"
-        elif "state" in facts:
-            text = f"becomes {facts['state']}: {reason}"
+        elif event["kind"] == "own_standing" and "state" in event:
+            text = f"becomes {event['state']}: {reason}"
         else:
             text = f"{notice.kind.replace('_', ' ')}: {reason}"
         self._record(node_id, notice.kind, text, about)

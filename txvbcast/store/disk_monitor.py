@@ -151,6 +151,7 @@ class DiskMonitor:
         if absence is None:
             if not self._driver.view.is_normal:
                 return
+            self._driver.pause_history.count(time.time())
             notice = Notice("storage", {}, source=STALLED_DISK, holdable=False, expected_s=stalled_s)
             self._absence = self._driver.absences.hold(notice)
         elif not absence.over:

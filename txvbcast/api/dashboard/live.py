@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from txvbcast.api.dashboard.recent_events import RecentEvents
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
-from txvbcast.data_node import Event
+from txvbcast.events import Event
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.runtime.callbacks import periodic
 from txvbcast.runtime.version import VERSION

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from txvbcast.core.effects import Notify
-from txvbcast.data_node import Event
+from txvbcast.events import Event
 from txvbcast.node.event_lines import describe
 
 EVENTS_MAX: Final = 20
@@ -28,7 +27,7 @@ class RecentEvents:
     def add(self, event: Event) -> None:
         """Record an event, with the summary that it also has in the log."""
         if event["kind"] != _OMITTED:
-            summary, _ = describe(Notify(event["kind"], event["node_id"], "", dict(event)))
+            summary, _ = describe(event)
             # All viewers get the same events, and the reason of this kind names keys.
             reason = "" if event["kind"] == "lease_held" else event["reason"][:REASON_CHARS_MAX]
             self.latest.appendleft({"time_s": event["time_s"], "summary": summary, "reason": reason})

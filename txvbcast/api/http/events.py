@@ -16,7 +16,8 @@ from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import abort_connection, auth_of
 from txvbcast.api.http.sse import CONTENT_TYPE, ServerSentEvents, gap, last_event_id
 from txvbcast.api.interfaces import HttpLimits
-from txvbcast.data_node import Event, EventSource
+from txvbcast.data_node import EventSource
+from txvbcast.events import Event
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import Access
 from txvbcast.security.requirements import ANY

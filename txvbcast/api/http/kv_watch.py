@@ -18,8 +18,8 @@ from txvbcast.api.http.site import abort_connection
 from txvbcast.api.http.sse import ServerSentEvents, gap
 from txvbcast.api.listeners.response_budget import ResponseBudget, UnreadMessages
 from txvbcast.api.listeners.watch_memory import MemoryGate
-from txvbcast.data_node import Event
 from txvbcast.errors import NoQuorum, SubmissionError
+from txvbcast.events import Event
 from txvbcast.kv.watch_cursor import ENTRY, Batch, Cursor
 from txvbcast.kv.watches import Watch, Watches
 from txvbcast.node.interfaces import AdminNode

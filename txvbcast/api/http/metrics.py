@@ -222,7 +222,11 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric | DiskWriteMetric, ...]] = (
     _one("txvbcast_epoch", "Epoch of this node's log; increases with each new master",
          lambda sample: epochs.number_of(sample.status["epoch"])),
     _one("txvbcast_master_changes_total", "Master changes observed by this node",
-         lambda sample: sample.node_metrics.events["master_changed"]),
+         lambda sample: sample.node_metrics.master_changes),
+    _one("txvbcast_failovers_total", "Master changes that followed the loss of a master, not a planned handover",
+         lambda sample: sample.node_metrics.failovers),
+    _one("txvbcast_unannounced_pauses_total", "Unannounced pauses and disk stalls of this node, at most one a minute",
+         lambda sample: sample.node_metrics.unannounced_pauses),
     _one("txvbcast_elections_total", "Elections in which this node was a candidate",
          lambda sample: sample.node_metrics.elections),
     MetricSpec(

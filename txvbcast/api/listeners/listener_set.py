@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -18,6 +18,7 @@ from txvbcast.api.listeners.etcd_clients import EtcdClients
 from txvbcast.api.listeners.http_request import is_own_name
 from txvbcast.api.listeners.tls_sniffer import TlsSniffer
 from txvbcast.config import Address, EtcdConfig
+from txvbcast.events import Event
 from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, Access, AuthContext
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
@@ -55,7 +56,7 @@ class ListenerSet:
     :param is_open: whether plaintext clients are accepted, with all permissions.
     :param http_host: the host of the node's HTTP address.
     :param access: decides whether a certificate has been withdrawn.
-    :param emit_event: raises a node event, given its kind, reason and details.
+    :param emit_event: emits an event about this node.
     :ivar certificates: the expiry times of the clients' certificates on all ports.
     """
 
@@ -66,7 +67,7 @@ class ListenerSet:
         is_open: bool,
         http_host: str,
         access: Access,
-        emit_event: Callable[[str, str, Mapping[str, object]], None] = lambda kind, reason, facts: None,
+        emit_event: Callable[[Event], None] = lambda event: None,
     ) -> None:
         self.certificates = ClientCertificates(reactor.seconds)
         self._reactor = reactor
@@ -183,7 +184,7 @@ class ListenerSet:
         """
         if self._is_new((address, port)):
             reason = f"rejected a plaintext client at {address}, because listen.{port} requires TLS; {_ADVICE[port]}"
-            self._emit("program_refused", reason, {"address": address, "port": port})
+            self._emit({"kind": "program_refused", "reason": reason, "address": address, "port": port})
 
     def plain_programs(self) -> list[PlaintextClient]:
         """Return the addresses that recently connected in plaintext although TLS is configured, newest first."""

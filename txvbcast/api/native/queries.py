@@ -21,7 +21,8 @@ from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalM
 from txvbcast.api.native.kv import KeyQueries, read_spans
 from txvbcast.api.native.large_responses import LargeResponses
 from txvbcast.api.native.permissions import check_query, held_permission
-from txvbcast.data_node import Event, EventSource
+from txvbcast.data_node import EventSource
+from txvbcast.events import STANDING_KINDS, Event
 from txvbcast.kv.reader import KvReader
 from txvbcast.kv.service import KeyValueService
 from txvbcast.node.interfaces import AdminNode
@@ -522,7 +523,7 @@ def _events_after(log: EventSource, position: m.Place) -> list[Event]:
     for event in reversed(log.since(0)):
         if event["kind"] == "master_changed":
             is_new = event["epoch"] >= position.epoch
-        elif "standing" not in event:
+        elif event["kind"] not in STANDING_KINDS or "standing" not in event:
             continue  # local to this node
         elif "seq" in event:
             is_new = is_next_new[event["node_id"]] = event["seq"] >= position.seq
@@ -538,11 +539,11 @@ def _without_duplicates(events: Iterable[Event], inactive: set[int]) -> list[Eve
     """Drop the ``inactive`` events for members that the subscriber already knows to be inactive."""
     found = []
     for event in events:
-        if event.get("standing") == "inactive" and event["node_id"] in inactive:
+        if event["kind"] == "node_inactive" and event["node_id"] in inactive:
             continue
-        if event.get("standing") == "inactive":
+        if event["kind"] == "node_inactive":
             inactive.add(event["node_id"])
-        elif "standing" in event:
+        elif event["kind"] in STANDING_KINDS:
             inactive.discard(event["node_id"])
         found.append(event)
     return found

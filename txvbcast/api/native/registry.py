@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from txvbcast.api.interfaces import ExternalManagerView
 from txvbcast.api.native.external_managers import served
 from txvbcast.api.native.session import ClientConnection, PortInfo
-from txvbcast.data_node import Event
+from txvbcast.events import Event
 from txvbcast.kv.service import KeyValueService
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.security.access import OPEN, Access, AuthContext, Open

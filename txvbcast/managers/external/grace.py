@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from txvbcast.core.states import OwnState
+from txvbcast.events import Event
 from txvbcast.managers.external.votes import ExternalVotes
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
@@ -35,7 +36,7 @@ class ReturnGrace:
         self._unsubscribe()
         self._begin()
 
-    def _on_event(self, event: Mapping[str, object]) -> None:
+    def _on_event(self, event: Event) -> None:
         if event["kind"] == "own_standing" and "state" in event:
             self._on_state(OwnState(event["state"]))
 

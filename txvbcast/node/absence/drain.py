@@ -20,8 +20,9 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.config import EtcdConfig
 from txvbcast.core.view import ReplicaView
+from txvbcast.events import Event
 from txvbcast.node.absence.deferrable_changes import cancel
-from txvbcast.node.event_log import Event, EventLog
+from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.messages import OPERATIONS_LEVEL, Clients, Draining, DrainMessage, Standing
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -9,8 +10,9 @@ from itertools import accumulate
 from typing import Any, Final
 
 from txvbcast.core.inputs import PastAbsence
+from txvbcast.events import Event, StateName
 from txvbcast.node.absence.absence_records import PAUSES_KEPT, UNANNOUNCED
-from txvbcast.node.event_log import Event
+from txvbcast.node.metrics import NodeMetrics
 
 #: The source of the absence that a node announces once its disk has stalled, which is a pause without notice.
 STALLED_DISK: Final = "disk"
@@ -21,6 +23,8 @@ RECENT_DAYS: Final = 30
 SAME_PAUSE_S: Final = 60.0
 #: Signs of a pause that appear this soon after an announced absence belong to that absence.
 AFTERMATH_S: Final = 10.0
+#: An adapter that polls may report a pause this long after the node has returned from its absence.
+LATE_REPORT_S: Final = 2.0
 #: Further pauses of one day are not stored, because they would displace those of earlier days.
 STORED_PER_DAY_MAX: Final = 12
 
@@ -29,7 +33,7 @@ class PauseHistory:
     """The Unix times at which this node noticed an unannounced pause.
 
     :param stored: the records that the store held at startup.
-    :param is_announced: returns whether this node is in an announced absence.
+    :param metrics: the counters in which each pause is counted.
     """
 
     def __init__(
@@ -37,13 +41,18 @@ class PauseHistory:
         node_id: int,
         stored: Iterable[PastAbsence],
         persist: Callable[[PastAbsence], None],
-        is_announced: Callable[[], bool],
+        metrics: NodeMetrics,
     ) -> None:
         self._node_id = node_id
         self._persist = persist
-        self._is_announced = is_announced
+        self._metrics = metrics
         self._times = deque((each.began_unix_s for each in stored if each.outcome == UNANNOUNCED), maxlen=PAUSES_KEPT)
-        self._was_normal = False
+        self._was_normal = self._is_absent = False
+        self._returned_s = self._counted_s = -math.inf
+
+    def is_announced(self, now_s: float) -> bool:
+        """Return whether a pause that is noticed at this Unix time belongs to an announced absence."""
+        return self._is_absent or abs(now_s - self._returned_s) <= LATE_REPORT_S
 
     def on_event(self, event: Event) -> None:
         """Record a pause if the event is a sign of one.
@@ -51,14 +60,31 @@ class PauseHistory:
         A guest whose clock stopped with it notices only that it was marked as failed. That also happens if its network
         was cut. A failure from before the node was first normal is that of an earlier process.
         """
-        if event["kind"] == "own_standing":
-            self._was_normal = self._was_normal or event.get("state") == "normal"
-            is_sign = "state" not in event
-        else:
-            is_sign = event["kind"] == "node_failed" and event["node_id"] == self._node_id
-        now_s, times = event["time_s"], self._times
-        if not is_sign or not self._was_normal or not isinstance(now_s, float) or self._is_announced():
+        now_s = event["time_s"]
+        if event["kind"] == "own_standing" and "state" in event:
+            self._on_state(event["state"], now_s)
             return
+        is_sign = event["kind"] in ("own_standing", "node_failed") and event["node_id"] == self._node_id
+        if is_sign and self._was_normal and not self.is_announced(now_s):
+            self.count(now_s)
+            self._record(now_s)
+
+    def _on_state(self, state: StateName, now_s: float) -> None:
+        if state in ("leaving", "inactive"):
+            self._is_absent = True
+        elif state == "normal":
+            if self._is_absent:
+                self._returned_s = now_s
+            self._was_normal, self._is_absent = True, False
+
+    def count(self, now_s: float) -> None:
+        """Count a pause in the metrics. A stalled disk needs no other record, because it becomes an absence."""
+        if abs(now_s - self._counted_s) >= SAME_PAUSE_S:
+            self._counted_s = now_s
+            self._metrics.unannounced_pauses += 1
+
+    def _record(self, now_s: float) -> None:
+        times = self._times
         if times and abs(now_s - times[-1]) < SAME_PAUSE_S:
             return
         if sum(0 <= now_s - each < DAY_S for each in times) < STORED_PER_DAY_MAX:

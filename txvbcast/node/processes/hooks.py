@@ -6,13 +6,14 @@ import json
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred, gatherResults, succeed
 from twisted.logger import Logger
 
 from txvbcast.config import ANY_EVENT, Config, HookConfig
-from txvbcast.node.event_log import Event, EventLog
+from txvbcast.events import Event
+from txvbcast.node.event_log import EventLog
 from txvbcast.node.processes.command_process import (
     CommandProcess,
     CommandSpec,
@@ -79,9 +80,8 @@ class Hooks:
     def _on_event(self, event: Event) -> None:
         # Former members keep their names.
         self._names.update({node_id: name for name, node_id in self._members.items()})
-        node_id = event["node_id"]
-        name = self._names.get(node_id, "") if isinstance(node_id, int) else ""
-        details = {**event, "node_name": name, "told_by": self._node_id}
+        name = self._names.get(event["node_id"], "")
+        details = cast(Event, {**event, "node_name": name, "told_by": self._node_id})
         for hook in self._hooks:
             if hook.matches(event):
                 hook.enqueue(details)

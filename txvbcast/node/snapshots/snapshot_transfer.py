@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import attrs
@@ -19,6 +19,7 @@ from txvbcast.core.inputs import (
     SnapshotUnreadable,
 )
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.events import Event
 from txvbcast.node.formats.snapshot_format import (
     FRAMES,
     Frame,
@@ -171,7 +172,7 @@ class SnapshotReceiver:
         stage: Callable[[Loaded], Steps[None]],
         check: Callable[[Loaded], None],
         step: Callable[[Input], None],
-        emit_event: Callable[[str, str, Mapping[str, object]], None],
+        emit_event: Callable[[Event], None],
     ) -> None:
         self.incoming: Incoming | None = None
         self._storage = storage
@@ -312,7 +313,9 @@ class SnapshotReceiver:
         done, size = incoming.received, incoming.size
         if 10 * done // size > 10 * before // size:
             reason = f"receiving a snapshot because the missing entries were compacted: {100 * done // size} %"
-            self._emit_event("node_catching_up", reason, {"received_bytes": done, "receiving_bytes": size})
+            self._emit_event(
+                {"kind": "node_catching_up", "reason": reason, "received_bytes": done, "receiving_bytes": size}
+            )
 
     def pop(self) -> Loaded:
         """End a complete transfer, and return its snapshot for installation."""

@@ -7,7 +7,7 @@ sending and receiving snapshots.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -25,6 +25,7 @@ from txvbcast.core.inputs import (
     SnapshotRetained,
 )
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.events import Event
 from txvbcast.node.formats.snapshot_format import (
     VERSION,
     DeltaHeader,
@@ -99,7 +100,7 @@ class Snapshotter:
         clock: Clock,
         wall_s: Callable[[], float],
         step: Callable[[Input], None],
-        emit_event: Callable[[str, str, Mapping[str, object]], None],
+        emit_event: Callable[[Event], None],
         failed: Callable[[BaseException], None],
         start: int | None = None,
         timeouts: Clock | None = None,
@@ -275,7 +276,7 @@ class Snapshotter:
             restart = f"resource manager {unscannable} cannot list its rows; restart this node to repair it"
             reason = f"{corruption}; {restart if unscannable else 'replacing the snapshot'}"
             log.warn("{reason}", reason=reason)
-            self._emit_event("disk_corrupt", reason, {})
+            self._emit_event({"kind": "disk_corrupt", "reason": reason})
         if not unscannable:
             self._step(SnapshotCorrupt())
 

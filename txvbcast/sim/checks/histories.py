@@ -89,7 +89,7 @@ class NoFalseAlarm(Watcher):
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if type(effect) is Notify and effect.kind == "log_diverged" and not self.world.given_up:
+            if type(effect) is Notify and effect.event["kind"] == "log_diverged" and not self.world.given_up:
                 raise Violation(
                     f"invariant 23: node {node.node_id} reported diverged logs although no committed entry was lost: "
                     f"{effect.reason}"

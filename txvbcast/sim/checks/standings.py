@@ -124,7 +124,7 @@ class StandingCheck(Check):
             )
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
-        if notify.kind != "mastership" or notify.facts.get("role") != "handing_over":
+        if notify.event["kind"] != "mastership" or notify.event.get("role") != "handing_over":
             return
         plan = node.driver.replica.election.plan
         standings = self.facts.views[node.node_id].members.standings

@@ -114,7 +114,7 @@ class Terms(Check):
         self._candidacy(node.node_id, epoch).own = own
 
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
-        if notify.kind == "mastership" and notify.facts.get("role") == "starting":
+        if notify.event["kind"] == "mastership" and notify.event.get("role") == "starting":
             self._on_term(node)
 
     def _on_term(self, node: SimNode) -> None:

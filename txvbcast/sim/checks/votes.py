@@ -7,6 +7,7 @@ transaction only after all normal members have stored it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 import attrs
 
@@ -20,7 +21,7 @@ from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.wire.messages import Entry, Flight, FlightId, Mode, Propose, Refusal, Standing, Vote
 
-_ABSENT = frozenset({"node_inactive", "node_catching_up", "node_failed", "member_added", "member_removed"})
+_ABSENT: Final = ("node_inactive", "node_catching_up", "node_failed", "member_added", "member_removed")
 
 
 @attrs.define
@@ -86,8 +87,12 @@ class Votes(Check):
     def _on_notify(self, node: SimNode, notify: Notify) -> None:
         """Stop requiring a member's vote if the member is absent, or returned after the transaction was proposed."""
         for flight, ballot in self._ballots.items():
-            is_late = notify.kind == "node_normal" and ballot.step == self.facts.step
-            if flight.origin == node.node_id and (notify.kind in _ABSENT or is_late) and notify.node_id != node.node_id:
+            is_late = notify.event["kind"] == "node_normal" and ballot.step == self.facts.step
+            if (
+                flight.origin == node.node_id
+                and (notify.event["kind"] in _ABSENT or is_late)
+                and notify.node_id != node.node_id
+            ):
                 ballot.needed.discard(notify.node_id)
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:

@@ -242,7 +242,7 @@ def fail_on_divergence(effect: effects.Effect) -> None:
 
     :raises StateDiffers: if ``effect`` is such a report.
     """
-    if isinstance(effect, effects.Notify) and effect.kind == "log_diverged":
+    if isinstance(effect, effects.Notify) and effect.event["kind"] == "log_diverged":
         raise StateDiffers(effect.reason)
 
 
