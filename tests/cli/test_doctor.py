@@ -146,6 +146,10 @@ class NodeTests(DoctorCase):
         self.change_status(quorum={"voters": [1, 3], "needed": 2, "ok": True})
         await self.expect(WARNING, "quorum", "2 of 2 voters are needed: the cluster cannot tolerate another failure")
 
+    async def test_sole_voter_of_three_members_is_a_warning(self) -> None:
+        self.change_status(quorum={"voters": [3], "needed": 1, "ok": True})
+        await self.expect(WARNING, "quorum", "node 3 is the only voter of 3 members", "--keep-vote")
+
     async def test_own_absence_is_a_warning(self) -> None:
         self.change_status(standing="catching_up", state="returning")
         await self.expect(WARNING, "standing", "this node is returning", "vbcast inactive end")

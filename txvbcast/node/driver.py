@@ -36,6 +36,7 @@ from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.pacer import PAUSE_S
 from txvbcast.node.snapshots.snapshot_storage import SnapshotFileStore
 from txvbcast.node.snapshots.snapshotter import Snapshotter
+from txvbcast.node.sole_voter import SoleVoterWarning
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.runtime.steps import Steps
@@ -151,6 +152,7 @@ class Driver:
         self.resource_managers = resource_managers
         self.events = events or EventLog()
         self.node_metrics = NodeMetrics()
+        self._sole_voter = SoleVoterWarning()
         self.on_lease_message: Callable[[int, LeaseMessage], None] = lambda peer, message: None
         self.on_drain_message: Callable[[int, DrainMessage], None] = lambda peer, message: None
         self.on_step = on_step
@@ -378,6 +380,8 @@ class Driver:
                     self.on_step(event, produced)
                 if produced:
                     self._execute(produced)
+                    if self.replica.journal.table is not self._sole_voter.table:
+                        self._sole_voter.check(self.replica.journal.table)
                 if not self._is_admitted:
                     self._check_admission()
         except BaseException as error:  # noqa: BLE001

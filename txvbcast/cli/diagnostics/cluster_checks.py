@@ -18,7 +18,6 @@ from txvbcast.config.reloading import RELOADABLE
 from txvbcast.wire.status import (
     MemberStatus,
     NodeStatus,
-    QuorumStatus,
     SettingValue,
 )
 
@@ -41,7 +40,7 @@ def of_cluster(status: NodeStatus) -> list[Finding]:
     master_finding = Finding(OK, "master", f"node {master}, epoch {status['epoch_text']}")
     known = {status["node_id"], *refused}
     others = [member for member in status["members"] if member["node_id"] not in known]
-    return [master_finding, _quorum(status["quorum"]), _own(status), *findings, *map(_member, others)]
+    return [master_finding, _quorum(status), _own(status), *findings, *map(_member, others)]
 
 
 def _refusal(node_id: object, reason: str, has_diverged: bool) -> Finding:
@@ -71,7 +70,15 @@ def _no_master(status: NodeStatus) -> Finding:
     return Finding(PROBLEM, "quorum", detail, "start the missing voters, or restore their network")
 
 
-def _quorum(quorum: QuorumStatus) -> Finding:
+def _quorum(status: NodeStatus) -> Finding:
+    quorum, members = status["quorum"], sum(each["role"] != "learner" for each in status["members"])
+    if members >= 3 and len(quorum["voters"]) == 1:
+        detail = (
+            f"node {quorum['voters'][0]} is the only voter of {members} members: its crash stops the cluster, and "
+            "losing or rolling back its disk loses acknowledged writes"
+        )
+        advice = "bring back the other members; to keep votes, announce with --keep-vote or raise quorum.planned_floor"
+        return Finding(WARNING, "quorum", detail, advice)
     if quorum["needed"] == len(quorum["voters"]):
         advice = "bring back the absent members; a cluster of three or more tolerates one failure"
         return Finding(WARNING, "quorum", f"{needed(quorum)}: the cluster cannot tolerate another failure", advice)
