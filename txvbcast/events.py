@@ -10,7 +10,7 @@ Later versions may add kinds and fields.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Final, Literal, NamedTuple, NotRequired, TypedDict, Union, final, get_args
+from typing import Annotated, Final, Literal, NamedTuple, NotRequired, TypedDict, Union, cast, final, get_args
 
 #: A member's standing.
 StandingName = Literal["normal", "inactive", "catching_up", "failed"]
@@ -267,6 +267,11 @@ Event = Union[
     AdapterConnected, AdapterLost, AdapterRefused, AdapterFull, AdapterContradiction, ProgramRefused,
     DiskCorrupt, NodeRepaired, LogDiverged, ActionFailed, ActionDropped,
 ]  # fmt: skip
+
+
+def as_event(document: Mapping[str, object]) -> Event:
+    """Give the declared type to an event that an observer or a client has received. Nothing is checked or copied."""
+    return cast(Event, document)
 
 
 def _log_lines() -> Iterator[tuple[str, LogLine]]:

@@ -17,6 +17,8 @@ from txvbcast.admin_client.status_fields import complete
 from txvbcast.wire.status import NodeStatus
 
 PROGRAM = """\
+from txvbcast.events import Event
+from txvbcast.wire.problems import ProblemKind
 from txvbcast.wire.status import NodeStatus
 
 def check(status: NodeStatus) -> None:
@@ -25,6 +27,13 @@ def check(status: NodeStatus) -> None:
     print(status["members"][0]["standnig"])
     print(status.get("level"), status.get("levle"))
     print(status["security"] and status["security"].get("problms", []))
+    print(status["standing"] == "faild", status["role"] in ("master", "folower"))
+
+def observe(event: Event, error: ProblemKind) -> Event:
+    print(event["kind"] == "node_inactve", "stat" in event, "state" in event, error == "not_found")
+    if event["kind"] == "own_standing":
+        print(event["expected_ms"], event.get("before") == "nromal")
+    return {"kind": "member_removed", "reason": "", "sek": 1}
 """
 
 
@@ -34,7 +43,7 @@ class DeclaredTypeTests(unittest.SynchronousTestCase):
         self.assertEqual(msgspec.convert(real_status(), NodeStatus), real_status())
 
     @extended
-    def test_misspelt_field_fails_the_type_checker(self) -> None:
+    def test_misspelt_name_or_value_fails_the_type_checker(self) -> None:
         program = Path(self.mktemp() + ".py").absolute()
         program.write_text(PROGRAM)
         command = [
@@ -45,11 +54,15 @@ class DeclaredTypeTests(unittest.SynchronousTestCase):
             f"--cache-dir={os.devnull}",
         ]
         # Skipping other imports keeps mypy from checking the whole package.
-        command += ["--follow-imports=skip", str(program), str(ROOT / "txvbcast/wire/status.py")]
+        command += ["--follow-imports=skip", str(program)]
+        command += [str(ROOT / f"txvbcast/{name}.py") for name in ("events", "wire/problems", "wire/status")]
         output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-        misspelt = ["mastre", "standnig", "levle", "problms"]
-        self.assertEqual(re.findall(r'error: .* has no key "(\w+)"', output), misspelt, output)
-        self.assertIn("Found 4 errors", output)
+        misspelt = ["mastre", "standnig", "levle", "problms", "faild", "folower"]
+        misspelt += ["node_inactve", '"stat"', "not_found", "expected_ms", "nromal", "return value"]
+        errors = re.findall("error: (.*)", output)
+        self.assertEqual(len(errors), len(misspelt), output)
+        for word, error in zip(misspelt, errors, strict=True):
+            self.assertIn(word, error)
 
 
 class OtherVersionTests(unittest.SynchronousTestCase):
@@ -60,11 +73,16 @@ class OtherVersionTests(unittest.SynchronousTestCase):
         self.assertEqual(complete(status), status)
 
     def test_missing_fields_are_added_with_their_declared_types(self) -> None:
-        status = complete({"node_id": 1, "members": [{"node_id": 1, "linked": False}]})
+        reported = {"node_id": 1, "linked": False, "standing": "normal", "role": "member"}
+        status = complete({"standing": "normal", "state": "normal", "role": "master", "members": [reported]})
         self.assertEqual(msgspec.convert(status, NodeStatus), status)
         self.assertEqual((status["kv_stores"], status["security"], status["performed"]), ([], None, None))
         (member,) = status["members"]
         self.assertEqual((member["has_joined"], member["has_named_disk"], member["linked"]), (True, True, False))
+
+    def test_value_that_a_later_version_adds_is_kept(self) -> None:
+        status = complete({"state": "dozing", "actions": [{"last_outcome": "paused"}]})
+        self.assertEqual((status["state"], status["actions"][0]["last_outcome"]), ("dozing", "paused"))
 
     def test_values_of_another_type_are_ignored(self) -> None:
         status = complete({"disk": 3, "hooks": "none", "stopped": [2, "three"], "quorum": []})

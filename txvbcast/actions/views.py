@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import cast
 
 import msgspec
 
@@ -12,7 +12,7 @@ from txvbcast.config.actions import ActionConfig
 from txvbcast.core.membership_table import Member
 from txvbcast.wire.actions import CommandResult, HostAlarm, HostRecord, HostState, RunRecord, RunState
 from txvbcast.wire.messages import Standing
-from txvbcast.wire.status import ActionHostStatus, ActionStatus
+from txvbcast.wire.status import ActionHostStatus, ActionStatus, CommandStatus, RunHostStatus, RunOutcome, RunStatus
 
 #: The members other than witnesses, by node ID.
 Hosts = Mapping[int, Member]
@@ -20,7 +20,7 @@ Hosts = Mapping[int, Member]
 Former = Sequence[HostAlarm]
 
 
-def outcome_of(run: RunRecord, hosts: Hosts, former: Former) -> str:
+def outcome_of(run: RunRecord, hosts: Hosts, former: Former) -> RunOutcome:
     """Return ``running`` while the vote is open or a normal host has not finished, and otherwise the run's result."""
     records = [host for host in run.hosts if host.node_id in hosts]
     present = [host for host in records if hosts[host.node_id].standing is Standing.NORMAL]
@@ -29,10 +29,10 @@ def outcome_of(run: RunRecord, hosts: Hosts, former: Former) -> str:
     if run.state is RunState.COMMITTED:
         reported = {*hosts, *(alarm.node_id for alarm in former)}
         return "failed" if any(run.has_failed(host) for host in run.hosts if host.node_id in reported) else "applied"
-    return run.state.value
+    return cast(RunOutcome, run.state.value)
 
 
-def run_to_json(run: RunRecord, hosts: Hosts, former: Former, has_results: bool = True) -> dict[str, Any]:
+def run_to_json(run: RunRecord, hosts: Hosts, former: Former, has_results: bool = True) -> RunStatus:
     """Describe a run and each host's progress.
 
     :param has_results: whether to include the exit status and the output of the hosts' commands.
@@ -57,9 +57,9 @@ def run_to_json(run: RunRecord, hosts: Hosts, former: Former, has_results: bool 
     }
 
 
-def _host(run: RunRecord, host: HostRecord, member: Member | None, has_results: bool) -> dict[str, Any]:
+def _host(run: RunRecord, host: HostRecord, member: Member | None, has_results: bool) -> RunHostStatus:
     is_pending = run.is_pending(host)
-    document = {
+    document: RunHostStatus = {
         "node_id": host.node_id,
         "name": f"node{host.node_id}" if member is None else member.name,
         "standing": None if member is None else member.standing.value,
@@ -75,8 +75,8 @@ def _host(run: RunRecord, host: HostRecord, member: Member | None, has_results: 
     return {**document, "check": _result(host.check), "apply": _result(applied), "abort": _result(aborted)}
 
 
-def _result(result: CommandResult | None) -> dict[str, Any] | None:
-    return None if result is None else msgspec.structs.asdict(result)
+def _result(result: CommandResult | None) -> CommandStatus | None:
+    return None if result is None else cast(CommandStatus, msgspec.structs.asdict(result))
 
 
 def actions_to_json(

@@ -19,7 +19,7 @@ from txvbcast.events import Event
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.interfaces import AbsenceControl
-from txvbcast.wire.status import AdapterStatus
+from txvbcast.wire.status import AdapterState, AdapterStatus
 
 log = Logger()
 
@@ -81,7 +81,7 @@ class ChangeSink:
     def __init__(self, node: SinkHost, source: str, kinds: tuple[str, ...], seconds: Callable[[], float]) -> None:
         self.source = source
         self.kinds = kinds
-        self.state = "starting"
+        self.state: AdapterState = "starting"
         self.where = ""
         self.problem = ""
         self.since_s = seconds()
@@ -241,7 +241,7 @@ class ChangeSink:
         self.counters["lost"] += 1
         self._enter("lost", problem, self.where)
 
-    def _enter(self, state: str, problem: str, where: str) -> None:
+    def _enter(self, state: AdapterState, problem: str, where: str) -> None:
         if self._closed or (state, problem, where) == (self.state, self.problem, self.where):
             return
         if state != self.state:

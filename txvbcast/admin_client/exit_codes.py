@@ -4,13 +4,25 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import IO, Any
+from typing import IO, Any, Literal
 
 import click
 
 from txvbcast.runtime.text import printable_lines
+from txvbcast.wire.problems import TYPE_PREFIX, ProblemKind
 
-TYPE_PREFIX = "urn:txvbcast:error:"
+#: The kinds of error that a node reports, and those that a command detects itself.
+ErrorKind = Literal[
+    ProblemKind,
+    "unreachable",
+    "not-understood",
+    "refused",
+    "unsafe",
+    "damaged",
+    "interrupted",
+    "output-failed",
+    "no-signer",
+]
 
 
 class ExitCode(enum.IntEnum):
@@ -31,7 +43,7 @@ class ExitCode(enum.IntEnum):
 
 
 #: The exit code for each error type in the HTTP API's problem documents (RFC 9457).
-CODES: dict[str, ExitCode] = {
+CODES: dict[ErrorKind, ExitCode] = {
     "bad-request": ExitCode.USAGE,
     "unauthenticated": ExitCode.REFUSED,
     "forbidden": ExitCode.REFUSED,
@@ -57,7 +69,7 @@ class CommandError(click.ClickException):
     """
 
     def __init__(
-        self, kind: str, detail: str, fields: Mapping[str, Any] | None = None, code: ExitCode | None = None
+        self, kind: ErrorKind, detail: str, fields: Mapping[str, Any] | None = None, code: ExitCode | None = None
     ) -> None:
         super().__init__(detail)
         self.kind = kind

@@ -11,13 +11,14 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from urllib.parse import quote, urlencode, urlsplit
 
-from txvbcast.admin_client.exit_codes import CODES, TYPE_PREFIX, CommandError, ExitCode, Interrupted
+from txvbcast.admin_client.exit_codes import CODES, CommandError, ErrorKind, ExitCode, Interrupted
 from txvbcast.admin_client.local_node import dial
 from txvbcast.admin_client.local_tcp import connect_verified
 from txvbcast.admin_client.local_trust import UntrustedListener, is_trusted, is_trusted_or_system
+from txvbcast.wire.problems import TYPE_PREFIX
 
 if TYPE_CHECKING:
     from txvbcast.security.client_credentials import ClientCredentials
@@ -394,7 +395,7 @@ class Api:
         """Convert an error response, normally a problem document, to a :class:`CommandError`."""
         try:
             document = json.loads(content)
-            kind = str(document["type"]).removeprefix(TYPE_PREFIX)
+            kind = cast(ErrorKind, str(document["type"]).removeprefix(TYPE_PREFIX))  # or one of a later version
             detail = str(document["detail"])
         except (ValueError, TypeError, KeyError, RecursionError):
             if port := _other_port(status, content):

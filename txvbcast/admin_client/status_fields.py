@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 from types import UnionType
-from typing import Any, Final, cast, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Any, Final, Literal, Union, cast, get_args, get_origin, get_type_hints, is_typeddict
 
 from txvbcast.admin_client.http_client import Api
 from txvbcast.wire.status import ActionStatus, NodeStatus
@@ -39,11 +39,11 @@ def complete_actions(documents: list[dict[str, Any]]) -> list[ActionStatus]:
 
 
 def _conform(value: Any, kind: Any) -> Any:
-    if isinstance(kind, UnionType):
+    if get_origin(kind) in (Union, UnionType):
         kind, _ = get_args(kind)
         return _conform(value, kind) if _has_shape(value, kind) else None
     if not _has_shape(value, kind):
-        value = kind()
+        value = _runtime_type(kind)()
     if is_typeddict(kind):
         fields = _fields_of(kind).items()
         return {name: _conform(value.get(name, name in _TRUE_IF_MISSING or None), each) for name, each in fields}
@@ -56,4 +56,10 @@ def _conform(value: Any, kind: Any) -> Any:
 def _has_shape(value: object, kind: Any) -> bool:
     if kind in (int, float):
         return isinstance(value, int | float)
-    return isinstance(value, dict if is_typeddict(kind) else get_origin(kind) or kind)
+    return isinstance(value, _runtime_type(kind))
+
+
+def _runtime_type(kind: Any) -> Any:
+    if get_origin(kind) is Literal:
+        return str  # a later version may report other values
+    return dict if is_typeddict(kind) else get_origin(kind) or kind

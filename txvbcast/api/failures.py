@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from txvbcast.api.grpc.calls import Code
 from txvbcast.wire.kv_operations import CommandFailure
+from txvbcast.wire.problems import ProblemKind
 
 
 class Report(NamedTuple):
@@ -17,7 +18,7 @@ class Report(NamedTuple):
     :ivar message: etcd's error message, without its ``etcdserver:`` prefix.
     """
 
-    problem: str
+    problem: ProblemKind
     code: Code
     message: str
 

@@ -25,6 +25,7 @@ from txvbcast.bench.runner import LoadProcesses, sleep_until
 from txvbcast.cli.output.tables import console, table
 from txvbcast.cli.session import json_command
 from txvbcast.deploy.local_cluster import LocalCluster, LocalNode
+from txvbcast.events import as_event
 
 #: Seconds of load before the absence and after the node returns. The longer commits are observed, the longer the
 #: longest gap between two of them tends to be. For a fair comparison, ``BEFORE_S`` is therefore about as long as the
@@ -301,7 +302,7 @@ def _wait_until_normal(node: LocalNode, since_s: float) -> tuple[int, float]:
 
 def _normal_since_s(node: LocalNode) -> float:
     """Return the monotonic time at which the node last became normal, according to its own events."""
-    events = node.api.events({"from": 0, "follow": 0})
+    events = map(as_event, node.api.events({"from": 0, "follow": 0}))
     changes = [event for event in events if event["kind"] == "own_standing" and event.get("state") == "normal"]
     return float(changes[-1]["time_s"]) - time.time() + time.monotonic()
 

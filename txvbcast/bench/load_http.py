@@ -7,9 +7,9 @@ import json
 import re
 from collections.abc import Iterable
 
-from txvbcast.admin_client.exit_codes import TYPE_PREFIX
 from txvbcast.bench.connections import LoadConnection, run_over_connections
 from txvbcast.bench.load import KEYS_PER_SLOT, LoadResult, LoadSpec, values_of
+from txvbcast.wire.problems import TYPE_PREFIX
 
 #: Maximum size of response headers, far above what a node sends.
 HEADERS_BYTES_MAX = 1 << 16

@@ -8,7 +8,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import IO, Any, BinaryIO, Final
+from typing import IO, Any, BinaryIO, Final, cast
 from urllib.parse import quote
 
 import click
@@ -17,11 +17,12 @@ from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import ApiResponse
 from txvbcast.admin_client.status_fields import complete_actions
 from txvbcast.cli.connection.failover import Failover
-from txvbcast.cli.output.action_text import Document, alarms, backlog, failed_hosts, host_lines, verdict
+from txvbcast.cli.output.action_text import alarms, backlog, failed_hosts, host_lines, verdict
 from txvbcast.cli.session import CommandSession, node_command, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 from txvbcast.runtime.text import printable
 from txvbcast.wire.actions import INPUT_BYTES_MAX
+from txvbcast.wire.status import RunHostStatus, RunStatus
 
 #: The interval at which a run is polled.
 POLL_INTERVAL_S: Final = 0.1
@@ -205,10 +206,10 @@ def _path_of(run_id: str) -> str:
     return f"/v1/runs/{_quoted(run_id, 'ID')}"
 
 
-def _run_of(response: ApiResponse) -> Document:
+def _run_of(response: ApiResponse) -> RunStatus:
     response.field("outcome", str)
     response.objects("hosts")
-    return response.to_json()
+    return cast(RunStatus, response.to_json())
 
 
 def _time(unix_s: float) -> str:
@@ -243,7 +244,7 @@ def _naming(run_id: str) -> Iterator[None]:
         raise failed.with_detail(f"{failed.message}; {advice}", id=run_id) from failed
 
 
-def _follow(session: CommandSession, current: Document, timeout_s: float) -> Document:
+def _follow(session: CommandSession, current: RunStatus, timeout_s: float) -> RunStatus:
     """Show a run's progress until all present hosts have finished, and return its final state."""
     with session.nodes.persistent() as nodes, _display(session) as update:
         update(current)
@@ -258,7 +259,7 @@ def _follow(session: CommandSession, current: Document, timeout_s: float) -> Doc
     return current
 
 
-def _poll(nodes: Failover, run_id: str, timeout_s: float) -> Document:
+def _poll(nodes: Failover, run_id: str, timeout_s: float) -> RunStatus:
     """Fetch a run, trying again while the nodes are unreachable or have no quorum.
 
     :raises CommandError: with an unknown outcome, because the run has already started.
@@ -275,7 +276,7 @@ def _poll(nodes: Failover, run_id: str, timeout_s: float) -> Document:
 
 
 @contextlib.contextmanager
-def _display(session: CommandSession) -> Iterator[Callable[[Document], None]]:
+def _display(session: CommandSession) -> Iterator[Callable[[RunStatus], None]]:
     """Yield a function that shows a run's current state.
 
     A terminal shows all hosts and is redrawn. Any other output gets each host's lines once, when they are final.
@@ -293,7 +294,7 @@ def _display(session: CommandSession) -> Iterator[Callable[[Document], None]]:
     else:
         printed: set[int] = set()
 
-        def print_finished(current: Document) -> None:
+        def print_finished(current: RunStatus) -> None:
             is_over = current["outcome"] != "running"
             hosts = [host for host in current["hosts"] if host["node_id"] not in printed]
             finished = [host for host in hosts if is_over or not host["pending"]]
@@ -304,5 +305,5 @@ def _display(session: CommandSession) -> Iterator[Callable[[Document], None]]:
         yield print_finished
 
 
-def _lines(current: Document, hosts: Iterable[Document]) -> list[str]:
+def _lines(current: RunStatus, hosts: Iterable[RunHostStatus]) -> list[str]:
     return [line for host in hosts for line in host_lines(current, host)]

@@ -13,8 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from txvbcast.client.effects import Event
+from txvbcast.events import as_event
 from txvbcast.wire.client_messages import Following, Place
-from txvbcast.wire.messages import Count
+from txvbcast.wire.messages import Count, Standing
 
 #: Nodes that run the first release do not report log positions, so their events are deduplicated by timestamp. The
 #: clocks of two nodes may differ by this much without an event being lost.
@@ -74,37 +75,38 @@ class EventCursor:
         Return False if the event is a duplicate that another node has already reported.
         """
         details = msgspec.convert(event.document, EventDetails)
+        is_new_master = as_event(event.document)["kind"] == "master_changed"
         if self.place.life:
             self.place = replace(self.place, event=details.id)
-        if self._is_earlier(event) if self.by_clock else self._is_duplicate(details):
+        if self._is_earlier(event) if self.by_clock else self._is_duplicate(details, is_new_master):
             return False
         self.by_clock = False
         self.reported_by, self.last_event_s = event.reported_by, event.time_s
-        self._advance(details)
+        self._advance(details, is_new_master)
         return True
 
     def _is_earlier(self, event: Event) -> bool:
         overlap_s = 0.0 if event.reported_by == self.reported_by else CLOCK_SKEW_S
         return event.time_s <= self.last_event_s - overlap_s
 
-    def _is_duplicate(self, details: EventDetails) -> bool:
+    def _is_duplicate(self, details: EventDetails, is_new_master: bool) -> bool:
         """Return whether this event was already delivered before the failover.
 
         The new node may report such an event again if it is lagging.
         """
-        if details.kind == "master_changed":
+        if is_new_master:
             return details.epoch < self.since.epoch
         return 0 < details.seq < self.since.seq
 
-    def _advance(self, details: EventDetails) -> None:
+    def _advance(self, details: EventDetails, is_new_master: bool) -> None:
         inactive = set(self.place.inactive)
-        if details.standing == "inactive":
+        if details.standing == Standing.INACTIVE.value:
             inactive.add(details.node_id)
         elif details.standing:
             inactive.discard(details.node_id)
         self.place = replace(
             self.place,
             seq=max(self.place.seq, details.seq + 1) if details.seq else self.place.seq,
-            epoch=details.epoch + 1 if details.kind == "master_changed" else self.place.epoch,
+            epoch=details.epoch + 1 if is_new_master else self.place.epoch,
             inactive=tuple(sorted(inactive)),
         )

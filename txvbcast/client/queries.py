@@ -22,6 +22,7 @@ from txvbcast.client.failures import CallFailure
 from txvbcast.client.link import NodeLink
 from txvbcast.client.query import Query, QueryMessage
 from txvbcast.errors import RemoteProtocolError
+from txvbcast.events import as_event
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.limits import QUERIES_MAX
@@ -173,7 +174,7 @@ class Queries:
         event = _event(link, message)
         if query.progress.on_event(event):
             self._out.append(DeliverEvent(query.ticket, event))
-            return event.kind == "quorum_lost" and event.time_s >= query.replays_until_s
+            return as_event(event.document)["kind"] == "quorum_lost" and event.time_s >= query.replays_until_s
         return False
 
     # --- time --------------------------------------------------------------------------------------

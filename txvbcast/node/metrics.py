@@ -14,6 +14,7 @@ from txvbcast.events import Event
 from txvbcast.node.peer_traffic import PeerCounters
 from txvbcast.runtime.histogram import Histogram, doubling
 from txvbcast.wire.messages import Claim, ClaimWhy, Mode
+from txvbcast.wire.problems import ProblemKind
 
 #: The upper bounds of the latency buckets in seconds. A final bucket counts everything above them.
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 2.0, 4.0, 8.0)
@@ -22,7 +23,7 @@ BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.12
 DISK_BOUNDS_S: Final = doubling(0.001, 14)
 
 #: The metric label for each kind of failed transaction. The labels match the HTTP API's problem names.
-FAILURES: Final[Mapping[type[errors.SubmissionError], str]] = {
+FAILURES: Final[Mapping[type[errors.SubmissionError], ProblemKind]] = {
     errors.Aborted: "aborted",
     errors.NoQuorum: "no-quorum",
     errors.Overloaded: "overloaded",
@@ -71,7 +72,7 @@ class NodeMetrics:
 
     performed: int = 0
     committed: dict[Mode, Latencies] = attrs.field(factory=lambda: {mode: Latencies() for mode in Mode})
-    failed: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(FAILURES.values(), 0))
+    failed: dict[ProblemKind, int] = attrs.field(factory=lambda: dict.fromkeys(FAILURES.values(), 0))
     events: Counter[str] = attrs.field(factory=Counter)
     elections: int = 0
     master_changes: int = 0

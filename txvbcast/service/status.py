@@ -61,10 +61,9 @@ def _security(components: Components, started: Started, problems: Iterable[str])
     config, network = components.config, started.node.network
     if components.expiry_monitor is None:
         return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
-    mode = "both" if config.insecure else "tls"
     client_end = None if started.api is None else started.api.listeners.certificates.earliest_end()
     return {
-        "mode": mode,
+        "mode": "both" if config.insecure else "tls",
         "plain_members": network.plain(),
         **components.expiry_monitor.to_json(),
         "client_valid_ms": None if client_end is None else (client_end - now()) // datetime.timedelta(milliseconds=1),

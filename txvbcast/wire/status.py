@@ -4,7 +4,16 @@ Commands pass a response through :func:`txvbcast.admin_client.status_fields.comp
 versions lack.
 """
 
-from typing import NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
+
+from txvbcast.events import RoleName, StandingName, StateName
+
+#: The state of an adapter's connection to its platform.
+AdapterState = Literal["starting", "connected", "lost"]
+#: The result of a corruption check, for one member or for all.
+CheckResult = Literal["ok", "outvoted", "undecided", "not_comparable", "missing", "incomplete"]
+#: The outcome of a run of an action.
+RunOutcome = Literal["running", "applied", "failed", "vetoed", "aborted", "passed"]
 
 
 class NodeReason(TypedDict):
@@ -34,8 +43,8 @@ class MemberStatus(QueueStatus):
     etcd: str | None
     version: str | None
     lag: int | None
-    role: str
-    standing: str
+    role: Literal["member", "learner", "witness"]
+    standing: StandingName
     voter: bool
     kind: str | None
     source: str | None
@@ -66,9 +75,9 @@ class ReplicaStatus(TypedDict):
     epoch: int
     epoch_text: str
     master: int | None
-    standing: str
-    state: str
-    role: str
+    standing: StandingName
+    state: StateName
+    role: RoleName
     witness: bool
     incarnation: int
     disk_id: str
@@ -107,7 +116,7 @@ class LeasesStatus(TypedDict):
 class AlarmStatus(TypedDict):
     """An alarm of a key-value store."""
 
-    alarm: str
+    alarm: Literal["NOSPACE", "CORRUPT"]
     member: int
     manual: bool
 
@@ -139,7 +148,7 @@ class AdapterStatus(TypedDict):
     """An adapter's connection to its platform."""
 
     adapter: str
-    state: str
+    state: AdapterState
     where: str
     problem: str
     since_ms: int
@@ -189,8 +198,52 @@ class ActionStatus(TypedDict):
     missed: str | None
     args: dict[str, str]
     last_run: str | None
-    last_outcome: str | None
+    last_outcome: RunOutcome | None
     hosts: list[ActionHostStatus]
+
+
+class CommandStatus(TypedDict):
+    """The result of one of an action's commands on a host."""
+
+    problem: str
+    exit_status: int | None
+    output: str
+
+
+class RunHostStatus(TypedDict):
+    """One host's progress in a run. Lists of runs omit the results of its commands."""
+
+    node_id: int
+    name: str
+    standing: StandingName | None
+    kind: str | None
+    state: Literal[
+        "waiting", "checked", "refused", "applied", "failed", "aborted", "skipped", "dropped", "unknown", "removed"
+    ]
+    pending: bool
+    missed: bool
+    retries: int
+    check: NotRequired[CommandStatus | None]
+    apply: NotRequired[CommandStatus | None]
+    abort: NotRequired[CommandStatus | None]
+
+
+class RunStatus(TypedDict):
+    """A run of an action, as ``GET /v1/runs`` returns it."""
+
+    id: str
+    action: str
+    seq: int
+    user: str
+    began: float
+    dry_run: bool
+    args: dict[str, str]
+    input_bytes: int
+    state: Literal["voting", "committed", "vetoed", "aborted", "passed"]
+    reason: str
+    outcome: RunOutcome
+    hosts: list[RunHostStatus]
+    missed: NotRequired[str | None]
 
 
 class SetAsideStatus(TypedDict):
@@ -282,7 +335,7 @@ class MemberKeyStatus(TypedDict):
 class SecurityStatus(CertificateStatus):
     """The node's use of TLS."""
 
-    mode: str
+    mode: Literal["plain", "both", "tls"]
     plain_members: list[int]
     client_valid_ms: NotRequired[int | None]
     member_keys: NotRequired[list[MemberKeyStatus]]
@@ -325,14 +378,14 @@ class CheckedNode(TypedDict):
 
     node_id: int
     checksum: int | None
-    result: str
+    result: CheckResult
 
 
 class CorruptionCheckStatus(TypedDict):
     """The result of a corruption check."""
 
     seq: int
-    result: str
+    result: CheckResult
     reason: str
     nodes: list[CheckedNode]
 

@@ -8,12 +8,11 @@ from typing import Any
 from txvbcast import errors
 from txvbcast.api.failures import report_of
 from txvbcast.kv.reader import CommandFailed
-
-TYPE_PREFIX = "urn:txvbcast:error:"
+from txvbcast.wire.problems import TYPE_PREFIX, ProblemKind
 
 #: The HTTP status and title of each error kind.  An unknown outcome is 504, as from a gateway that forwarded a request
 #: and received no response. Lack of space is not 507, because clients take an unknown 5xx for an unknown outcome.
-KINDS: dict[str, tuple[int, str]] = {
+KINDS: dict[ProblemKind, tuple[int, str]] = {
     "bad-request": (400, "Invalid request"),
     "unauthenticated": (401, "Authentication required"),
     "forbidden": (403, "Permission denied"),
@@ -29,7 +28,7 @@ KINDS: dict[str, tuple[int, str]] = {
 }
 
 #: The ``Retry-After`` value, in seconds, for the error kinds that are worth retrying.
-RETRY_AFTER_S = {"overloaded": 1, "no-quorum": 1}
+RETRY_AFTER_S: dict[ProblemKind, int] = {"overloaded": 1, "no-quorum": 1}
 
 
 class Problem(Exception):
@@ -40,7 +39,7 @@ class Problem(Exception):
     :ivar extensions: additional fields of the document, such as ``who`` and ``seq``.
     """
 
-    def __init__(self, kind: str, detail: str, extensions: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, kind: ProblemKind, detail: str, extensions: Mapping[str, Any] | None = None) -> None:
         super().__init__(detail)
         self.kind = kind
         self.detail = detail
@@ -72,11 +71,11 @@ def problem_from(error: errors.SubmissionError) -> Problem:
     """Convert a submission error to an HTTP :class:`Problem`."""
     if isinstance(error, CommandFailed):
         return Problem(report_of(error.failure).problem, str(error), {"seq": error.seq})
-    kind = {
+    kinds: dict[type[errors.SubmissionError], ProblemKind] = {
         errors.Aborted: "aborted",
         errors.Forbidden: "forbidden",
         errors.OutcomeUnknown: "outcome-unknown",
         errors.Overloaded: "overloaded",
         errors.NoQuorum: "no-quorum",
-    }[type(error)]
-    return Problem(kind, str(error), {"who": list(error.who)})
+    }
+    return Problem(kinds[type(error)], str(error), {"who": list(error.who)})

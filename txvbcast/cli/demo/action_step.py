@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final, cast
 
 from txvbcast.cli.demo.steps import CONFIRM_S, TIMEOUT_S
 from txvbcast.cli.demo.view import View
 from txvbcast.cli.output.action_text import host_lines
 from txvbcast.deploy.local_cluster import LocalCluster
+from txvbcast.wire.status import RunStatus
 
 #: An action that writes its input to a file. A host refuses while its lock file exists.
 ACTION: Final = """
@@ -66,8 +67,8 @@ class ActionDemo:
         started = self._api.send("POST", "/v1/actions/motd/runs", body={"input": content}, wait_s=TIMEOUT_S)
         return started.field("id", str)
 
-    def _fetch(self, run_id: str) -> dict[str, Any]:
-        return self._api.get(f"/v1/runs/{run_id}", wait_s=TIMEOUT_S).to_json()
+    def _fetch(self, run_id: str) -> RunStatus:
+        return cast(RunStatus, self._api.get(f"/v1/runs/{run_id}", wait_s=TIMEOUT_S).to_json())
 
     def _is_pending(self, run_id: str) -> bool:
         return any(host["pending"] for host in self._fetch(run_id)["hosts"])

@@ -15,12 +15,14 @@ import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
+from typing import Final, Literal
 from urllib.parse import quote
 
 import attrs
 
-from txvbcast.admin_client.exit_codes import TYPE_PREFIX, CommandError
+from txvbcast.admin_client.exit_codes import CommandError, ErrorKind
 from txvbcast.admin_client.http_client import Api
+from txvbcast.wire.problems import TYPE_PREFIX
 
 #: Prefix of every key that the demo writes.
 PREFIX = "demo/"
@@ -39,7 +41,7 @@ RETRY_PAUSE_S = 0.1
 
 #: Error types after which a write's outcome is unknown. Any other response except "committed" means that the write
 #: failed.
-_IN_DOUBT = ("outcome-unknown", "internal-error")
+_IN_DOUBT: Final = ("outcome-unknown", "internal-error")
 
 
 class WriteOutcome(enum.Enum):
@@ -108,7 +110,7 @@ class WriteResponse:
     :ivar kind: ``committed``, ``unreachable`` (the request was never sent), or the error type that the node returned.
     """
 
-    kind: str
+    kind: Literal["committed", ErrorKind]
     seq: int = 0
     found_version: int = 0
     reason: str = ""

@@ -6,7 +6,6 @@ import enum
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
 
 import attrs
 
@@ -15,6 +14,7 @@ from txvbcast.cli.demo.check import shortened
 from txvbcast.cli.demo.load import DemoLoad, DemoWrite, WriteOutcome
 from txvbcast.cli.demo.view import StatusPoller, View
 from txvbcast.deploy.local_cluster import POLL_INTERVAL_S, LocalCluster
+from txvbcast.events import Event, as_event
 
 #: How long a node stays frozen, and how long a killed node stays down.
 FREEZE_S = 4.0
@@ -237,18 +237,18 @@ class StepRunner:
 
     # --- results -----------------------------------------------------------------------
 
-    def _events(self) -> dict[int, list[dict[str, Any]]]:
+    def _events(self) -> dict[int, list[Event]]:
         """Return each node's events since the step began. A killed node is left out."""
         node_ids = self._others if self._plan.how is AbsenceKind.KILLED else list(self._cluster.nodes)
         return {node_id: self._events_of(node_id, self._marks[node_id] + 1) for node_id in node_ids}
 
-    def _events_of(self, node_id: int, first: int) -> list[dict[str, Any]]:
-        return list(self._cluster[node_id].api.events({"from": first, "follow": 0}))
+    def _events_of(self, node_id: int, first: int) -> list[Event]:
+        return list(map(as_event, self._cluster[node_id].api.events({"from": first, "follow": 0})))
 
     def _fail(self, failure: str) -> None:
         self._broken.append(f"({self._plan.letter}) {failure}")
 
-    def _catch_up_ms(self, events: dict[int, list[dict[str, Any]]], took_s: float, back_unix_s: float) -> int | None:
+    def _catch_up_ms(self, events: dict[int, list[Event]], took_s: float, back_unix_s: float) -> int | None:
         """Return the milliseconds from the node's return until all other nodes saw it as normal, or None if they never
         did.
         """
@@ -272,7 +272,7 @@ class StepRunner:
 
 
 def violated_guarantees(
-    plan: DemoStep, writes: Iterable[DemoWrite], events: Mapping[int, Sequence[Mapping[str, Any]]]
+    plan: DemoStep, writes: Iterable[DemoWrite], events: Mapping[int, Sequence[Event]]
 ) -> list[str]:
     """Describe each guarantee that an announced absence violated.
 
@@ -304,7 +304,7 @@ def _joined(masters: Iterable[int]) -> str:
     return ", ".join(f"then node {master}" for master in masters)
 
 
-def _normal_at_s(events: Iterable[Mapping[str, Any]], node_id: int, since_s: float) -> float | None:
+def _normal_at_s(events: Iterable[Event], node_id: int, since_s: float) -> float | None:
     """Return the wall-clock time of the first ``node_normal`` event for ``node_id`` after ``since_s``, if any."""
     for event in events:
         if event["kind"] == "node_normal" and event["node_id"] == node_id and event["time_s"] > since_s:
@@ -312,11 +312,11 @@ def _normal_at_s(events: Iterable[Mapping[str, Any]], node_id: int, since_s: flo
     return None
 
 
-def _newest(events: Iterable[Mapping[str, Any]]) -> int:
+def _newest(events: Iterable[Event]) -> int:
     return max((event["id"] for event in events), default=0)
 
 
-def _masters(events: Iterable[Mapping[str, Any]]) -> tuple[int, ...]:
+def _masters(events: Iterable[Event]) -> tuple[int, ...]:
     return tuple(event["master"] for event in events if event["kind"] == "master_changed")
 
 

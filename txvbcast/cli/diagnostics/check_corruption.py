@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import click
 
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.cli.session import CommandSession, Duration, node_command
 from txvbcast.runtime.text import printable
+from txvbcast.wire.status import CheckResult
 
 #: The node responds when the timeout expires; the command waits this much longer for that response.
 MARGIN_S = 5.0
 
-_EXITS = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
-_RESULTS = {
+_EXITS: dict[CheckResult, ExitCode] = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
+_RESULTS: dict[CheckResult, str] = {
     "outvoted": "differs from the majority; the node stops",
     "undecided": "differs from another node; keeps running",
     "not_comparable": "has other resource managers or row types",
@@ -39,7 +40,7 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
     """
     query = {"timeout_ms": str(round(timeout * 1000))}
     response = session.nodes.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
-    result = response.field("result", str)
+    result = cast(CheckResult, response.field("result", str))
     lines = [_line(node) for node in response.objects("nodes")]
     if result == "undecided":
         lines.append(printable(response.field("reason", str)))

@@ -86,7 +86,7 @@ def _quorum(status: NodeStatus) -> Finding:
 
 
 def _own(status: NodeStatus) -> Finding:
-    state = status["state"] or status["standing"]
+    state = status["state"] or status["standing"]  # type: ignore[unreachable]  # a missing state is empty
     if state == "normal":
         return Finding(OK, "standing", "this node is normal")
     advice = "if this persists, find the change with vbcast inactive list, and end it with vbcast inactive end"

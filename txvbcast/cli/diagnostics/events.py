@@ -13,6 +13,7 @@ from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import STREAM_SILENCE_S, Api
 from txvbcast.cli.connection.failover import RETRY_S
 from txvbcast.cli.session import CommandSession, node_command
+from txvbcast.events import as_event
 from txvbcast.runtime.text import printable
 
 #: Time that the other nodes get to elect a master, after the followed node has lost its quorum.
@@ -70,7 +71,7 @@ def _print_while_selected(session: CommandSession, api: Api, first: int | None) 
     for _, event in api.messages("/v1/events", {"from": first}, STREAM_SILENCE_S):
         if event is not None:
             session.emit(event, line(event))
-        if session.nodes.has_others and (event is None or event.get("kind") == "quorum_lost"):
+        if session.nodes.has_others and (event is None or as_event(event).get("kind") == "quorum_lost"):
             session.nodes.select(ELECTION_S if event else 0.0)
             if session.nodes.api is not api:
                 return

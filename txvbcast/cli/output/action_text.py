@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from txvbcast.runtime.text import printable
-from txvbcast.wire.status import ActionStatus
-
-Document = Mapping[str, Any]
+from txvbcast.wire.status import ActionStatus, CommandStatus, RunHostStatus, RunStatus
 
 #: The description of a host's final states, other than those in which a command has failed.
 _STATES: Final = {
@@ -29,49 +27,53 @@ _AFTER_STOP: Final = (
 )
 
 
-def host_lines(run: Document, host: Document, all_output: bool = False) -> list[str]:
+def host_lines(run: RunStatus, host: RunHostStatus, all_output: bool = False) -> list[str]:
     """Return the line that describes a host's progress in a run, followed by the output of its failed command.
 
     :param all_output: also include the output of commands that succeeded.
     """
     width = max(len(each["name"]) for each in run["hosts"])
     lines = [f"{host['name']:{width}}  {_progress(run, host)}"]
-    for command in ("check", "apply", "abort"):
-        result = host.get(command)
-        if result and (all_output or result["problem"]):
+    for command, result in _results(host).items():
+        if all_output or result["problem"]:
             label = f"{command}: " if all_output else ""
             lines += [f"    {label}{line.expandtabs()}" for line in result["output"].splitlines()]
     return [printable(line) for line in lines]
 
 
-def _progress(run: Document, host: Document) -> str:
+def _results(host: RunHostStatus) -> dict[str, CommandStatus]:
+    found = {"check": host.get("check"), "apply": host.get("apply"), "abort": host.get("abort")}
+    return {command: result for command, result in found.items() if result}
+
+
+def _progress(run: RunStatus, host: RunHostStatus) -> str:
     if host["pending"]:
         return _pending(run, host)
     for command, words in (("check", "REFUSED"), ("apply", "checked  FAILED"), ("abort", "checked  ABORT FAILED")):
-        if host.get(command) and host[command]["problem"]:
-            return f"{words}: {host[command]['problem']}"
+        if (result := _results(host).get(command)) and result["problem"]:
+            return f"{words}: {result['problem']}"
     if host["state"] == "skipped":
         return "skipped" if run["state"] == "committed" else "not checked"
     return str(_STATES.get(host["state"], host["state"]))
 
 
-def _pending(run: Document, host: Document) -> str:
+def _pending(run: RunStatus, host: RunHostStatus) -> str:
     has_checked, is_committed = host["state"] == "checked", run["state"] == "committed"
     checked = "checked  " if has_checked else ""
     if host["standing"] == "normal":
         if has_checked and run["state"] != "voting":
             return f"{checked}{'applying' if is_committed else 'aborting'}"
         return checked.strip() or "checking"
-    absence = host["standing"].replace("_", " ") + (f" ({host['kind']})" if host["kind"] else "")
+    absence = str(host["standing"]).replace("_", " ") + (f" ({host['kind']})" if host["kind"] else "")
     if not is_committed:
         return f"{checked}{absence}: not waited for"
     policy = None if has_checked or host["retries"] else run.get("missed")
     return f"{checked}{absence}: {_WHEN_BACK.get(str(policy), 'will apply when it is back')}"
 
 
-def failed_hosts(run: Document) -> list[Document]:
+def failed_hosts(run: RunStatus) -> list[RunHostStatus]:
     """Return the hosts, including former ones, that will not apply a committed run without a retry."""
-    done = ("applied", "skipped", "removed")
+    done: Final = ("applied", "skipped", "removed")
     return [host for host in run["hosts"] if not host["pending"] and host["state"] not in done]
 
 
@@ -82,14 +84,14 @@ def _former_advice(action: str, run_id: str) -> str:
     )
 
 
-def verdict(run: Document) -> str:
+def verdict(run: RunStatus) -> str:
     """Summarize the outcome of a run in one line."""
     subject, outcome = f"run {run['id']} of {run['action']}", run["outcome"]
     if outcome in ("vetoed", "aborted"):
         return printable(f"{subject} was {outcome}, and no host applies it: {run['reason']}")
     if outcome == "failed":
         failed = failed_hosts(run)
-        problems = [host[command]["problem"] for host in failed for command in ("check", "apply") if host.get(command)]
+        problems = [result["problem"] for host in failed for result in _results(host).values()]
         advice = f"fix the cause, then run: vbcast action retry {run['id']}"
         if all(host["standing"] is None for host in failed):
             advice = _former_advice(run["action"], run["id"])
