@@ -55,6 +55,20 @@ class MistakeTests(unittest.SynchronousTestCase):
         self.assertEqual(mistake.seed, 7)
         self.assert_mistake(managers.OmitsCount, "snapshot", str(mistake), seeds=[7])
 
+    def test_result_of_the_wrong_type_is_a_mistake(self) -> None:
+        self.assert_mistake(_seats(commit=lambda self, tx: "done"), "result", "of type str instead of bytes")
+        self.assert_mistake(_seats(prepare=lambda self, tx: "yes"), "result", "voted 'yes'")
+
+    def test_exception_in_abort_is_the_cause(self) -> None:
+        mistake = self.assert_mistake(_seats(abort=lambda self, tx: {}[tx.index]), "abort", "failed to abort")
+        self.assertIsInstance(mistake.__cause__, KeyError)
+
+    def test_abort_that_changes_the_state_is_a_mistake(self) -> None:
+        self.assert_mistake(_seats(abort=lambda self, tx: setattr(self, "free", 500)), "abort", "the snapshot is")
+
+    def test_abort_that_keeps_the_reservation_is_a_mistake(self) -> None:
+        self.assert_mistake(_seats(abort=lambda self, tx: None), "abort", "the attribute held")
+
     def test_missing_method_is_named(self) -> None:
         self.assert_mistake(type("Lacking", (managers.Tally,), {"restore": None}), "methods", "it lacks restore()")
 
@@ -84,6 +98,11 @@ def _example(page: str, name: str) -> Any:
     namespace: dict[str, Any] = {"__name__": "example"}
     exec(blocks((DOCS / "development" / page).read_text(), "python")[0], namespace)
     return namespace[name]
+
+
+def _seats(**methods: Callable[..., object]) -> type:
+    """Return the manager of the embedding example, with some methods replaced."""
+    return type("Faulty", (_example("embedding.md", "Seats"),), methods)
 
 
 class CorrectManagerTests(unittest.SynchronousTestCase):

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from twisted.logger import ILogObserver, LogEvent, globalLogPublisher
+from zope.interface import implementer
+
 from txvbcast.config import ProtocolConfig
 from txvbcast.node.formats.snapshot_format import Loaded
 from txvbcast.node.managers.resource_managers import ApplyResult, ResourceManagers
@@ -21,6 +24,22 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 _DISK_S = (0.0002, 0.002)
 
 
+@implementer(ILogObserver)
+class MistakeLog:
+    """A log observer for the errors of a resource manager that a node logs and survives.
+
+    :ivar caught: the list that takes those errors, or None to pass them to the global log with all other events.
+    """
+
+    caught: list[LogEvent] | None = None
+
+    def __call__(self, event: LogEvent) -> None:
+        if self.caught is not None and "mistake" in event:
+            self.caught.append(event)
+        else:
+            globalLogPublisher(event)
+
+
 class ObservedManager(ResourceManagers):
     """One instance of the application's resource manager, with a record of what it has done.
 
@@ -31,24 +50,36 @@ class ObservedManager(ResourceManagers):
     :ivar results: the payload and the result of each applied transaction, by seq.
     :ivar is_restored: whether the manager has been given a snapshot.
     :ivar was_prepared: whether the manager was asked to vote on the latest entry.
+    :ivar vetoes: whether this node refuses every transaction without asking the manager.
+    :ivar on_prepared: called after the manager has been asked to vote.
     """
 
     def __init__(
-        self, manager: Any, watch: Callable[[Entry, bool], None], failed: Callable[[BaseException], None]
+        self,
+        manager: Any,
+        watch: Callable[[Entry, bool], None],
+        failed: Callable[[BaseException], None],
+        log_observer: ILogObserver,
     ) -> None:
-        super().__init__([manager])
+        super().__init__([manager], log_observer=log_observer)
         self.manager = manager
         self.started_at: int = manager.applied_seq
         self.results: dict[int, Sequence[tuple[bytes, bytes]]] = {}
         self.is_restored = False
         self.was_prepared = False
+        self.vetoes = False
+        self.on_prepared: Callable[[], None] = lambda: None
         self._prepared: set[FlightId] = set()
         self._watch = watch
         self._failed = failed
 
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
+        if self.vetoes:
+            done(tuple(Refusal(index, "vetoed to test abort()") for index in range(len(flight.items))))
+            return
         self._prepared.add(flight.id)
         super().prepare(flight, done)
+        self.on_prepared()
 
     def restore(self, loaded: Loaded) -> None:
         self.is_restored = True
@@ -79,7 +110,9 @@ class ApplicationNode(SimNode):
     observed: ObservedManager
 
     def make_resource_managers(self, config: ProtocolConfig) -> ResourceManagers:
-        self.observed = ObservedManager(self.world.make_manager(self.node_id), self.watch_apply, self.on_halt)
+        self.observed = ObservedManager(
+            self.world.make_manager(self.node_id), self.watch_apply, self.on_halt, self.world.mistakes
+        )
         return self.observed
 
     def on_halt(self, error: BaseException) -> None:
@@ -104,6 +137,7 @@ class Simulation(Cluster):
         super().__init__(Callbacks(Watcher), seed, nodes, Conditions(), _DISK_S, config, None, False, frozenset())
         self.make_manager = make_manager
         self.halted: ApplicationNode | None = None
+        self.mistakes = MistakeLog()
 
     def node(self, node_id: int) -> ApplicationNode:
         """Return the latest incarnation of a node.

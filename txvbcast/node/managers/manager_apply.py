@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from twisted.logger import Logger
+from twisted.logger import ILogObserver, Logger
 
 from txvbcast.interfaces import (
     IBatchResourceManager,
@@ -23,8 +23,6 @@ from txvbcast.runtime.steps import Steps, finish
 from txvbcast.wire.labels import INTERNAL_PREFIX, NOBODY
 from txvbcast.wire.messages import Label, Mode
 
-log = Logger("txvbcast.node.manager_apply")
-
 T = TypeVar("T")
 
 _Apply = Callable[[Run], list[bytes]]
@@ -36,11 +34,18 @@ class Applier:
 
     :param managers: the resource managers, by name.
     :param held_at_start: the seq that each manager had already applied at startup. Entries up to it are skipped.
+    :param log_observer: receives the log events in place of the global log.
     :ivar missing: the managers that the log has transactions for, but that this node does not have.
     :ivar calls: the calls that a manager must receive if it is added later.
     """
 
-    def __init__(self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int]) -> None:
+    def __init__(
+        self,
+        managers: Mapping[str, IResourceManager],
+        held_at_start: Mapping[str, int],
+        log_observer: ILogObserver | None = None,
+    ) -> None:
+        self._log = Logger("txvbcast.node.manager_apply", observer=log_observer)
         self.missing: set[str] = set()
         self.calls = CallRecord(managers.keys())
         self._managers = managers
@@ -130,17 +135,17 @@ class Applier:
         if name == run.rm or not self.calls.add(InternalCall(run.seq, name, run.epoch, tuple(run.payloads))):
             self.missing.add(name)
             text = "no resource manager named {rm}: ignoring its transactions on this node"
-            log.warn(text, rm=name, flight=run.flight)
+            self._log.warn(text, rm=name, flight=run.flight)
 
     def _as_bytes(self, run: Run, results: Sequence[object]) -> list[bytes]:
         """Convert a resource manager's results to bytes. A result of any other type becomes empty."""
         invalid = [result for result in results if result is not None and not isinstance(result, (bytes, bytearray))]
         if invalid and run.rm not in self._invalid_logged:
             self._invalid_logged.add(run.rm)
-            log.error(
+            self._log.error(
                 "resource manager {rm} returned a result of type {type} instead of bytes (seq {seq}); "
                 "sending empty results to its clients",
-                rm=run.rm, type=type(invalid[0]).__name__, seq=run.seq, flight=run.flight,
+                rm=run.rm, type=type(invalid[0]).__name__, seq=run.seq, flight=run.flight, mistake="result",
             )  # fmt: skip
         return [bytes(result) if isinstance(result, (bytes, bytearray)) else b"" for result in results]
 

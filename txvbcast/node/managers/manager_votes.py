@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import attrs
 from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.logger import Logger
+from twisted.logger import ILogObserver, Logger
 from twisted.python.failure import Failure
 from twisted.python.reflect import safe_str
 
@@ -23,8 +23,6 @@ from txvbcast.interfaces import (
 )
 from txvbcast.wire.labels import NOBODY
 from txvbcast.wire.messages import Flight, FlightId, Refusal
-
-log = Logger("txvbcast.node.manager_votes")
 
 #: A manager's reason for a refusal is truncated to this many characters.
 REASON_CHARS_MAX = 1000
@@ -57,10 +55,12 @@ class VoteCollector:
     """Asks this node's resource managers to vote on 2PC and 3PC transactions, and tracks what they have prepared.
 
     :param managers: the resource managers, by name.
+    :param log_observer: receives the log events in place of the global log.
     :ivar ballots: the flights that were put to the vote and are not decided yet.
     """
 
-    def __init__(self, managers: Mapping[str, IResourceManager]) -> None:
+    def __init__(self, managers: Mapping[str, IResourceManager], log_observer: ILogObserver | None = None) -> None:
+        self._log = Logger("txvbcast.node.manager_votes", observer=log_observer)
         self._managers = managers
         self._batchwise: dict[str, Any] = {
             name: each for name, each in self._managers.items() if IBatchResourceManager.providedBy(each)
@@ -114,7 +114,7 @@ class VoteCollector:
         self._check_complete(ballot)
 
     def _on_prepare_failed(self, failure: Failure, rm: str, flight: str) -> Refused:
-        log.failure("resource manager {rm} failed to vote on {flight}", failure, rm=rm, flight=flight)
+        self._log.failure("resource manager {rm} failed to vote on {flight}", failure, rm=rm, flight=flight)
         return Refused(f"resource manager {rm} failed to vote: {reason_of(failure.value)}")
 
     def _on_vote(self, vote: PrepareAnswer, ballot: Ballot, index: int, tx: Tx | None) -> None:
@@ -132,9 +132,9 @@ class VoteCollector:
             return _readable(vote.reason)
         if vote is not False and rm not in self._invalid_logged:
             self._invalid_logged.add(rm)
-            log.error(
+            self._log.error(
                 "resource manager {rm} voted {vote}, which counts as a refusal; a vote must be True, False or Refused",
-                rm=rm, vote=shortened(vote),
+                rm=rm, vote=shortened(vote), mistake="result",
             )  # fmt: skip
         return "refused by the resource manager"
 
@@ -168,9 +168,9 @@ class VoteCollector:
         maybeDeferred(self._managers[tx.rm].abort, tx).addErrback(self._on_abort_failed, tx)
 
     def _on_abort_failed(self, failure: Failure, tx: Tx) -> None:
-        log.failure(
+        self._log.failure(
             "resource manager {rm} failed to abort transaction {index} of {flight}, and may still hold reservations",
-            failure, rm=tx.rm, index=tx.index, flight=tx.flight,
+            failure, rm=tx.rm, index=tx.index, flight=tx.flight, mistake="abort",
         )  # fmt: skip
 
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 from msgspec import UNSET
-from twisted.logger import Logger
+from twisted.logger import ILogObserver, Logger
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import Committed, SubmissionError
@@ -76,7 +76,10 @@ class ResourceManagers:
     digest: Callable[[bytes], int] = staticmethod(crc32)
 
     def __init__(
-        self, managers: Iterable[IResourceManager], configured_modes: Mapping[str, Mode] | None = None
+        self,
+        managers: Iterable[IResourceManager],
+        configured_modes: Mapping[str, Mode] | None = None,
+        log_observer: ILogObserver | None = None,
     ) -> None:
         configured = configured_modes or {}
         self._managers = {manager.name: manager for manager in managers}
@@ -96,8 +99,8 @@ class ResourceManagers:
         self._validating = {name: each for name, each in self._managers.items() if isinstance(each, Validator)}
         self._dedup = DedupTable(self.digest)
         self._forwards = ForwardDedupTable(self.digest)
-        self._votes = VoteCollector(self._managers)
-        self._applier = Applier(self._managers, held_at_start)
+        self._votes = VoteCollector(self._managers, log_observer)
+        self._applier = Applier(self._managers, held_at_start, log_observer)
         self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup, self._forwards, self._applier)
 
     @property
