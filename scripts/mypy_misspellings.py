@@ -10,7 +10,15 @@ from mypy.errorcodes import COMPARISON_OVERLAP, TYPEDDICT_ITEM
 from mypy.nodes import ComparisonExpr, StrExpr
 from mypy.plugin import MethodContext, MethodSigContext, Plugin
 from mypy.typeops import try_getting_str_literals_from_type
-from mypy.types import FunctionLike, NoneType, TupleType, Type, TypedDictType, flatten_nested_unions, get_proper_type
+from mypy.types import (
+    FunctionLike,
+    NoneType,
+    TupleType,
+    Type,
+    TypedDictType,
+    flatten_nested_unions,
+    get_proper_types,
+)
 
 
 class MisspellingsPlugin(Plugin):
@@ -18,33 +26,32 @@ class MisspellingsPlugin(Plugin):
         return _check_get if fullname == "typing.Mapping.get" else None
 
     def get_method_hook(self, fullname: str) -> Callable[[MethodContext], Type] | None:
-        return _check_in if fullname.endswith(".__contains__") else None
+        # mypy discards an error of __contains__, then tries __iter__, and reports an error of that.
+        return _check_in if fullname.endswith((".__contains__", ".__iter__")) else None
 
 
-def _check_key(context: MethodContext | MethodSigContext, mapping: Type) -> None:
-    items = flatten_nested_unions([mapping])
-    match context.args:
-        case [[StrExpr(value=key)], *_] if all(_lacks(each, key) for each in items):
-            context.api.fail(f'TypedDict has no key "{key}"', context.context, code=TYPEDDICT_ITEM)
-
-
-def _lacks(mapping: Type, key: str) -> bool:
-    mapping = get_proper_type(mapping)
-    return isinstance(mapping, TypedDictType) and key not in mapping.items
+def _check_key(context: MethodContext | MethodSigContext, mapping: Type, key: str) -> None:
+    """Report a key that no member of a union of TypedDicts declares."""
+    members = get_proper_types(flatten_nested_unions([mapping]))
+    if all(isinstance(each, TypedDictType) and key not in each.items for each in members):
+        context.api.fail(f'TypedDict has no key "{key}"', context.context, code=TYPEDDICT_ITEM)
 
 
 def _check_get(context: MethodSigContext) -> FunctionLike:
-    _check_key(context, context.type)
+    match context.args:
+        case [[StrExpr(value=key)], *_]:
+            _check_key(context, context.type, key)
     return context.default_signature
 
 
 def _check_in(context: MethodContext) -> Type:
     match context.type, context.context:
-        case TypedDictType(), ComparisonExpr(operands=[_, mapping]):
-            _check_key(context, context.api.get_expression_type(mapping))  # in a union, one member needs the key
-        case TupleType(items=listed), ComparisonExpr() if len(possible := _strings(context.arg_types[0])) > 1:
-            for value in sorted(_strings(listed) - possible):
-                context.api.fail(f'The left operand is never "{value}"', context.context, code=COMPARISON_OVERLAP)
+        case TypedDictType(), ComparisonExpr(operands=[StrExpr(value=key), mapping]):
+            _check_key(context, context.api.get_expression_type(mapping), key)
+        case TupleType(items=listed), ComparisonExpr(operands=[left, _]):
+            possible = _strings([context.api.get_expression_type(left)])
+            if len(possible) > 1 and (others := sorted(_strings(listed) - possible)):
+                context.api.fail(f'The left operand is never "{others[0]}"', context.context, code=COMPARISON_OVERLAP)
     return context.default_return_type
 
 

@@ -543,7 +543,7 @@ def _without_duplicates(events: Iterable[Event], inactive: set[int]) -> list[Eve
             continue
         if event["kind"] == "node_inactive":
             inactive.add(event["node_id"])
-        elif event["kind"] in STANDING_KINDS:
+        elif "standing" in event:
             inactive.discard(event["node_id"])
         found.append(event)
     return found

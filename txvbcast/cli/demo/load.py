@@ -15,7 +15,7 @@ import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import Final, Literal
+from typing import Final, Literal, cast
 from urllib.parse import quote
 
 import attrs
@@ -149,7 +149,9 @@ class DemoClient:
 def _parse_response(status: int, document: dict[str, object]) -> WriteResponse:
     if status == 200:
         return WriteResponse("committed", int(str(document["seq"])), int(str(document["found_version"])))
-    return WriteResponse(str(document["type"]).removeprefix(TYPE_PREFIX), reason=str(document["detail"]))
+    return WriteResponse(
+        cast(ErrorKind, str(document["type"]).removeprefix(TYPE_PREFIX)), reason=str(document["detail"])
+    )
 
 
 class DemoLoad:

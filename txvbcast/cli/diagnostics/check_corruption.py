@@ -15,7 +15,7 @@ from txvbcast.wire.status import CheckResult
 MARGIN_S = 5.0
 
 _EXITS: dict[CheckResult, ExitCode] = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
-_RESULTS: dict[CheckResult, str] = {
+_RESULTS = {
     "outvoted": "differs from the majority; the node stops",
     "undecided": "differs from another node; keeps running",
     "not_comparable": "has other resource managers or row types",
