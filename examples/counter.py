@@ -7,15 +7,12 @@ import re
 import sys
 from typing import Any
 
-from twisted.internet import defer, stdio
-from twisted.internet import reactor as default_reactor
+from twisted.internet import defer, stdio, task
 from twisted.protocols.basic import LineReceiver
 from zope.interface import implementer
 
 from txvbcast import IResourceManager, Refused, Service, Tx
 from txvbcast.monotonic import use_monotonic_time
-
-reactor: Any = default_reactor
 
 
 def amount(tx: Tx) -> int:
@@ -54,21 +51,25 @@ class CounterManager:
 class Console(LineReceiver):
     delimiter = b"\n"
 
+    def __init__(self, service: Service) -> None:
+        self.service = service
+
     def lineReceived(self, line: bytes) -> None:
         payload, _, mode = line.partition(b" ")
-        answer = defer.maybeDeferred(service.submit, "counter", payload, mode.decode("latin-1") or "2pc")
+        answer = defer.maybeDeferred(self.service.submit, "counter", payload, mode.decode("latin-1") or "2pc")
         answer.addCallbacks(lambda done: b"%d: " % done.seq + done.result, lambda failed: str(failed.value).encode())
         answer.addCallback(self.sendLine)
 
 
-def open_console(_: None) -> None:
-    stdio.StandardIO(Console())  # type: ignore[no-untyped-call]
+async def main(reactor: Any, config: str, limit: str) -> None:
+    use_monotonic_time(reactor)
+    halts = defer.DeferredQueue[BaseException]()
+    service = Service.from_config(config, managers=[CounterManager(int(limit))], on_halt=halts.put)
+    service.startService()
+    service.listening.addCallback(lambda _: stdio.StandardIO(Console(service)))  # type: ignore[no-untyped-call]
+    reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+    raise await halts.get()  # react then exits with 1
 
 
 if __name__ == "__main__":
-    use_monotonic_time(reactor)
-    service = Service.from_config(sys.argv[1], managers=[CounterManager(int(sys.argv[2]))])
-    service.startService()
-    service.listening.addCallback(open_console)
-    reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
-    reactor.run()
+    task.react(main, sys.argv[1:])

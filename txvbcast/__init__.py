@@ -17,13 +17,16 @@ if TYPE_CHECKING:
         VbcastError,
     )
     from txvbcast.interfaces import IChangeAdapter, IObserver, IResourceManager, Refused, Tx
+    from txvbcast.node.absence.deferrable_changes import Absence
     from txvbcast.service import Service
+    from txvbcast.service.halting import exit_on_halt
     from txvbcast.wire.messages import Mode
 
 __version__ = VERSION
 
 __all__ = [
     "Aborted",
+    "Absence",
     "Committed",
     "ConfigError",
     "IChangeAdapter",
@@ -38,14 +41,15 @@ __all__ = [
     "Tx",
     "Unsafe",
     "VbcastError",
+    "exit_on_halt",
 ]
 
 
 #: The modules that define the exported names, the quickest to load first.
-_SOURCES = ("errors", "wire.messages", "interfaces", "service")
+_SOURCES = ("errors", "wire.messages", "interfaces", "node.absence.deferrable_changes", "service", "service.halting")
 
 
-def __getattr__(name: str) -> Any:
+def _load(name: str) -> Any:
     """Import an exported name on first use, so that a command loads only the modules that it needs."""
     if name in ("errors", "interfaces"):
         return import_module(f"{__name__}.{name}")
@@ -54,6 +58,10 @@ def __getattr__(name: str) -> Any:
     modules = (import_module(f"{__name__}.{source}") for source in _SOURCES)
     globals()[name] = next(getattr(module, name) for module in modules if hasattr(module, name))
     return globals()[name]
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name from a module with __getattr__
+    __getattr__ = _load
 
 
 def __dir__() -> list[str]:

@@ -9,8 +9,21 @@ narrows :data:`Event` by its ``kind``::
 Later versions may add kinds and fields.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Annotated, Final, Literal, NamedTuple, NotRequired, TypedDict, Union, cast, final, get_args
+from collections.abc import Callable, Mapping
+from typing import (
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Union,
+    cast,
+    final,
+    get_args,
+)
 
 #: A member's standing.
 StandingName = Literal["normal", "inactive", "catching_up", "failed"]
@@ -25,6 +38,18 @@ class LogLine(NamedTuple):
 
     summary: str
     level: Literal["info", "warn"] = "info"
+
+
+_Declaration = TypeVar("_Declaration", bound=type)
+_lines: dict[type, LogLine] = {}
+
+
+def _logged(summary: str, level: Literal["info", "warn"] = "info") -> Callable[[_Declaration], _Declaration]:
+    def record(declaration: _Declaration) -> _Declaration:
+        _lines[declaration] = LogLine(summary, level)
+        return declaration
+
+    return record
 
 
 class BaseEvent(TypedDict):
@@ -55,20 +80,22 @@ class StandingChange(BaseEvent):
     seq: NotRequired[int]
 
 
+@_logged("node {node} is inactive")
 class NodeInactive(StandingChange):
     """A member announced an absence, or the log recorded one."""
 
-    kind: Annotated[Literal["node_inactive"], LogLine("node {node} is inactive")]
+    kind: Literal["node_inactive"]
     change_kind: str
     expected_ms: int
     source: str
 
 
 @final
+@_logged("node {node} is catching up")
 class NodeCatchingUp(StandingChange):
     """A member began to catch up."""
 
-    kind: Annotated[Literal["node_catching_up"], LogLine("node {node} is catching up")]
+    kind: Literal["node_catching_up"]
 
 
 @final
@@ -80,43 +107,49 @@ class SnapshotProgress(BaseEvent):
     receiving_bytes: int
 
 
+@_logged("node {node} is normal")
 class NodeNormal(StandingChange):
     """A member became normal."""
 
-    kind: Annotated[Literal["node_normal"], LogLine("node {node} is normal")]
+    kind: Literal["node_normal"]
 
 
+@_logged("node {node} has failed", "warn")
 class NodeFailed(StandingChange):
     """A member was marked as failed."""
 
-    kind: Annotated[Literal["node_failed"], LogLine("node {node} has failed", "warn")]
+    kind: Literal["node_failed"]
 
 
+@_logged("node {node} was added to the cluster")
 class MemberAdded(StandingChange):
     """This node applied the addition of a member."""
 
-    kind: Annotated[Literal["member_added"], LogLine("node {node} was added to the cluster")]
+    kind: Literal["member_added"]
 
 
+@_logged("node {node} was removed from the cluster")
 class MemberRemoved(BaseEvent):
     """This node applied the removal of a member."""
 
-    kind: Annotated[Literal["member_removed"], LogLine("node {node} was removed from the cluster")]
+    kind: Literal["member_removed"]
     seq: int
 
 
+@_logged("the disk of node {node} is no longer trusted")
 class NodeDisk(BaseEvent):
     """This node's disk ID changed from ``was`` to ``disk_id``, or an operator gave up a member's disk."""
 
-    kind: Annotated[Literal["node_disk"], LogLine("the disk of node {node} is no longer trusted")]
+    kind: Literal["node_disk"]
     disk_id: NotRequired[str]
     was: NotRequired[str]
 
 
+@_logged("detected an unannounced pause", "warn")
 class OwnStanding(BaseEvent):
     """This node's state changed. Without ``state`` and ``before``, the node noticed that it was paused."""
 
-    kind: Annotated[Literal["own_standing"], LogLine("detected an unannounced pause", "warn")]
+    kind: Literal["own_standing"]
     state: NotRequired[StateName]
     before: NotRequired[StateName]
 
@@ -124,64 +157,72 @@ class OwnStanding(BaseEvent):
 # --- the master and the quorum -----------------------------------------------------------------
 
 
+@_logged("node {node} became master")
 class MasterChanged(BaseEvent):
     """This node adopted a new master's log. ``before`` is None for the first master that the process knows."""
 
-    kind: Annotated[Literal["master_changed"], LogLine("node {node} became master")]
+    kind: Literal["master_changed"]
     master: int
     before: int | None
     epoch: int
 
 
+@_logged("staying master")
 class Mastership(BaseEvent):
     """This node's ``role`` changed, the member ``suspect`` did not vote in time, or a handover was cancelled."""
 
-    kind: Annotated[Literal["mastership"], LogLine("staying master")]
+    kind: Literal["mastership"]
     role: NotRequired[RoleName]
     before: NotRequired[RoleName]
     epoch: NotRequired[int]
     suspect: NotRequired[int]
 
 
+@_logged("lost the quorum", "warn")
 class QuorumLost(BaseEvent):
     """This node has had no master for so long that it rejects transactions."""
 
-    kind: Annotated[Literal["quorum_lost"], LogLine("lost the quorum", "warn")]
+    kind: Literal["quorum_lost"]
 
 
+@_logged("regained the quorum")
 class QuorumRegained(BaseEvent):
     """This node has a master again."""
 
-    kind: Annotated[Literal["quorum_regained"], LogLine("regained the quorum")]
+    kind: Literal["quorum_regained"]
 
 
 # --- data --------------------------------------------------------------------------------------
 
 
+@_logged("detected diverged replicas", "warn")
 class StateDiffers(BaseEvent):
     """Nodes have different data at ``seq``. After a corruption check, ``members`` lists those that differ."""
 
-    kind: Annotated[Literal["state_differs"], LogLine("detected diverged replicas", "warn")]
+    kind: Literal["state_differs"]
     seq: int
     members: NotRequired[tuple[int, ...]]
 
 
+@_logged("the log of node {node} has diverged from this node's", "warn")
 class LogDiverged(BaseEvent):
     """A peer's link was rejected because the logs have diverged."""
 
-    kind: Annotated[Literal["log_diverged"], LogLine("the log of node {node} has diverged from this node's", "warn")]
+    kind: Literal["log_diverged"]
 
 
+@_logged("detected corruption on disk")
 class DiskCorrupt(BaseEvent):
     """This node found corruption in its snapshot or log entries, and keeps running."""
 
-    kind: Annotated[Literal["disk_corrupt"], LogLine("detected corruption on disk")]
+    kind: Literal["disk_corrupt"]
 
 
+@_logged("repaired the data directory")
 class NodeRepaired(BaseEvent):
     """This node moved its corrupt files to ``path``, and is rejoining with a new disk ID."""
 
-    kind: Annotated[Literal["node_repaired"], LogLine("repaired the data directory")]
+    kind: Literal["node_repaired"]
     path: str
     corruption: str
 
@@ -189,38 +230,43 @@ class NodeRepaired(BaseEvent):
 # --- adapters ----------------------------------------------------------------------------------
 
 
+@_logged("an adapter connected")
 class AdapterConnected(BaseEvent):
     """An adapter connected to its platform."""
 
-    kind: Annotated[Literal["adapter_connected"], LogLine("an adapter connected")]
+    kind: Literal["adapter_connected"]
     adapter: str
 
 
+@_logged("an adapter lost its connection")
 class AdapterLost(BaseEvent):
     """An adapter lost the connection to its platform."""
 
-    kind: Annotated[Literal["adapter_lost"], LogLine("an adapter lost its connection")]
+    kind: Literal["adapter_lost"]
     adapter: str
 
 
+@_logged("rejected an adapter's report")
 class AdapterRefused(BaseEvent):
     """The node rejected a VM change that an adapter reported."""
 
-    kind: Annotated[Literal["adapter_refused"], LogLine("rejected an adapter's report")]
+    kind: Literal["adapter_refused"]
     adapter: str
 
 
+@_logged("an adapter reached its limit")
 class AdapterFull(BaseEvent):
     """An adapter has too many VM changes in progress."""
 
-    kind: Annotated[Literal["adapter_full"], LogLine("an adapter reached its limit")]
+    kind: Literal["adapter_full"]
     adapter: str
 
 
+@_logged("an adapter sent contradictory reports")
 class AdapterContradiction(BaseEvent):
     """An adapter's reports about the VM change ``source_id`` contradict each other."""
 
-    kind: Annotated[Literal["adapter_contradiction"], LogLine("an adapter sent contradictory reports")]
+    kind: Literal["adapter_contradiction"]
     adapter: str
     source_id: str
 
@@ -228,34 +274,38 @@ class AdapterContradiction(BaseEvent):
 # --- clients and actions -----------------------------------------------------------------------
 
 
+@_logged("postponed lease expiry")
 class LeaseHeld(BaseEvent):
     """The master suspended a number of ``leases``, because their holders may be on an absent ``member``."""
 
-    kind: Annotated[Literal["lease_held"], LogLine("postponed lease expiry")]
+    kind: Literal["lease_held"]
     member: int
     leases: int
 
 
+@_logged("rejected a client")
 class ProgramRefused(BaseEvent):
     """A TLS-only node rejected a plaintext client."""
 
-    kind: Annotated[Literal["program_refused"], LogLine("rejected a client")]
+    kind: Literal["program_refused"]
     address: str
     port: str
 
 
+@_logged("node {node} failed to apply an action", "warn")
 class ActionFailed(BaseEvent):
     """A host failed to apply a run of an action."""
 
-    kind: Annotated[Literal["action_failed"], LogLine("node {node} failed to apply an action", "warn")]
+    kind: Literal["action_failed"]
     action: str
     run: str
 
 
+@_logged("dropped a run of an action for node {node}", "warn")
 class ActionDropped(BaseEvent):
     """A run was dropped before an absent host could apply it. ``dropped`` counts such runs."""
 
-    kind: Annotated[Literal["action_dropped"], LogLine("dropped a run of an action for node {node}", "warn")]
+    kind: Literal["action_dropped"]
     action: str
     dropped: int
 
@@ -269,19 +319,22 @@ Event = Union[
 ]  # fmt: skip
 
 
+class Observer(Protocol):
+    """The method of :class:`txvbcast.interfaces.IObserver` as a structural type, which needs no declaration."""
+
+    def observe(self, event: Any, /) -> None:
+        """Handle one event, which may be annotated as a mapping or as :data:`Event`."""
+
+
 def as_event(document: Mapping[str, object]) -> Event:
     """Give the declared type to an event that an observer or a client has received. Nothing is checked or copied."""
     return cast(Event, document)
 
 
-def _log_lines() -> Iterator[tuple[str, LogLine]]:
-    for declaration in get_args(Event):
-        kind, *lines = get_args(declaration.__annotations__["kind"])
-        yield from ((get_args(kind)[0], line) for line in lines)
-
-
 #: The declared log line of each kind of event.
-LOG_LINES: Final[Mapping[str, LogLine]] = dict(_log_lines())
+LOG_LINES: Final[Mapping[str, LogLine]] = {
+    get_args(each.__annotations__["kind"])[0]: _lines[each] for each in get_args(Event) if each is not SnapshotProgress
+}
 
 #: The kinds of event that report a member's standing.
 STANDING_KINDS: Final = ("node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added")

@@ -44,7 +44,7 @@ def use_monotonic_time(reactor: IReactorTime | ModuleType) -> None:
     timer fires at once or none fires for hours.
 
     This replaces ``reactor.seconds`` for the whole application.  It still returns seconds since the epoch, but differs
-    from :func:`time.time` by any later step of the wall clock and by any time that the machine spends suspended.
+    from ``time.time`` by any later step of the wall clock and by any time that the machine spends suspended.
 
     Call this before the first timer is set.  A second call does nothing.
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 import subprocess
 import sys
 import time
@@ -144,6 +146,24 @@ class EmbeddingTests(ClusterCase):
         self.run_with(lambda node: ("-c", twistd, *options, node.config.name))
         self.run_cluster()
         self.assert_seats_are_replicated()
+
+    def test_every_example_exits_with_1_if_its_port_is_in_use(self) -> None:
+        directory = self.write_examples()
+        config = self.cluster[1].config
+        peer = load(config).listen.peer
+        self.addCleanup(socket.create_server((peer.host, peer.port)).close)
+        twistd = "-c", "from twisted.scripts.twistd import run; run()", "--nodaemon", "--pidfile=", "--python"
+        environment = {**os.environ, "NODE_CONFIG": str(config), "WEB_PORT": "0", "PYTHONPATH": str(EXAMPLES.parent)}
+        for arguments in (
+            ("seats.py", config),
+            (EXAMPLES / "counter.py", config, "10"),
+            (*twistd, "seats.tac"),
+            (*twistd, EXAMPLES / "web_node.tac"),
+        ):
+            command = [sys.executable, *arguments]
+            done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120)
+            self.assertIn("stopping node 1: cannot listen", done.stdout + done.stderr)
+            self.assertEqual(done.returncode, 1, arguments)
 
     def assert_seats_are_replicated(self) -> None:
         """Take seats through every node and in every mode, and check the remaining count."""

@@ -17,6 +17,25 @@ from tests.tiers import cpu_bound, extended
 #: The names under which other examples import a page's first example.
 MODULES = {"embedding_1": "seats", "resource_managers_1": "accounts_plugin"}
 
+#: Each ``type: ignore`` marks an error that must be found, because ``--strict`` reports an unused one.
+APPLICATION = """\
+from txvbcast import Absence, Service
+from txvbcast import Servise  # type: ignore[attr-defined]
+from txvbcast.events import Event
+
+class Observer:
+    def observe(self, event: Event) -> None:
+        if event["kind"] == "node_inactive":
+            print(event["expected_ms"] + 1)
+
+async def use(service: Service) -> int:
+    service.observe(Observer())
+    service.observe(object())  # type: ignore[arg-type]
+    absence: Absence = await service.begin_change("snapshot")
+    service.end_change(absence.change_id)
+    return service.status()["members"][0]["node_id"]
+"""
+
 
 def examples() -> dict[str, str]:
     """Return the source of each example in the manual, and of the example applications, by module name."""
@@ -39,7 +58,7 @@ class TypeTests(unittest.TestCase):
     def test_examples_pass_mypy_strict(self) -> None:
         folder = Path(self.mktemp())
         folder.mkdir(parents=True)
-        for name, source in examples().items():
+        for name, source in {**examples(), "application": APPLICATION}.items():
             (folder / f"{name}.py").write_text(source)
         # As for an installed package, errors inside txvbcast are not reported.
         options = "--config-file=", "--strict", "--follow-imports=silent", f"--cache-dir={ROOT}/.mypy_cache/examples"

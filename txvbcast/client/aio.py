@@ -160,7 +160,7 @@ class Client(LoopClient):
         :param mode: ``broadcast``, or ``2pc`` or ``3pc`` to let the members vote first.
         :param timeout: in seconds.
         :param request_id: an ID under which the transaction is applied only once, however often any client submits it.
-        :return: a Future for the :class:`~txvbcast.errors.Committed` result. It fails with Aborted, OutcomeUnknown
+        :return: a Future for the :class:`txvbcast.errors.Committed` result. It fails with Aborted, OutcomeUnknown
             (whose ``request_id`` identifies the transaction), Overloaded, NoQuorum or BadRequest.
         :raises TypeError: an argument has the wrong type, such as a str payload.
         :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).

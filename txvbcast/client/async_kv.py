@@ -29,7 +29,7 @@ L = TypeVar("L", bound="Lease")
 
 
 class AsyncKvCalls(ABC):
-    """The awaitable methods of a client. They fail with a subclass of :class:`~txvbcast.errors.SubmissionError`.
+    """The awaitable methods of a client. They fail with a subclass of :class:`txvbcast.errors.SubmissionError`.
 
     In every method, ``timeout`` is in seconds and ``rm`` is the name of the key-value store's resource manager.
     """

@@ -82,7 +82,7 @@ def connect(
 class Client:
     """A blocking client of a cluster, created by :func:`connect`.
 
-    A failed call raises a subclass of :class:`~txvbcast.errors.SubmissionError`. In every method, ``timeout`` is in
+    A failed call raises a subclass of :class:`txvbcast.errors.SubmissionError`. In every method, ``timeout`` is in
     seconds and ``rm`` is the name of a resource manager.
     """
 

@@ -18,7 +18,7 @@ from txvbcast.wire.kv import KvResult, true_with_warning
 class KeyInfo:
     """A key with its value and metadata. See ``docs/development/key-value-store.md``.
 
-    :ivar key: the key. Bytes that are not valid UTF-8 appear as surrogate escapes, as in :func:`os.fsdecode`.
+    :ivar key: the key. Bytes that are not valid UTF-8 appear as surrogate escapes, as in ``os.fsdecode``.
     :ivar version: the seq of the log entry that last wrote the key, or 0 if the key was deleted.
     :ivar revision: the revision of the last change, etcd's ``mod_revision``.
     :ivar create_revision: the revision at which the key was created.

@@ -63,7 +63,7 @@ def connect(
     :param patience: the former name of ``silence_timeout``.
     :param tls: credentials with which to connect over TLS. Defaults to ``$VBCAST_CERT`` and the related variables,
         unless an endpoint begins with a type such as ``tcp:``.
-    :return: a Deferred that fires with the client, or fails with :class:`~txvbcast.client.failures.Unreachable`.
+    :return: a Deferred that fires with the client, or fails with :class:`txvbcast.client.Unreachable`.
     :raises ConfigError: the credentials in the environment are unusable.
     :raises TypeError: an argument has the wrong type.
     :raises ValueError: there is no endpoint, an endpoint is malformed, or a duration is not positive.
@@ -160,7 +160,7 @@ class Lease(async_kv.Lease):
 class Client(LoopClient):
     """A Twisted client of a cluster, created by :func:`connect`.
 
-    Calls return Deferreds, which fail with a subclass of :class:`~txvbcast.errors.SubmissionError`. Cancelling one
+    Calls return Deferreds, which fail with a subclass of :class:`txvbcast.errors.SubmissionError`. Cancelling one
     stops waiting for it, but does not undo it.
 
     A call starts when it is awaited, or else at the end of the reactor turn, and writes start in order of creation.
@@ -240,7 +240,7 @@ class Client(LoopClient):
         :param mode: ``broadcast``, or ``2pc`` or ``3pc`` to let the members vote first.
         :param timeout: in seconds.
         :param request_id: an ID under which the transaction is applied only once, however often any client submits it.
-        :return: a Deferred that fires with :class:`~txvbcast.errors.Committed`. It fails with Aborted, OutcomeUnknown
+        :return: a Deferred that fires with :class:`txvbcast.errors.Committed`. It fails with Aborted, OutcomeUnknown
             (whose ``request_id`` identifies the transaction), Overloaded, NoQuorum or BadRequest.
         :raises TypeError: an argument has the wrong type, such as a str payload.
         :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).

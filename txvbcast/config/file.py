@@ -1,4 +1,4 @@
-"""Load a node's YAML file into a :class:`~txvbcast.config.Config`.
+"""Load a node's YAML file into a :class:`txvbcast.config.Config`.
 
 Loading has two passes, and each reports all the problems that it finds. The first checks the keys and individual
 values. If that succeeds, the second checks the values against each other (:mod:`txvbcast.config.validation`).

@@ -22,7 +22,7 @@ _reported: set[Target] = set()
 
 
 class ClusterOptions(TypedDict, total=False):
-    """The keyword arguments of :class:`~txvbcast.conformance.cluster.Cluster`."""
+    """The keyword arguments of ``txvbcast.conformance.cluster.Cluster``."""
 
     size: int
     node_id: int

@@ -40,7 +40,7 @@ class AtLeast:
 class Received:
     """A message from the node under test.
 
-    :ivar at_s: when the suite read it, by :func:`time.monotonic`. This is never earlier than when it was sent.
+    :ivar at_s: when the suite read it, by ``time.monotonic``. This is never earlier than when it was sent.
     :ivar data: the datagram as it arrived; empty for a frame.
     """
 

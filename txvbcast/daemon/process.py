@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from twisted.application import service
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.error import ReactorNotRunning
 from twisted.internet.task import deferLater
 from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from twisted.python.failure import Failure
@@ -30,6 +29,7 @@ from txvbcast.daemon.systemd import Supervisor
 from txvbcast.errors import ConfigError, CorruptStore, DiskFull, NodeRemoved, StoreError, reason_of
 from txvbcast.events import Event
 from txvbcast.service import Service
+from txvbcast.service.halting import exit_with_failure, stop
 from txvbcast.store.space import Space
 
 log = Logger()
@@ -44,24 +44,6 @@ YOUNG_OBJECTS: Final = 2000
 
 
 # --- exit --------------------------------------------------------------------------------
-
-
-def stop(reactor: Any) -> None:
-    """Stop the reactor, unless it is already stopping."""
-    try:
-        reactor.stop()
-    except ReactorNotRunning:
-        return
-
-
-def exit_with_failure(reactor: Any, status: int = exit_status.FAILED) -> None:
-    """Stop the reactor, even if it has not started yet, and make the process exit with ``status``.
-
-    The caller must have logged the reason.
-    """
-    # twistd cannot exit with a non-zero status by itself. It flushes its log before atexit handlers run.
-    atexit.register(os._exit, status)
-    reactor.callWhenRunning(stop, reactor)
 
 
 def queue_log_while_running(reactor: Any, queue: LogQueue) -> None:

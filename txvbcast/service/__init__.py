@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from twisted.application import service
+from twisted.application.service import Service as TwistedService
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -21,6 +21,7 @@ from txvbcast import errors
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
+from txvbcast.events import Observer
 from txvbcast.interfaces import IObserver, ResourceManager
 from txvbcast.monotonic import MonotonicReactor
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
@@ -42,6 +43,7 @@ from txvbcast.store import corrupt_files
 from txvbcast.store.quarantine import quarantine
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
+from txvbcast.wire.status import NodeStatus
 
 log = Logger()
 
@@ -51,7 +53,7 @@ _THIS = "a node"
 RELOADS_WAITING_MAX = 16
 
 
-class Service(service.Service):
+class Service(TwistedService):
     """One node of a cluster, as a Twisted service.
 
     Call its methods only from the reactor thread. Except for :attr:`config` and :meth:`reload`, the methods for using
@@ -114,7 +116,7 @@ class Service(service.Service):
         reactor: Any = None,
         on_halt: Callable[[BaseException], None] | None = None,
     ) -> Service:
-        """Create a node from a YAML file or a :class:`~txvbcast.config.Config`.
+        """Create a node from a YAML file or a :class:`txvbcast.config.Config`.
 
         :param path_or_config: the path of the configuration file, or a loaded configuration.
         :param managers: resource managers in addition to the configured ones.
@@ -133,7 +135,7 @@ class Service(service.Service):
 
     @property
     def driver(self) -> Driver:
-        """The :class:`Driver` that runs this node's protocol, for operations that the service does not expose.
+        """The driver that runs this node's protocol. Its methods are not part of the public API.
 
         :raises RuntimeError: if the service is not started, or was started in another process.
         """
@@ -147,7 +149,7 @@ class Service(service.Service):
 
         If the data directory is corrupt, the node first tries to repair itself (``docs/operations/repair.md``), and
         behaves like a stopped node meanwhile.  If the repair fails, ``on_halt`` is called with
-        :class:`~txvbcast.errors.CorruptStore`. Without ``on_halt``, that error is raised here if the repair is certain
+        :class:`txvbcast.errors.CorruptStore`. Without ``on_halt``, that error is raised here if the repair is certain
         to fail.
 
         :raises StoreError: if the data directory cannot be used.
@@ -229,7 +231,7 @@ class Service(service.Service):
         :param timeout: the time in seconds after which the Deferred fires at the latest.
         :param request_id: an ID that makes retries safe: while the cluster remembers it, a duplicate gets the original
             result and is not applied again.
-        :return: a Deferred that fires with :class:`~txvbcast.errors.Committed`, or fails with Aborted, OutcomeUnknown,
+        :return: a Deferred that fires with :class:`txvbcast.errors.Committed`, or fails with Aborted, OutcomeUnknown,
             Overloaded or NoQuorum.
         :raises TypeError: if an argument has the wrong type, such as a payload that is a str.
         :raises ValueError: if the resource manager or mode is unknown, the payload is too large, or the timeout is not
@@ -329,10 +331,10 @@ class Service(service.Service):
         finally:
             change.end(outcome)
 
-    def observe(self, observer: IObserver) -> Callable[[], None]:
+    def observe(self, observer: IObserver | Observer) -> Callable[[], None]:
         """Send every future event of this node to an observer.
 
-        :param observer: a provider of :class:`~txvbcast.interfaces.IObserver`. It receives its own copy of each event.
+        :param observer: an object with the method ``observe``. It receives its own copy of each event.
         :return: a function that unsubscribes the observer.
         :raises TypeError: if ``observer`` has no method ``observe``.
         """
@@ -340,14 +342,14 @@ class Service(service.Service):
             raise TypeError(f"observer must provide IObserver, got {type(observer).__name__}")
         return self.driver.events.subscribe(lambda event: observer.observe(dict(event)))  # a copy that it may modify
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> NodeStatus:
         """Return the status of this node and its view of the cluster, as the JSON object of ``GET /v1/status``."""
-        return dict(self.driver.status())
+        return self.driver.status()
 
     def check_removal(self) -> Deferred[None]:
         """Ask the other members whether this node was removed while it was down. Call this once it is listening.
 
-        If it was, ``on_halt`` is called with :class:`~txvbcast.errors.NodeRemoved`. A node finds that out by itself
+        If it was, ``on_halt`` is called with :class:`txvbcast.errors.NodeRemoved`. A node finds that out by itself
         too, but only after some seconds.
 
         :return: a Deferred that fires when the members have responded, or after a second.

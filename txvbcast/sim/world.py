@@ -16,7 +16,7 @@ from txvbcast.wire.messages import Entry
 class World(Cluster):
     """A running simulated cluster with all invariant checks enabled.
 
-    The attributes and the remaining parameters are those of :class:`~txvbcast.sim.cluster.Cluster`.
+    The attributes and the remaining parameters are those of ``txvbcast.sim.cluster.Cluster``.
 
     :param watchers: observers of the cluster, in addition to the invariant checks.
     :param lossy: whether disks may silently lose committed entries.
