@@ -278,15 +278,6 @@ class ProxyAnnouncementTests(AbsencesCase):
         held.end("done")
         self.until(lambda: self.standing(1, 3) == "failed", "the failure")
 
-    def test_members_own_announcement_takes_precedence(self) -> None:
-        self.hold(3)
-        self.until(lambda: 3 in self.clearances, "the answer")
-        held = self.announce_for(2, 3)
-        self.until(lambda: 2 in self.clearances, "the answer")
-        self.assertIn("node 3 is already away (migrate_out, by self)", self.clearances[2].unsafe)
-        self.assertTrue(held.over)
-        self.assertEqual(self.world.nodes[2].driver.history()["absences"], [])
-
     def test_earlier_announcer_accepts_an_announcement_about_itself(self) -> None:
         for member in (2, 1):
             held = self.announce_for(3, member)

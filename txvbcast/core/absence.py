@@ -69,6 +69,7 @@ class AbsenceProtocol:
     reconcile: Callable[[], None]
     _leave_by_s: float = 0.0
     _accepted: frozenset[int] = frozenset()  # the tickets that were pending when the latest change began
+    _has_ended: bool = False  # whether this node is returning because its VM changes have ended
     _answered: tuple[int, int] = (0, 0)
 
     @property
@@ -115,34 +116,39 @@ class AbsenceProtocol:
     def on_proxy_announcement(self, message: Inactive | StandingEntry) -> bool:
         """Adopt an absence that another node has announced on this node's behalf, as if this node had announced it.
 
-        The announcement is ignored if it is already known, or if this node is returning from an absence, because the
-        announcement is then stale.
+        The announcement is ignored if it is already known, or if this node is returning from a pause that it did
+        not expect, because the announcement was then about that pause.
 
         :returns: whether the announcement was adopted.
         """
         incarnation, number = key = (message.incarnation, message.change_id)
-        if incarnation != self.context.incarnation or number <= self.changes.last_number:
+        can_overlap = self.journal.table.level >= PROGRESS_LEVEL
+        is_missed = can_overlap and isinstance(message, Inactive) and self.changes.has_missed(number, message.source)
+        if incarnation != self.context.incarnation or (number <= self.changes.last_number and not is_missed):
             self.context.reach(CoverageProbe.PROXY_TOO_LATE)
             return False
-        if self.own.is_returning:
+        if self.own.is_returning and not (can_overlap and self._has_ended):
             self.context.reach(CoverageProbe.PROXY_WHILE_RETURNING)
             self._skip_to(key)
             return False
         self.context.reach(CoverageProbe.PROXY_ADOPTED)
         expected_s, traits = max(message.expected_ms, 1) / 1000, message.traits or NO_TRAITS
         began = ChangeBegan(0, message.kind, expected_s, {}, False, message.source, traits.keeps_votes, traits.copying)
+        self.changes.note_proxied(number, message.source)
         self.on_change_began(began, number)
         return True
 
     def on_over(self, message: AbsenceOver) -> None:
         """End the absence that another node announced on this node's behalf."""
-        key = (message.incarnation, message.change_id)
-        change = self.changes.by_proxy(message.change_id)
-        if message.incarnation == self.context.incarnation and change is not None:
+        if message.incarnation != self.context.incarnation:
+            return
+        ended = self.changes.ended_by(message)
+        for change in ended:
             self.end_change(change.change_id, "done")
-        else:
+        if not ended:
             self.context.reach(CoverageProbe.PROXY_ENDED_BEFORE_RECEIVED)
-            self._skip_to(key)
+            self.changes.note_proxied(message.change_id, message.source or "")
+            self._skip_to((message.incarnation, message.change_id))
 
     def on_end_changes(self, peer: int, message: EndChanges) -> None:
         """End this node's VM changes from one source, on the request of another node."""
@@ -173,7 +179,7 @@ class AbsenceProtocol:
             if self.election.plan is not None and self.election.plan.why is HandoverWhy.ABSENCE:
                 self.context.reach(CoverageProbe.HANDOVER_CALLED_OFF)
                 self.election.cancel_plan("the VM change has ended")
-        self._accepted = frozenset()
+        self._accepted, self._has_ended = frozenset(), True
         self.own.machine.changes_over()
 
     def on_tick(self) -> None:
@@ -298,6 +304,7 @@ class AbsenceProtocol:
 
     def _on_back(self) -> None:
         """Tell all members that this node is back (NORMAL), and vote on the proposals from its absence."""
+        self._has_ended = False
         self.context.send_others(Normal(self.context.me, *self._key))
         self.peers[self.context.me].machine.returned()
         self.participant.resume_voting()

@@ -2,7 +2,7 @@
 
 A proxy announcement has the same effect as the member's own, and is marked with its source. It ends when the proxy or
 the member ends it, or when it times out. If the member receives it in time, the member adopts it as its own VM change,
-and its own announcements take precedence from then on. See ``docs/design/absences.md``.
+and its own announcements cover it from then on. See ``docs/design/absences.md``.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
 from txvbcast.core.vm_changes import estimate_of, is_from, proxy_source
 from txvbcast.wire.messages import (
+    PROGRESS_LEVEL,
     SAFEGUARDS_LEVEL,
     SELF,
     AbsenceOver,
@@ -69,8 +70,7 @@ class ProxyAnnouncements:
     :ivar everywhere: returns the fully replicated watermark.
     :ivar announcements: those still in effect, by the driver's change id.
     :ivar master: the node that orders transactions, or 0 if there is none.
-    :ivar ended: for each member, the key of the last absence that this node has ended.
-    :ivar end_requests: for each member, the latest requests to end VM changes that this node did not announce.
+    :ivar end_requests: for each member, the latest messages by which this node has ended its VM changes.
     """
 
     context: ReplicaContext
@@ -79,8 +79,12 @@ class ProxyAnnouncements:
     everywhere: Callable[[], int]
     announcements: dict[int, ProxyAnnouncement] = attrs.field(factory=dict)
     master: int = 0
-    ended: dict[int, tuple[int, int]] = attrs.field(factory=dict)
-    end_requests: dict[int, list[EndChanges]] = attrs.field(factory=dict)
+    end_requests: dict[int, list[EndChanges | AbsenceOver]] = attrs.field(factory=dict)
+
+    @property
+    def _can_overlap(self) -> bool:
+        """Whether all members keep several announcements for one member apart."""
+        return self.journal.committed_table.level >= PROGRESS_LEVEL
 
     def begin(self, event: MemberAbsent) -> None:
         """Announce to all members that another member is, or is about to be, away."""
@@ -93,6 +97,7 @@ class ProxyAnnouncements:
         core = self.peers[event.member].core
         if core.deadline_s is not None:
             self.context.reach(CoverageProbe.PROXY_FOR_ABSENT_MEMBER)
+        if core.deadline_s is not None and not self._can_overlap:
             reason = f"node {event.member} is already away ({core.kind}, by {core.source}); nothing was announced"
             self.context.out.append(ChangeAnswered(change_id, False, reason))
             self.context.out.append(ChangeClosed(change_id, "failed"))
@@ -128,8 +133,16 @@ class ProxyAnnouncements:
         announcement = self.announcements.get(change_id)
         if announcement is not None:
             self._close(announcement, outcome)
-            self.context.send_all(AbsenceOver(announcement.member, *announcement.key))
-            self.ended[announcement.member] = announcement.key
+            self._send_over(announcement.member, announcement.key, announcement.message.source)
+
+    def _send_over(self, member: int, key: tuple[int, int], source: str) -> None:
+        over = AbsenceOver(member, *key, source if self._can_overlap else UNSET)
+        self._keep(member, over)
+        self.context.send_all(over)
+
+    def _keep(self, member: int, request: EndChanges | AbsenceOver) -> None:
+        others = [each for each in self.end_requests.get(member, ()) if each != request]
+        self.end_requests[member] = [*others, request][-END_REQUESTS_MAX:]
 
     def end_for(self, event: MemberChangesEnded) -> None:
         """End an inactive member's VM changes from one source, which the member or a third node has announced."""
@@ -138,25 +151,24 @@ class ProxyAnnouncements:
             return
         if self.journal.committed_table.level >= SAFEGUARDS_LEVEL:  # only the member knows all of its sources
             request = EndChanges(*core.absence, event.source, event.outcome)
-            others = [each for each in self.end_requests.get(member, ()) if each != request]
-            self.end_requests[member] = [*others, request][-END_REQUESTS_MAX:]
+            self._keep(member, request)
             self.context.send(member, request)
-        if core.source != SELF and is_from(core.source, event.source):
-            self.context.send_all(AbsenceOver(member, *core.absence))
-            self.ended[member] = core.absence
+        for key, source in core.overlapping or [(core.absence, core.source)]:
+            if source != SELF and is_from(source, event.source):
+                self._send_over(member, key, source)
 
     def on_link(self, peer: int) -> None:
-        """Repeat the announcements that are not in the log, and the end of the peer's own absence, over a new link."""
+        """Repeat the announcements that the peer may lack, and the ends of its own VM changes, over a new link."""
         for announcement in self.announcements.values():
-            if self.journal.committed_table[announcement.member].absence < announcement.key:
+            is_logged = self.journal.committed_table[announcement.member].absence >= announcement.key
+            if not is_logged or (announcement.member == peer and self._can_overlap):
                 self.context.send(peer, announcement.message)
         core = self.peers[peer].core
         if core.standing is not Standing.INACTIVE:
             return
         for request in self.end_requests.get(peer, ()):
-            self.context.send(peer, request)
-        if self.ended.get(peer) == core.absence:
-            self.context.send(peer, AbsenceOver(peer, *core.absence))
+            if (request.incarnation, request.change_id) > core.over:
+                self.context.send(peer, request)
 
     def on_tick(self) -> None:
         """Expire overdue announcements. No message is needed, because the other members also time them out."""

@@ -16,6 +16,7 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.states import OwnState
+from txvbcast.core.vm_changes import is_ended_by
 from txvbcast.wire.messages import NO_TRAITS, SELF, AbsenceOver, AbsenceTraits, Inactive, Standing, StandingEntry
 
 # --- a member as others see it -----------------------------------------------------------
@@ -58,6 +59,8 @@ class PeerCore:
     :ivar since_s: when the member entered this standing.
     :ivar seq: the seq of the latest entry about the member.
     :ivar traits: the traits of the latest absence, as announced. Those in the log may differ.
+    :ivar overlapping: by key and source, the deadline, expected end and traits of the announcements in effect. It is
+        empty unless a proxy has made the latest one, because the member's own covers all of its VM changes.
     """
 
     context: ReplicaContext
@@ -74,6 +77,7 @@ class PeerCore:
     since_s: float = 0.0
     seq: int = 0
     traits: AbsenceTraits = NO_TRAITS
+    overlapping: dict[tuple[tuple[int, int], str], tuple[float, float, AbsenceTraits]] = attrs.field(factory=dict)
 
     @property
     def is_copying(self) -> bool:
@@ -102,6 +106,19 @@ class PeerCore:
     def end_announcement(self) -> None:
         """Clear the deadline of the member's announced absence, so that the normal failure timeouts apply again."""
         self.deadline_s = None
+        self.overlapping.clear()
+
+    def combine(self) -> None:
+        """Derive the absence from the overlapping announcements, as the member would if it were not paused."""
+        self.overlapping = {name: each for name, each in self.overlapping.items() if each[0] > self.context.now_s}
+        if not self.overlapping:
+            self.end_announcement()
+            return
+        deadlines_s, ends_s, traits = zip(*self.overlapping.values(), strict=True)
+        self.deadline_s, self.expected_ms = max(deadlines_s), max(0, round((max(ends_s) - self.announced_s) * 1000))
+        copying = all(each.copying for each in traits)
+        has_turn = copying and any(each.has_turn for each in traits)
+        self.traits = AbsenceTraits(any(each.keeps_votes for each in traits), copying, has_turn)
 
 
 def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
@@ -223,18 +240,39 @@ class Peer:
     def on_announcement(self, message: Inactive, deadline_s: float) -> bool:
         """Accept an announcement unless it is stale or a duplicate. Return whether it was accepted."""
         core, key = self.core, (message.incarnation, message.change_id)
-        if key <= core.over or (*key, message.revision) <= (*core.absence, core.revision):
-            if key <= core.over:
-                core.context.reach(CoverageProbe.ANNOUNCEMENT_AFTER_THE_END)
+        if key <= core.over:
+            core.context.reach(CoverageProbe.ANNOUNCEMENT_AFTER_THE_END)
             return False
+        is_latest = (*key, message.revision) > (*core.absence, core.revision)
+        if message.revision == 0:
+            is_concurrent = core.overlapping and key == core.absence and (key, message.source) not in core.overlapping
+            if not is_latest and not is_concurrent:
+                return False
+            self._add_proxy_announcement(message, deadline_s)
+            return True
+        if is_latest:
+            core.overlapping.clear()
+            self.machine.announced(message, deadline_s)
+        return is_latest
+
+    def _add_proxy_announcement(self, message: Inactive, deadline_s: float) -> None:
+        core, key = self.core, (message.incarnation, message.change_id)
+        if core.standing is Standing.INACTIVE and core.deadline_s is not None and not core.overlapping:
+            earlier = core.absence, core.source if self._is_proxy_announced else SELF
+            core.overlapping[earlier] = core.deadline_s, core.announced_s + core.expected_ms / 1000, core.traits
         self.machine.announced(message, deadline_s)
-        return True
+        core.overlapping[key, message.source] = deadline_s, core.announced_s + core.expected_ms / 1000, core.traits
+        core.combine()
 
     def on_over(self, message: AbsenceOver) -> None:
         """End an absence that another node announced for the member, unless the member has also announced it."""
-        if self._is_proxy_announced and self.core.absence == (message.incarnation, message.change_id):
-            self.core.context.reach(CoverageProbe.PROXY_ENDED)
-            self.core.end_announcement()
+        core, key = self.core, (message.incarnation, message.change_id)
+        names = list(core.overlapping) or ([(core.absence, core.source)] if self._is_proxy_announced else [])
+        for name in names:
+            if name[0] == key and is_ended_by(name[1], message):
+                core.context.reach(CoverageProbe.PROXY_ENDED)
+                core.overlapping.pop(name, None)
+                core.combine()
 
     def on_tick(self, logged: Standing) -> None:
         """Return the member to normal if another node announced its absence, which ended before it was logged."""
@@ -254,6 +292,8 @@ class Peer:
         if (entry.incarnation, entry.change_id) < self.core.absence and self.core.deadline_s is not None:
             self.core.context.reach(CoverageProbe.LOG_BEHIND_ANNOUNCEMENT)
             return
+        if entry.standing is not Standing.INACTIVE or (entry.incarnation, entry.change_id) > self.core.absence:
+            self.core.overlapping.clear()
         if entry.standing is Standing.INACTIVE:
             self.machine.ordered_inactive(entry, deadline_s)
         elif entry.standing is Standing.CATCHING_UP:

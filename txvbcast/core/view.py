@@ -13,7 +13,7 @@ from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.replica import Replica
 from txvbcast.core.states import OwnState
 from txvbcast.core.status import absence_of
-from txvbcast.wire.messages import SELF, AbsenceTraits, Addresses, FlightId, MemberLine, Standing
+from txvbcast.wire.messages import AbsenceTraits, Addresses, FlightId, MemberLine, Standing
 
 
 class ReplicaView:
@@ -66,8 +66,8 @@ class ReplicaView:
 
     @property
     def is_announced_by_proxy(self) -> bool:
-        """Whether another node has announced this node's current absence."""
-        return bool(self._replica.changes) and self._replica.changes.source != SELF
+        """Whether another node has announced one of this node's VM changes in progress."""
+        return any(change.proxy for change in self._replica.changes.in_progress.values())
 
     @property
     def no_quorum_reason(self) -> str:

@@ -16,7 +16,7 @@ from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated,
 from txvbcast.core.estimator import Estimate, estimate
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.core.journal import INCARNATION_BITS
-from txvbcast.wire.messages import SELF, AbsenceTraits
+from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits
 
 #: The estimation methods that take a change's progress into account. Other methods always return the same duration, so
 #: their results are not announced again.
@@ -29,12 +29,23 @@ IDS_PER_START = 10**7
 STARTS_PER_DISK = 10**5
 ID_RANGES = 9 * 10**8
 
+#: A proxy announcement is adopted if its number is less than this far behind the member's latest.
+OVERTAKEN_MAX = 64
+
 _PROXY_PREFIX = re.compile(r"node \d+: ")
 
 
 def proxy_source(proxy: int, source: str) -> str:
     """Return the ``source`` of a proxy announcement, which names the announcing node."""
     return f"node {proxy}: {source}"
+
+
+def is_ended_by(source: str, over: AbsenceOver) -> bool:
+    """Return whether ``over`` refers to the proxy announcement with its key and with ``source``.
+
+    Two proxies can choose the same key. An announcement that is known only from the log may have lost its source.
+    """
+    return source != SELF and (not over.source or source == over.source or not _PROXY_PREFIX.match(source))
 
 
 def owned_source(source: str, owner: str) -> str:
@@ -90,6 +101,8 @@ class VmChanges:
     :ivar id_count: the number of change IDs that this process has allocated.
     :ivar last_number: the latest change number that other members know or may learn.
     :ivar revision: a counter that increases whenever the announcement changes.
+    :ivar stale_number: the latest number of an earlier absence.
+    :ivar proxied: the number and source of the recent proxy announcements that were adopted or have ended.
     """
 
     context: ReplicaContext
@@ -97,6 +110,8 @@ class VmChanges:
     id_count: int = 0
     last_number: int = 0
     revision: int = 0
+    stale_number: int = 0
+    proxied: frozenset[tuple[int, str]] = frozenset()
 
     @property
     def config(self) -> ProtocolConfig:
@@ -117,10 +132,13 @@ class VmChanges:
 
         :param proxy_number: the absence number that another node has already announced for this change, if any.
         """
-        self.last_number = self.last_number + 1 if proxy_number is None else proxy_number
+        if not self.in_progress:
+            self.stale_number = self.last_number
+        number = proxy_number or self.last_number + 1
+        self.skip_to(number)
         change = VmChange(
             began.change_id or self.next_id(),
-            self.last_number,
+            number,
             began.kind,
             began.source,
             began.holdable,
@@ -151,10 +169,20 @@ class VmChanges:
         """Make sure that the next VM change gets a number above ``number``, which other members have already seen."""
         self.last_number = max(self.last_number, number)
 
-    def by_proxy(self, number: int) -> VmChange | None:
-        """Return the VM change that another node announced for this node as absence ``number``, or None."""
-        matching = (change for change in self.in_progress.values() if change.proxy and change.number == number)
-        return next(matching, None)
+    def note_proxied(self, number: int, source: str) -> None:
+        """Remember a proxy announcement, so that a repetition of it is not adopted."""
+        recent = (each for each in self.proxied if each[0] > self.last_number - OVERTAKEN_MAX)
+        self.proxied = frozenset((*recent, (number, source)))
+
+    def has_missed(self, number: int, source: str) -> bool:
+        """Return whether a proxy announcement is new, although a change of this absence has taken its number."""
+        is_current = bool(self.in_progress) and number > max(self.stale_number, self.last_number - OVERTAKEN_MAX)
+        return is_current and (number, source) not in self.proxied
+
+    def ended_by(self, over: AbsenceOver) -> list[VmChange]:
+        """Return the adopted VM changes to which ``over`` refers."""
+        adopted = (each for each in self.in_progress.values() if each.proxy and each.number == over.change_id)
+        return [each for each in adopted if is_ended_by(each.source, over)]
 
     def update(self, updated: ChangeUpdated) -> bool:
         """Update a change's facts or estimate. Return whether the new estimate must be announced."""

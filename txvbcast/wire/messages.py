@@ -1108,11 +1108,13 @@ class AbsenceOver(msgspec.Struct, frozen=True):
     :ivar member: the node ID of the absent member.
     :ivar incarnation: the ``incarnation`` of the announcement.
     :ivar change_id: the ``change_id`` of the announcement.
+    :ivar source: the ``source`` of the announcement; absent below feature level 12.
     """
 
     member: NodeId
     incarnation: Positive
     change_id: Positive
+    source: str | UnsetType = UNSET
 
 
 class EndChanges(msgspec.Struct, frozen=True):

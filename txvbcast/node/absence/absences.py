@@ -214,18 +214,18 @@ class Absences:
         matching = [each for each in of_member if is_from(each.notice.source, source)]
         for absence in matching:
             absence.end(outcome)
-        if matching or node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
+        if node == view.node_id or view.standing_of(node) is not Standing.INACTIVE:
             return bool(matching)
         announced = view.absence_source_of(node)
         is_known = announced != SELF and is_from(announced, source)
         if not is_known and view.applied_table.level < SAFEGUARDS_LEVEL:
-            if announced != SELF:
-                return False
+            if matching or announced != SELF:
+                return bool(matching)
             raise errors.Unsafe(
                 f"node {node} has announced its absence itself; until all members are upgraded, end it on that node"
             )
         self.step(inputs.MemberChangesEnded(node, source, outcome))
-        return is_known or None
+        return bool(matching) or is_known or None
 
     def _check(self, kind: str, expected_s: float | None, source: str) -> None:
         arguments.text("source", source)

@@ -224,7 +224,8 @@ class Drain:
             self._end_delay()
         self._schedule_poll(min(POLL_INTERVAL_S, max(0.0, self._delay_left_s)) if self._is_delayed else POLL_INTERVAL_S)
         self._drain()
-        if self._port.clients() or self._reports:  # a drained client may come back at any time
+        # A drained client may come back at any time, and a proxy may announce after the drain is done.
+        if self._port.clients() or self._reports or view.is_announced_by_proxy:
             self._send_all()
 
     def _end_delay(self) -> None:
