@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +17,7 @@ from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, RECONNECT_S, Drain
 from txvbcast.node.event_log import EventLog
-from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, DrainMessage, Standing
+from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, Clients, DrainMessage, Standing
 
 IDS = (1, 2, 3)
 #: The fingerprints of a client that is connected to all nodes, and of one that knows only node 1.
@@ -38,8 +39,11 @@ class FakePort:
     def is_draining(self) -> bool:
         return bool(self.leaving)
 
-    def clients(self) -> set[int]:
-        return self.served
+    def clients(self) -> Counter[int]:
+        return Counter(self.served)
+
+    def serve_surplus(self, elsewhere: Callable[[int], float]) -> None:
+        self.elsewhere = elsewhere
 
     def drain(self, must_leave: Callable[[int], bool]) -> None:
         self.must_leave = must_leave
@@ -83,7 +87,7 @@ class DrainTests(SynchronousTestCase):
         return SimpleNamespace(
             coordinator=SimpleNamespace(refusing=""),
             own=own,
-            changes=SimpleNamespace(source=SELF),
+            changes=SimpleNamespace(in_progress={}),
             peers={k: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL)) for k in IDS},
             context=SimpleNamespace(me=me, links={k: SimpleNamespace(level=OPERATIONS_LEVEL) for k in IDS if k != me}),
         )
@@ -112,6 +116,12 @@ class DrainTests(SynchronousTestCase):
         self.assertNoResult(drained)
         self.port.close()
         self.successResultOf(drained)
+
+    def test_port_learns_the_connection_counts_unless_a_member_has_none(self) -> None:
+        self.announce()
+        self.assertEqual((self.port.elsewhere(MOBILE), self.port.elsewhere(FIXED)), (1, 0))
+        self.drains[1].received(2, Clients((MOBILE,)))
+        self.assertEqual(self.port.elsewhere(MOBILE), float("inf"))
 
     def test_wait_ends_at_the_lower_of_both_limits(self) -> None:
         drained, hurried = self.announce(), self.drains[1].wait(1, 0.5)
@@ -237,7 +247,7 @@ class DrainTests(SynchronousTestCase):
 
     def test_proxy_waits_for_the_delay_of_the_member(self) -> None:
         self.settings = EtcdConfig(drain="always", drain_delay_s=5.0)
-        self.replicas[1].changes.source = "node 2: operator"
+        self.replicas[1].changes.in_progress[1] = SimpleNamespace(proxy=True)
         self.enter("inactive")
         self.assert_drain_begins_after(5.0, self.drains[2].wait(1, LIMIT_S, 5.0))
 
@@ -251,7 +261,7 @@ class DrainTests(SynchronousTestCase):
 
     def test_proxy_waits_for_the_drain_of_the_member(self) -> None:
         drained = self.drains[2].wait(1, LIMIT_S)
-        self.replicas[1].changes.source = "node 2: operator"
+        self.replicas[1].changes.in_progress[1] = SimpleNamespace(proxy=True)
         self.enter("inactive")
         self.clock.advance(POLL_INTERVAL_S)
         self.assertNoResult(drained)
@@ -260,7 +270,7 @@ class DrainTests(SynchronousTestCase):
         self.successResultOf(drained)
 
     def test_proxy_remembers_a_finished_drain_until_the_next_absence(self) -> None:
-        self.replicas[1].changes.source = "node 2: operator"
+        self.replicas[1].changes.in_progress[1] = SimpleNamespace(proxy=True)
         self.enter("inactive")
         self.port.close()
         self.clock.advance(0)

@@ -1400,10 +1400,12 @@ class Clients(msgspec.Struct, frozen=True):
     :ivar fingerprints: one for each client that has an HTTP/2 connection to the sender's etcd port. Empty unless the
         sender is normal and has not lost its quorum.
     :ivar is_absent: true if the sender has announced an absence itself, and is not yet normal again.
+    :ivar connections: for each fingerprint, the number of connections that have it now. Version 0.4 adds it.
     """
 
     fingerprints: tuple[Count, ...]
     is_absent: bool | UnsetType = UNSET
+    connections: tuple[Count, ...] | UnsetType = UNSET
 
 
 DrainMessage = Union[Draining, Clients]

@@ -12,7 +12,7 @@ from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
 from tests.api.grpc.test_gateway import request
-from txvbcast.api.etcd.drain import HOLD_S_MAX
+from txvbcast.api.etcd.drain import HOLD_S_MAX, RENEW_POLLS, SETTLE_POLLS
 from txvbcast.api.etcd.fingerprints import Client, fingerprint, loopback_scope
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
@@ -88,7 +88,7 @@ class ConnectionTests(SynchronousTestCase):
         stream = self.client.call(PUT, put())
         self.drain()
         self.assertEqual((self.client.goaways, self.side.transport.ended), ([frames.STREAM_ID_MAX, stream], True))
-        self.assertEqual((self.connections.is_draining, self.connections.clients()), (True, set()))
+        self.assertEqual((self.connections.is_draining, self.connections.clients()), (True, {}))
         self.side.protocol.connectionLost()
         self.assertEqual(closed, [False])
 
@@ -240,6 +240,53 @@ class LibraryTests(SynchronousTestCase):
         for user_agent in (self.GO, self.JAVA, self.PYTHON, self.NODE):
             self.assertTrue(self.is_drained(user_agent, "one"), user_agent)
             self.assertEqual(self.reconnect(), "held", user_agent)
+
+    def held(self) -> Any:
+        """Open a connection to the absent node, and return its server side."""
+        self.connect(self.absent)
+        return self.absent.protocol
+
+    def poll(self, times: int) -> None:
+        for _ in range(times):
+            self.absent.port.connections.serve_surplus(self.other.port.connections.clients().__getitem__)
+            self.drain()
+
+    def test_go_channel_to_one_endpoint_is_served_once_while_the_main_channel_is_held(self) -> None:
+        self.is_drained(self.GO, "one")
+        main = self.held()
+        self.poll(2 * SETTLE_POLLS)
+        single = self.connect(self.absent)
+        self.poll(SETTLE_POLLS)
+        single.pump()
+        self.assertEqual((main.is_held, single.has_settings, single.goaways), (True, True, []))
+        stream = single.call(PUT, put())
+        self.poll(1)
+        single.pump()
+        self.assertEqual((main.is_held, single.status(stream), single.goaways[-1]), (True, (0, ""), stream))
+
+    def test_surplus_among_channels_opened_together_gets_all_served_for_a_moment(self) -> None:
+        self.is_drained(self.GO, "one")
+        both = self.held(), self.held()
+        self.poll(SETTLE_POLLS)
+        self.assertEqual({(each.is_held, each.is_draining) for each in both}, {(False, False)})
+        self.poll(SETTLE_POLLS)
+        self.assertEqual({each.is_draining for each in both}, {True})
+
+    def test_second_main_channel_is_held_although_it_reaches_the_other_member_later(self) -> None:
+        self.is_drained(self.GO, "one")
+        both = self.held(), self.held()
+        self.poll(SETTLE_POLLS - 1)
+        self.connect(self.other)
+        self.poll(SETTLE_POLLS)
+        self.assertEqual({each.is_held for each in both}, {True})
+
+    def test_held_connection_is_renewed_before_its_client_backs_off(self) -> None:
+        self.is_drained(self.GO, "one")
+        main = self.connect(self.absent)
+        for polls, is_renewed in ((RENEW_POLLS - 1, False), (1, True)):
+            self.poll(polls)
+            main.pump()
+            self.assertEqual((main.has_settings, bool(main.goaways)), (is_renewed, is_renewed))
 
     def test_channel_per_endpoint_is_served(self) -> None:
         for user_agent in (self.PYTHON, self.NODE, self.RUST):

@@ -125,6 +125,11 @@ class Http2Connection(Protocol):
         """Whether the client has been asked to leave."""
         return self._streams.is_draining
 
+    @property
+    def is_held(self) -> bool:
+        """Whether the server's SETTINGS are being withheld."""
+        return self._writer.is_held
+
     def hold(self, limit_s: float | None = None) -> None:
         """Withhold the server's SETTINGS until :meth:`release`. Call this before the connection is made.
 
@@ -155,6 +160,14 @@ class Http2Connection(Protocol):
         """
         if self._is_closing or self._writer.is_held or self.is_draining:
             return
+        self._ask_to_leave()
+
+    def renew(self) -> None:
+        """Make the client replace a held connection without backing off, by sending SETTINGS together with GOAWAY."""
+        self._ask_to_leave()
+        self.release()
+
+    def _ask_to_leave(self) -> None:
         self._writer.write(frames.goaway(frames.STREAM_ID_MAX, ErrorCode.NO_ERROR, _LEAVING))
         self._send_ping()
         self._streams.drain()

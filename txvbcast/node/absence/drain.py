@@ -10,6 +10,7 @@ None of this affects the log. See ``docs/design/absences.md``.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from math import inf
 from typing import Final, Protocol
@@ -48,11 +49,14 @@ class DrainablePort(Protocol):
     def is_draining(self) -> bool:
         """Whether a client that was asked to leave is still connected."""
 
-    def clients(self) -> set[int]:
-        """Return the fingerprints of the clients whose connections could be drained, and have not been."""
+    def clients(self) -> Counter[int]:
+        """Count the connections that could be drained, and have not been, by the fingerprints of their clients."""
 
     def drain(self, is_reported: Callable[[int], bool], /) -> None:
         """Drain and hold off the clients that can move to a member that has reported them, and serve all others."""
+
+    def serve_surplus(self, elsewhere: Callable[[int], float], /) -> None:
+        """Serve the held connections of a client that exceed the number that it has to another member."""
 
     def close_idle_http_1(self) -> None:
         """Close the HTTP/1.1 connections that have no request in progress."""
@@ -65,7 +69,7 @@ class DrainablePort(Protocol):
 class _Report:
     """A member's latest response, and the number of requests that it has not answered since."""
 
-    clients: frozenset[int]
+    clients: dict[int, float]  # the number of connections by fingerprint, or infinity if the member does not count
     is_absent: bool
     missed_polls: int = 0
 
@@ -143,21 +147,23 @@ class Drain:
     def received(self, peer: int, message: DrainMessage) -> None:
         """Handle a message from another member."""
         if isinstance(message, Draining):
-            clients = self._recent_clients() if self._can_take_clients else ()
-            self._send(peer, Clients(clients, self._has_announced or UNSET))
+            clients = self._recent_clients() if self._can_take_clients else {}
+            self._send(peer, Clients(tuple(clients), self._has_announced or UNSET, tuple(clients.values()) or UNSET))
             if message.is_done:
                 self._drained_peers.add(peer)
                 self._release(peer)
         elif self._is_absent:
-            self._reports[peer] = _Report(frozenset(message.fingerprints), message.is_absent is True)
+            counts = dict.fromkeys(message.fingerprints, inf)
+            counts.update(zip(message.fingerprints, message.connections or (), strict=False))
+            self._reports[peer] = _Report(counts, message.is_absent is True)
             self._unanswered.discard(peer)
             self._drain()
 
-    def _recent_clients(self) -> tuple[int, ...]:
-        now_s = self._clock.seconds()
+    def _recent_clients(self) -> dict[int, int]:
+        now_s, connected = self._clock.seconds(), self._port.clients()
         self._seen_s = {client: at_s for client, at_s in self._seen_s.items() if now_s - at_s < RECONNECT_S}
-        self._seen_s |= dict.fromkeys(self._port.clients(), now_s)
-        return tuple(self._seen_s)
+        self._seen_s |= dict.fromkeys(connected, now_s)
+        return {client: connected[client] for client in self._seen_s}
 
     @property
     def _can_take_clients(self) -> bool:
@@ -188,6 +194,9 @@ class Drain:
 
     def _is_reported(self, client: int) -> bool:
         return any(client in report.clients for report in self._reports.values())
+
+    def _connections_elsewhere(self, client: int) -> float:
+        return max((report.clients.get(client, 0) for report in self._reports.values()), default=0)
 
     def _peers(self) -> list[int]:
         """Return the linked members that understand the messages of a drain."""
@@ -223,6 +232,8 @@ class Drain:
         if self._is_delayed and self._delay_left_s <= 0:
             self._end_delay()
         self._schedule_poll(min(POLL_INTERVAL_S, max(0.0, self._delay_left_s)) if self._is_delayed else POLL_INTERVAL_S)
+        if self._settings().drain == "auto" and not self._is_stopping:
+            self._port.serve_surplus(self._connections_elsewhere)
         self._drain()
         # A drained client may come back at any time, and a proxy may announce after the drain is done.
         if self._port.clients() or self._reports or view.is_announced_by_proxy:
