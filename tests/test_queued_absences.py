@@ -60,4 +60,6 @@ class QueuedAbsenceTests(EmbeddedCase):
         for connection in connections:
             connection.close()
         await self.until(lambda: len(self.absences.queued()) <= 1)
-        self.assertEqual(([each["source"] for each in self.absences.queued()], self.absences.documents()), (["plain"], []))
+        self.assertEqual(
+            ([each["source"] for each in self.absences.queued()], self.absences.documents()), (["plain"], [])
+        )

@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 import click
+import msgspec
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ProcessDone, ProcessTerminated
@@ -26,8 +27,10 @@ from tests import ROOT
 from tests.api.fake_node import FakeAbsences, FakeNode
 from tests.tiers import extended
 from txvbcast.admin_client import http_client
+from txvbcast.admin_client.announcing import NEWER_FIELDS
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.admin_client.http_client import Api
+from txvbcast.api.http import parsing
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.cli import main as cli
@@ -619,6 +622,30 @@ class InactiveTests(CliCase):
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "cancelled"])
         self.assertIn("NOT confirmed", await self.text(*words, "--force"))
 
+    def reject_newer_fields(self) -> None:
+        """Make the node parse announcements as version 0.3.0 does."""
+        fields = msgspec.structs.fields(parsing.InactiveBody)
+        older = msgspec.defstruct(
+            "InactiveBody",
+            [(each.name, each.type, each.default) for each in fields if each.name not in (*NEWER_FIELDS, "facts")]
+            + [("facts", dict, {})],
+            namespace={each.name: each.default for each in fields if each.name in NEWER_FIELDS},
+            forbid_unknown_fields=True,
+        )
+        self.patch(parsing, "InactiveBody", older)
+
+    async def test_command_cancels_the_absence_on_a_node_that_cannot_refuse(self) -> None:
+        self.reject_newer_fields()
+        self.node.answer = "node 2 is away"
+        await self.fails(1, "inactive", "begin", "--kind", "freeze", "--keep-vote", says="node 2 is away")
+        self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "cancelled"])
+
+    async def test_list_shows_queued_absences_with_their_reason(self) -> None:
+        queued = {"change_id": 7, "member": 1, "kind": "freeze", "source": "job", "expected_ms": None, "reason": "busy"}
+        self.patch(FakeAbsences, "queued", lambda absences: [queued])
+        _, row, reason = (await self.text("inactive", "list")).splitlines()
+        self.assertEqual((row.split(), reason), (["7", "1", "freeze", "job", "queued"], "change 7 is queued: busy"))
+
     async def test_absence_that_times_out_before_cancellation_is_reported_as_unconfirmed(self) -> None:
         def gone(absences: FakeAbsences, change_id: int, outcome: str = "done") -> None:
             raise KeyError(change_id)
@@ -626,6 +653,7 @@ class InactiveTests(CliCase):
         self.node.answer = "silent"
         self.patch(http_client, "GRACE_S", 10.0)  # wait for the response even on a slow machine
         self.patch(FakeAbsences, "end", gone)
+        self.reject_newer_fields()
         words = ("inactive", "begin", "--kind", "freeze", "--wait", "300ms")
         await self.fails(3, *words, says="did not confirm within 300ms")
 

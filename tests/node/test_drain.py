@@ -17,7 +17,7 @@ from txvbcast.core.states import OwnState
 from txvbcast.core.view import ReplicaView
 from txvbcast.node.absence.drain import MISSED_POLLS_MAX, POLL_INTERVAL_S, RECONNECT_S, Drain
 from txvbcast.node.event_log import EventLog
-from txvbcast.wire.messages import OPERATIONS_LEVEL, SELF, Clients, DrainMessage, Standing
+from txvbcast.wire.messages import OPERATIONS_LEVEL, Clients, DrainMessage, Standing
 
 IDS = (1, 2, 3)
 #: The fingerprints of a client that is connected to all nodes, and of one that knows only node 1.

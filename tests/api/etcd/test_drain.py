@@ -244,7 +244,7 @@ class LibraryTests(SynchronousTestCase):
     def held(self) -> Any:
         """Open a connection to the absent node, and return its server side."""
         self.connect(self.absent)
-        return self.absent.protocol
+        return self.absent.transport.producer
 
     def poll(self, times: int) -> None:
         for _ in range(times):
