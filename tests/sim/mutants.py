@@ -1029,7 +1029,7 @@ def grants_report_an_empty_log() -> Iterator[None]:
         yield
 
 
-@mutant(15, profile="proxy announcements", seed=96)
+@mutant(15, profile="proxy announcements", seed=12)
 def proxy_change_id_ignored() -> Iterator[None]:
     """A member reports its return with a lower change ID than the proxy announcement used."""
 

@@ -59,7 +59,7 @@ class PeerCore:
     :ivar since_s: when the member entered this standing.
     :ivar seq: the seq of the latest entry about the member.
     :ivar traits: the traits of the latest absence, as announced. Those in the log may differ.
-    :ivar overlapping: by key and source, the deadline, expected end and traits of the announcements in effect. It is
+    :ivar overlapping: by key and source, the deadline and traits of the announcements in effect. It is
         empty unless a proxy has made the latest one, because the member's own covers all of its VM changes.
     """
 
@@ -77,7 +77,7 @@ class PeerCore:
     since_s: float = 0.0
     seq: int = 0
     traits: AbsenceTraits = NO_TRAITS
-    overlapping: dict[tuple[tuple[int, int], str], tuple[float, float, AbsenceTraits]] = attrs.field(factory=dict)
+    overlapping: dict[tuple[tuple[int, int], str], tuple[float, AbsenceTraits]] = attrs.field(factory=dict)
 
     @property
     def is_copying(self) -> bool:
@@ -109,13 +109,16 @@ class PeerCore:
         self.overlapping.clear()
 
     def combine(self) -> None:
-        """Derive the absence from the overlapping announcements, as the member would if it were not paused."""
+        """Derive the absence from the overlapping announcements, as the member would if it were not paused.
+
+        The expected duration stays that of the latest one, because the member may adopt it from the log.
+        """
         self.overlapping = {name: each for name, each in self.overlapping.items() if each[0] > self.context.now_s}
         if not self.overlapping:
             self.end_announcement()
             return
-        deadlines_s, ends_s, traits = zip(*self.overlapping.values(), strict=True)
-        self.deadline_s, self.expected_ms = max(deadlines_s), max(0, round((max(ends_s) - self.announced_s) * 1000))
+        deadlines_s, traits = zip(*self.overlapping.values(), strict=True)
+        self.deadline_s = max(deadlines_s)
         copying = all(each.copying for each in traits)
         has_turn = copying and any(each.has_turn for each in traits)
         self.traits = AbsenceTraits(any(each.keeps_votes for each in traits), copying, has_turn)
@@ -259,9 +262,9 @@ class Peer:
         core, key = self.core, (message.incarnation, message.change_id)
         if core.standing is Standing.INACTIVE and core.deadline_s is not None and not core.overlapping:
             earlier = core.absence, core.source if self._is_proxy_announced else SELF
-            core.overlapping[earlier] = core.deadline_s, core.announced_s + core.expected_ms / 1000, core.traits
+            core.overlapping[earlier] = core.deadline_s, core.traits
         self.machine.announced(message, deadline_s)
-        core.overlapping[key, message.source] = deadline_s, core.announced_s + core.expected_ms / 1000, core.traits
+        core.overlapping[key, message.source] = deadline_s, core.traits
         core.combine()
 
     def on_over(self, message: AbsenceOver) -> None:
