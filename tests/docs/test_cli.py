@@ -79,9 +79,11 @@ def cli_page() -> str:
         "",
         f"```text\n{formatter.getvalue()}```",
     ]
+    described: dict[OptionRow, str] = {}
     for name, command, inner in found:
         is_alias = (command.help or "").startswith("Alias for ")
-        lines += ["", f"## {name}", "", command.help if is_alias else f"```text\n{_help(command, inner, common)}```"]
+        text = command.help if is_alias else f"```text\n{_help(command, inner, common, described)}```"
+        lines += ["", f"## {name}", "", text]
     return "\n".join(lines) + "\n"
 
 
@@ -102,8 +104,13 @@ def _common_options(rows: Iterable[OptionRow]) -> set[OptionRow]:
     return set(by_name.values())
 
 
-def _help(command: click.Command, context: click.Context, common: set[OptionRow]) -> str:
-    """Return a command's help, in which the common options are only named. Subcommands have their own sections."""
+def _help(
+    command: click.Command, context: click.Context, common: set[OptionRow], described: dict[OptionRow, str]
+) -> str:
+    """Return a command's help, in which the common options are only named. Subcommands have their own sections.
+
+    :param described: the command under which each earlier option is described. This command's options are added.
+    """
     rows = _option_rows(command, context)
     named = [f"[{row[0].split()[0]}]" for row in rows if row in common]
     own = [row for row in rows if row not in common]
@@ -112,8 +119,11 @@ def _help(command: click.Command, context: click.Context, common: set[OptionRow]
     formatter.write(" ".join([context.command_path, *named, *(["[OPTIONS]"] if own else []), *arguments]) + "\n")
     command.format_help_text(context, formatter)
     if own:
-        with formatter.section("Options"):
-            formatter.write_dl(own)
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_dl([(row[0], f"As for {described[row]}.") if row in described else row for row in own])
+    for row in own:
+        described.setdefault(row, context.command_path.removeprefix("vbcast "))
     command.format_epilog(context, formatter)
     return formatter.getvalue()
 

@@ -101,12 +101,10 @@ class PageTests(unittest.TestCase):
             "| `change_began` | **→ leaving** | ignored | ignored | **→ inactive** |",
             "| `voted` | handled | ignored | ignored | never (4) |",
             "\n4. A finished flight is removed from",
-            "\n    [*] --> returning\n",
-            "\n    voting --> done : expired, fenced, _refused\n",
+            "`OwnMachine` starts in `returning`.",
             "| never (4) | Withdraw the flight, because all of its transactions were rejected. |",
         ):
             self.assertIn(words, text)
-        self.assertNotIn("leaving --> leaving", text)
 
     def test_prose_lines_fit_120_columns(self) -> None:
         long = [line for line in page().splitlines() if len(line) > 120 and not line.startswith("|")]

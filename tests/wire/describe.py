@@ -17,7 +17,6 @@ import msgspec
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.messages import DATAGRAM_TYPES, INT64_MAX, OPCODES, Entry
 
-_FIELD_HEADERS = ("field", "type", "description")
 _PLAIN = {bool: "bool", str: "str", bytes: "bin", int: "int"}
 #: The names of the integer ranges, which ``docs/protocol/framing.md`` defines.
 INTEGERS = {
@@ -51,7 +50,7 @@ def _tables(family: str, numbers: str, messages: Sequence[type], reachable: set[
     enums = [cls for cls in classes if issubclass(cls, enum.Enum)]
     common = _common_rows([*messages, *parts])
     sections = [f"### {family.title()} message types", numbers]
-    sections += [f"### Common fields in {family} messages", _table(_FIELD_HEADERS, common)]
+    sections += [f"### Common fields in {family} messages", _field_list(common)]
     sections += [f"### {family.title()} messages", *(_fields(cls, common) for cls in messages)]
     sections += [f"### Structures in {family} messages", *(_fields(cls, common) for cls in parts)]
     sections += [f"### Enumerations in {family} messages", *(_enumeration(cls) for cls in enums)]
@@ -108,8 +107,12 @@ def _fields(cls: type, common: Sequence[tuple[str, ...]]) -> str:
     shared = [] if _is_tuple(cls) else [row for row in _rows(cls) if row in common]
     own = [row for row in _rows(cls) if row not in shared]
     named = f" Common fields: {', '.join(row[0] for row in shared)}." if shared else ""
-    table = f"\n\n{_table(_FIELD_HEADERS, own)}" if own else ""
-    return f"#### {_title(cls)}\n\n{_summary(cls)}{named}{table}"
+    listed = f"\n\n{_field_list(own)}" if own else ""
+    return f"#### {_title(cls)}\n\n{_summary(cls)}{named}{listed}"
+
+
+def _field_list(rows: Sequence[tuple[str, ...]]) -> str:
+    return "\n".join(f"- {name} ({shape}): {description}" for name, shape, description in rows)
 
 
 def _is_tuple(cls: Any) -> bool:

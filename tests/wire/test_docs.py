@@ -70,23 +70,23 @@ class PageTests(unittest.TestCase):
 
     def test_every_field_has_a_description(self) -> None:
         rows = (message_tables() + client_tables()).splitlines()
-        self.assertEqual([row for row in rows if row.startswith("| `") and row.endswith("|  |")], [])
+        self.assertEqual([row for row in rows if row.startswith("- `") and row.endswith("): ")], [])
 
     def test_each_kind_of_field_is_rendered_correctly(self) -> None:
         tables = message_tables()
         for row in (
-            "| `node_id` | node |",
-            "| `accepted` | array of uint or nil, default nil |",
-            "| `items` | array of bin | one opaque payload per transaction",
-            "| `flight` | map [FlightId](#flightid) or nil, default nil |",
-            "| `refused` | array of map [Refusal](#refusal), default [] |",
-            "| `mode` | str [Mode](#mode) |",
-            "| `times` | array of tuple [LeaseTime](#leasetime) |",
-            "| `parent` | positive, default absent |",
-            "| `sticky` | bool, default false |",
-            '| `source` | str, default "self" |',
+            "- `node_id` (node):",
+            "- `accepted` (array of uint or nil, default nil):",
+            "- `items` (array of bin): one opaque payload per transaction",
+            "- `flight` (map [FlightId](#flightid) or nil, default nil):",
+            "- `refused` (array of map [Refusal](#refusal), default []):",
+            "- `mode` (str [Mode](#mode)):",
+            "- `times` (array of tuple [LeaseTime](#leasetime)):",
+            "- `parent` (positive, default absent):",
+            "- `sticky` (bool, default false):",
+            '- `source` (str, default "self"):',
             "| 60 | [Heartbeat](#heartbeat), also as datagram |",
-            "| `reason` | str | a human-readable explanation. |",
+            "- `reason` (str): a human-readable explanation.",
             "Rejects a `MoveMaster`. Common fields: `reason`.",
             '`"broadcast"`, `"2pc"`, `"3pc"`',
         ):

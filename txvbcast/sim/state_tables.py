@@ -253,7 +253,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
     StateTable(
         "OwnMachine",
         "Own state",
-        "This machine tracks a node's own absences (`txvbcast/core/standing.py`). It starts in `returning`, because a "
+        "This machine tracks a node's own absences (`txvbcast/core/standing.py`). A "
         "newly started node considers itself absent until the log or the master says otherwise. In `leaving`, the node "
         "still votes and stores entries while it finishes its own flights and hands over mastership. In `inactive`, it "
         "ignores other nodes' reports about it until its last VM change ends. Other nodes know only four standings: "
@@ -317,7 +317,7 @@ for every state. A cell contains one of the following:
 - never (n): the input cannot occur in that state, for reason n below the table. If it does occur, that is a bug and the
   node stops.
 
-The machine sends inputs whose names begin with `_` to itself. The diagrams show only transitions that change the state.
+The machine sends inputs whose names begin with `_` to itself.
 """
 _LINE_CHARS_MAX = 120
 
@@ -337,10 +337,9 @@ def _section(table: StateTable) -> str:
     reasons = (_wrapped(f"{number}. {never.why}", "   ") for number, never in enumerate(table.never, 1))
     parts = [
         f"## {table.title}",
-        _wrapped(f"`{table.name}`. {table.introduction}"),
+        _wrapped(f"`{table.name}` starts in `{table.first_state}`. {table.introduction}"),
         _table(heads, rows),
         "\n".join(reasons),
-        _diagram(table),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
@@ -362,14 +361,3 @@ def _text(cell: Cell) -> str:
 def _table(heads: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
     lines = [heads, tuple("---" for _ in heads), *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-
-def _diagram(table: StateTable) -> str:
-    leading = {(cell.state, cell.input): cell.to for cell in table.transitions if cell.to != cell.state}
-    lines = ["```mermaid", "stateDiagram-v2", f"    [*] --> {table.first_state}"]
-    for state in table.states:
-        for to in table.states:
-            names = [name for name in table.inputs if leading.get((state, name)) == to]
-            if names:
-                lines.append(f"    {state} --> {to} : {', '.join(names)}")
-    return "\n".join([*lines, "```"])

@@ -224,7 +224,7 @@ class Failed(msgspec.Struct, frozen=True):
 class GetKeys(msgspec.Struct, frozen=True):
     """Requests the values of keys in a key-value store. The response is :class:`Values`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar keys: the keys to read.
     :ivar linearizable: whether the read is linearizable; otherwise it returns the data that this node has applied.
@@ -252,7 +252,7 @@ class Value(msgspec.Struct, frozen=True):
 class Values(msgspec.Struct, frozen=True):
     """The response to :class:`GetKeys`.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar applied: the seq at which the keys were read.
     :ivar values: one value per requested key.
     """
@@ -265,7 +265,7 @@ class Values(msgspec.Struct, frozen=True):
 class ListKeys(msgspec.Struct, frozen=True):
     """Requests the keys with a prefix, in order. The response is :class:`Items`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar prefix: the prefix of the keys to list.
     :ivar after: only keys that sort after this one are listed.
@@ -299,7 +299,7 @@ class Item(msgspec.Struct, frozen=True):
 class Items(msgspec.Struct, frozen=True):
     """The response to :class:`ListKeys`: one page of a listing.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar applied: the seq at which the keys were read.
     :ivar items: the keys, in order.
     :ivar more: whether more keys follow the last item.
@@ -346,7 +346,7 @@ class Changed(msgspec.Struct, frozen=True):
 class AskChanges(msgspec.Struct, frozen=True):
     """Watches the keys with a prefix. The node responds with :class:`Changes` when it has events or progress.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar prefix: the prefix of the keys to watch.
     :ivar first: the first seq of interest. 0 means the oldest in the key history. Nil means the next entry, and gets an
@@ -364,7 +364,7 @@ class AskChanges(msgspec.Struct, frozen=True):
 class Changes(msgspec.Struct, frozen=True):
     """The response to :class:`AskChanges`. It may have no entries, and only report progress.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar next: the first seq that has not been fully examined; use it as ``first`` in the next request.
     :ivar entries: the log entries that changed matching keys.
     :ivar lost: whether the entries from the requested seq up to, but excluding, ``next`` were compacted from the key
@@ -396,7 +396,7 @@ class KeySpan(msgspec.Struct, frozen=True):
 class ReadSpans(msgspec.Struct, frozen=True):
     """Requests a linearizable read of key ranges, with metadata. The response is :class:`Spans`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar spans: the key ranges to read.
     :ivar timeout_ms: the time after which the node fails the query.
@@ -426,7 +426,7 @@ class SpanRead(msgspec.Struct, frozen=True):
 class Spans(msgspec.Struct, frozen=True):
     """The response to :class:`ReadSpans`.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar applied: the seq at which the keys were read.
     :ivar spans: one result per requested range, in order. If there are fewer, request the remaining ranges again.
     :ivar result: the result of the request's ``transaction``, if it had one.
@@ -441,7 +441,7 @@ class Spans(msgspec.Struct, frozen=True):
 class AskLease(msgspec.Struct, frozen=True):
     """Requests a lease's remaining time, or renews it. :class:`LeaseLeft` follows once the master has responded.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar lease: the lease ID.
     :ivar renews: whether to renew the lease for its full TTL.
@@ -458,7 +458,7 @@ class AskLease(msgspec.Struct, frozen=True):
 class LeaseLeft(msgspec.Struct, frozen=True):
     """The response to :class:`AskLease`.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar full_s: the lease's TTL; 0 if the lease does not exist.
     :ivar left_ms: the time until the lease expires.
     """
@@ -471,7 +471,7 @@ class LeaseLeft(msgspec.Struct, frozen=True):
 class AskWork(msgspec.Struct, frozen=True):
     """Polls for work for an external resource manager. The node responds with :class:`Work` as soon as there is any.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar applied: the last seq that the external manager has applied.
     :ivar life: the registration ID from the last :class:`Work`; empty in the first request.
@@ -509,7 +509,7 @@ class TxName(msgspec.Struct, frozen=True):
 class Work(msgspec.Struct, frozen=True):
     """Instructions for an external resource manager, to be carried out in order: abort, restore, apply, vote.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar life: the registration ID. If it has changed, the node has no record of transactions that the manager prepared
         earlier.
     :ivar applied: the seq up to which ``performed`` includes all of the manager's committed transactions.
@@ -552,7 +552,7 @@ class ProgramVote(msgspec.Struct, frozen=True):
 class CastVotes(msgspec.Struct, frozen=True):
     """Sends the votes of an external resource manager. The response is :class:`VotesCast`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar rm: the name of the resource manager.
     :ivar life: the registration ID from :class:`Work`.
     :ivar votes: the votes.
@@ -567,7 +567,7 @@ class CastVotes(msgspec.Struct, frozen=True):
 class VotesCast(msgspec.Struct, frozen=True):
     """Acknowledges :class:`CastVotes`.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     """
 
     query: Positive
@@ -576,7 +576,7 @@ class VotesCast(msgspec.Struct, frozen=True):
 class AskOutcome(msgspec.Struct, frozen=True):
     """Requests a transaction's outcome from the log that this node has applied. The response is :class:`Outcome`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar request_id: the request ID of the transaction.
     """
 
@@ -587,7 +587,7 @@ class AskOutcome(msgspec.Struct, frozen=True):
 class Outcome(msgspec.Struct, frozen=True):
     """The response to :class:`AskOutcome`.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar seq: the seq of the transaction's log entry. 0 means that this node has no record of a commit, which does not
         prove that there was none.
     :ivar index: the transaction's index in that entry.
@@ -603,7 +603,7 @@ class Outcome(msgspec.Struct, frozen=True):
 class AskStatus(msgspec.Struct, frozen=True):
     """Requests the node's status, as ``GET /v1/status`` does. The response is :class:`Status`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     """
 
     query: Positive
@@ -612,7 +612,7 @@ class AskStatus(msgspec.Struct, frozen=True):
 class Status(msgspec.Struct, frozen=True):
     """The response to :class:`AskStatus`.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar document: the node's status, as JSON.
     """
 
@@ -640,7 +640,7 @@ class Place(msgspec.Struct, frozen=True):
 class Follow(msgspec.Struct, frozen=True):
     """Subscribes to the node's events. Each one arrives as an :class:`Event`.
 
-    :ivar query: the number that the client gives this query.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar after: resume with the first retained event after this ID; nil means only new events. Event IDs are local to a
         node, and start again when it restarts.
     :ivar place: a cursor. If present, the node first responds with :class:`Following`. If the cursor's ``seq`` is not
@@ -655,7 +655,7 @@ class Follow(msgspec.Struct, frozen=True):
 class Following(msgspec.Struct, frozen=True):
     """Confirms a subscription and returns its cursor. Any missed events from the log are sent first.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar place: the cursor after which the events begin.
     """
 
@@ -688,7 +688,7 @@ class Event(msgspec.Struct, frozen=True):
 class QueryFailed(msgspec.Struct, frozen=True):
     """Reports that a query failed.
 
-    :ivar query: the number of the query that this message responds to.
+    :ivar query: the number that the client gives a query, which the responses echo.
     :ivar kind: the kind of failure.
     :ivar reason: a human-readable explanation.
     """
