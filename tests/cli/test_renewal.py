@@ -178,6 +178,8 @@ class MemberTests(RenewalCase):
         old = self.age("h2", 729)
         await until(lambda: has_problem(second, self.address))
         previous, rotated = self.certs.authority(), self.certs.rotate_ca(now())
+        unrelated = new_authority("company", "elsewhere", now()).certificate  # only the signer may trust it
+        write_certificates(self.certs.ca, [*read_authorities(self.certs.ca), unrelated])
         await self.start("h1")
         await until(lambda: is_issued_by(in_use(second).chain[0], rotated.certificate))
         self.assertEqual(in_use(second).authorities, (rotated.certificate, previous.certificate))

@@ -417,7 +417,19 @@ class EndBySourceTests(AbsencesCase):
         self.assertEqual((self.sources(), self.standing(1, 3)), (["migration"], "inactive"))
         self.assertEqual(self.absences(3).documents()[0]["outcome"], "failed")
 
-    def test_request_is_repeated_on_a_new_link_and_spares_a_later_absence(self) -> None:
+    def test_request_that_a_partition_has_lost_is_repeated_on_a_new_link(self) -> None:
+        self.begin(3, "backup")
+        self.world.network.isolate(3)
+        self.world.network.break_link(1, 3, "partitioned")
+        self.world.run(2)
+        self.absences(1).end_from(3, "backup")
+        self.world.run(2)
+        self.assertEqual(self.sources(), ["backup"])
+        self.world.network.heal()
+        self.world.run(5)
+        self.assertEqual((self.sources(), self.standing(1, 3)), ([], "normal"))
+
+    def test_request_reaches_a_frozen_member_and_spares_a_later_absence(self) -> None:
         self.begin(3, "backup")
         self.world.freeze(3)
         self.world.run(2)
