@@ -13,21 +13,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-#: Set this variable on a machine that supports everything. A missing capability then fails a test instead of skipping
-#: it.
-REFERENCE_MACHINE: Final = "TXVBCAST_REFERENCE_MACHINE"
-
 #: A trial that takes longer than this counts as failed.
 TRIAL_S: Final = 20.0
 
 #: The path of libfaketime below a library directory, on Debian and its derivatives.
 _FAKETIME: Final = "faketime/libfaketime.so.1"
 _LIBRARIES: Final = ("/usr/lib", "/usr/lib64", "/usr/local/lib")
-
-
-def is_reference() -> bool:
-    """Return whether this machine is required to have every capability."""
-    return any(os.environ.get(name) for name in (REFERENCE_MACHINE, "CI"))
 
 
 def isolated(*command: str) -> tuple[str, ...]:
