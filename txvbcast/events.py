@@ -31,6 +31,10 @@ StandingName = Literal["normal", "inactive", "catching_up", "failed"]
 StateName = Literal["normal", "leaving", "inactive", "returning", "catching_up"]
 #: A node's role in elections.
 RoleName = Literal["follower", "probing", "claiming", "starting", "master", "handing_over"]
+#: The outcome with which a caller ends a VM change.
+ChangeOutcome = Literal["done", "cancelled", "failed"]
+#: The outcome of an absence, which the node also ends at its deadline.
+AbsenceOutcome = Literal[ChangeOutcome, "overdue"]
 
 
 class LogLine(NamedTuple):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Union
 import attrs
 from zope.interface import Attribute, Interface
 
+from txvbcast.events import ChangeOutcome
 from txvbcast.wire.labels import requests
 from txvbcast.wire.messages import Label, Mode
 
@@ -454,7 +455,7 @@ class IChangeSink(Interface):
     def update(source_id: str, facts: Mapping[str, object], sequence: int | None = None) -> None:
         """Report new facts about a VM change in progress. They replace earlier facts of the same names."""
 
-    def end(source_id: str, outcome: str, sequence: int | None = None) -> None:
+    def end(source_id: str, outcome: ChangeOutcome, sequence: int | None = None) -> None:
         """Report the end of a VM change. ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
 
     def in_progress() -> tuple[str, ...]:

@@ -12,6 +12,7 @@ import msgspec
 from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, Operation
 from txvbcast.adapters.management_api import ManagementApi
 from txvbcast.adapters.options import AdapterOptions
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
 
 Document = TypeVar("Document")
@@ -48,7 +49,7 @@ class _MigrationState(msgspec.Struct, frozen=True, rename="camel"):
     abort_status: str = ""
 
     @property
-    def outcome(self) -> str | None:
+    def outcome(self) -> ChangeOutcome | None:
         if self.abort_status == "Succeeded":
             return "cancelled"
         if self.failed:

@@ -27,6 +27,7 @@ from txvbcast.adapters.dbus import BUS, Bus, BusError, member, sender, socket_pa
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, back_off_s
 from txvbcast.config.units import format_duration
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 log = Logger()
@@ -37,7 +38,7 @@ PROPERTIES: Final = MANAGER.with_interface("org.freedesktop.DBus.Properties")
 
 #: For each inhibited operation: its signal, the equivalent property, the kind of VM change, and the outcome when it
 #: ends. A node sees the end of a shutdown only if the machine is still up, so that outcome is ``cancelled``.
-OPERATIONS: Final = {
+OPERATIONS: Final[dict[str, tuple[str, str, str, ChangeOutcome]]] = {
     "sleep": ("PrepareForSleep", "PreparingForSleep", "suspend", "done"),
     "shutdown": ("PrepareForShutdown", "PreparingForShutdown", "reboot", "cancelled"),
 }

@@ -17,6 +17,7 @@ from txvbcast.adapters.management_api import ApiFiles, ApiSettings, ManagementAp
 from txvbcast.adapters.operation_limit import OperationLimit
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime.disk_calls import DiskCalls
 
@@ -33,7 +34,7 @@ class Operation:
 
     source_id: str
     kind: str
-    outcome: str | None = None
+    outcome: ChangeOutcome | None = None
 
 
 class Platform(Protocol):

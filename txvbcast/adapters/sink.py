@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.config import CHANGE_OUTCOMES
-from txvbcast.events import Event
+from txvbcast.events import ChangeOutcome, Event
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.interfaces import AbsenceControl
@@ -156,7 +156,7 @@ class ChangeSink:
             self.counters["updated"] += 1
             known.held.update(facts)
 
-    def end(self, source_id: str, outcome: str, sequence: int | None = None) -> None:
+    def end(self, source_id: str, outcome: ChangeOutcome, sequence: int | None = None) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.end`."""
         known = self._find_current(source_id, sequence)
         if known is None:

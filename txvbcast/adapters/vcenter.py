@@ -16,6 +16,7 @@ from txvbcast.adapters.management import ManagementAdapter, ManagementSettings, 
 from txvbcast.adapters.management_api import ManagementApi, NotFound
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import AdapterContext, IChangeAdapter
 
 #: The kind of VM change for each task's ``descriptionId``.
@@ -36,7 +37,7 @@ LOGIN_RETRY_S: Final = 60.0
 #: Number of those intervals after which vCenter no longer counts a failure.
 _QUIET_INTERVALS: Final = 4
 
-_OUTCOMES: Final = {"running": None, "success": "done", "error": "failed"}
+_OUTCOMES: Final[dict[str, ChangeOutcome | None]] = {"running": None, "success": "done", "error": "failed"}
 _COOKIE: Final = re.compile(r"vmware_soap_session=[!-:<-~]+")
 _HEADERS: Final = {"Content-Type": "text/xml; charset=utf-8", "SOAPAction": '"urn:vim25/6.5"'}
 _XSI: Final = "http://www.w3.org/2001/XMLSchema-instance"

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cache
 from types import UnionType
 from typing import Any, Final, Literal, Union, cast, get_args, get_origin, get_type_hints, is_typeddict
 
 from txvbcast.admin_client.http_client import Api
+from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.status import ActionStatus, NodeStatus
 
 #: The flags that are true unless a node reports otherwise.
@@ -36,6 +38,11 @@ def complete(document: object) -> NodeStatus:
 def complete_actions(documents: list[dict[str, Any]]) -> list[ActionStatus]:
     """Do the same as :func:`complete` for a list of actions, as ``GET /v1/actions`` returns it."""
     return cast(list[ActionStatus], _conform(documents, list[ActionStatus]))
+
+
+def outcome_of(absence: Mapping[str, object]) -> AbsenceOutcome | None:
+    """Return the outcome in the JSON object of an absence, or None if it is in progress."""
+    return cast(AbsenceOutcome | None, absence.get("outcome"))
 
 
 def _conform(value: Any, kind: Any) -> Any:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, get_args
 
 import attrs
 
@@ -49,7 +49,7 @@ from txvbcast.config.value_types import (
     OneOrList,
     OneOrMore,
 )
-from txvbcast.events import LOG_LINES
+from txvbcast.events import LOG_LINES, ChangeOutcome
 
 #: The default duration in seconds of each kind of VM change. The ``estimates`` setting overrides individual kinds.
 ESTIMATES_S: Final[Mapping[str, float]] = {
@@ -61,7 +61,7 @@ ESTIMATES_S: Final[Mapping[str, float]] = {
 CHANGE_KINDS = tuple(ESTIMATES_S)
 
 #: The possible outcomes of a VM change.
-CHANGE_OUTCOMES = ("done", "cancelled", "failed")
+CHANGE_OUTCOMES: tuple[ChangeOutcome, ...] = get_args(ChangeOutcome)
 
 #: The kinds of cluster event, which are described in ``docs/reference/http-api.md``.
 EVENT_KINDS = tuple(LOG_LINES)

@@ -14,6 +14,7 @@ import msgspec
 from txvbcast.conformance.inbox import Inbox
 from txvbcast.conformance.loop import Loop, Violation
 from txvbcast.conformance.ports import HOST
+from txvbcast.events import ChangeOutcome
 
 _LINE_BYTES_MAX: Final = 64 << 10
 
@@ -51,7 +52,7 @@ class Adapter(Inbox):
         """Report a new estimate for a VM change."""
         self.send({"event": "update", "id": change, "facts": {"expected_s": expected_s}})
 
-    def end(self, change: str = "change", *, outcome: str = "done") -> None:
+    def end(self, change: str = "change", *, outcome: ChangeOutcome = "done") -> None:
         """Report that a VM change has ended."""
         self.send({"event": "end", "id": change, "outcome": outcome})
 

@@ -28,6 +28,7 @@ from txvbcast.core.signals import OwnStandingChanged
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.core.states import OwnState
 from txvbcast.core.vm_changes import VmChanges, is_from
+from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import (
     NO_TRAITS,
     PROGRESS_LEVEL,
@@ -164,7 +165,7 @@ class AbsenceProtocol:
             self.changes.skip_to(key[1])
             self.own.core.announced_number = max(self.own.core.announced_number, key[1])
 
-    def end_change(self, change_id: int, outcome: str) -> None:
+    def end_change(self, change_id: int, outcome: AbsenceOutcome) -> None:
         """End one VM change. The node's absence ends when no VM change is left in progress."""
         if not self.changes.end(change_id, outcome):
             return

@@ -26,6 +26,7 @@ from txvbcast.wire.messages import (
     QuorumCheckReply,
     Stored,
 )
+from txvbcast.wire.status import RecordedOutcome
 
 TICK = "tick"
 TURN = "turn"
@@ -120,7 +121,7 @@ class ReplicaContext:
             self.others = tuple(member.id for member in members if member.id != self.me)
             self.signal(MembersChanged())
 
-    def learn(self, kind: str, source: str, actual_s: float, outcome: str) -> None:
+    def learn(self, kind: str, source: str, actual_s: float, outcome: RecordedOutcome) -> None:
         """Record how long a VM change took, for future estimates. Cancelled and failed changes are ignored."""
         if outcome not in ("done", "overdue"):
             return

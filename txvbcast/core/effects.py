@@ -8,7 +8,7 @@ from typing import Union
 import msgspec
 
 from txvbcast.core.compacted_prefix import CompactedPrefix
-from txvbcast.events import Event, details_of
+from txvbcast.events import AbsenceOutcome, Event, details_of
 from txvbcast.wire.messages import (
     Entry,
     Flight,
@@ -306,7 +306,7 @@ class ChangeClosed(msgspec.Struct, frozen=True):
     """Report that a VM change has ended. ``outcome`` is ``overdue`` if it timed out."""
 
     change_id: int
-    outcome: str
+    outcome: AbsenceOutcome
 
 
 class MoveAnswered(msgspec.Struct, frozen=True):

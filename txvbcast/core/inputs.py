@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
+from txvbcast.events import ChangeOutcome
 from txvbcast.wire.messages import (
     LEVEL,
     Addresses,
@@ -22,6 +23,7 @@ from txvbcast.wire.messages import (
     Refusal,
     SnapshotChecksum,
 )
+from txvbcast.wire.status import RecordedOutcome
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -284,7 +286,7 @@ class ChangeEnded(msgspec.Struct, frozen=True):
     """A VM change has ended. ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
 
     change_id: int
-    outcome: str
+    outcome: ChangeOutcome
 
 
 class MemberChangesEnded(msgspec.Struct, frozen=True):
@@ -292,7 +294,7 @@ class MemberChangesEnded(msgspec.Struct, frozen=True):
 
     member: int
     source: str
-    outcome: str
+    outcome: ChangeOutcome
 
 
 class PauseSeen(msgspec.Struct, frozen=True):
@@ -380,7 +382,7 @@ class PastAbsence(msgspec.Struct, frozen=True):
     basis: str
     confirmed: bool
     unsafe: str
-    outcome: str
+    outcome: RecordedOutcome
 
 
 class StoredState(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
 from txvbcast.core.vm_changes import estimate_of, is_from, proxy_source
+from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import (
     PROGRESS_LEVEL,
     SAFEGUARDS_LEVEL,
@@ -128,7 +129,7 @@ class ProxyAnnouncements:
             return (link.incarnation, 1)
         return (max(incarnation, 1), change_id + 1)
 
-    def end(self, change_id: int, outcome: str) -> None:
+    def end(self, change_id: int, outcome: AbsenceOutcome) -> None:
         """End an absence that this node announced for another member, and notify all members."""
         announcement = self.announcements.get(change_id)
         if announcement is not None:
@@ -211,7 +212,7 @@ class ProxyAnnouncements:
         announcement.answered = True
         self.context.out.append(ChangeAnswered(announcement.change_id, not unsafe, unsafe))
 
-    def _close(self, announcement: ProxyAnnouncement, outcome: str) -> None:
+    def _close(self, announcement: ProxyAnnouncement, outcome: AbsenceOutcome) -> None:
         del self.announcements[announcement.change_id]
         if not announcement.answered:
             self.context.out.append(ChangeAnswered(announcement.change_id, confirmed=False))

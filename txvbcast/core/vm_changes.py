@@ -16,6 +16,7 @@ from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated,
 from txvbcast.core.estimator import Estimate, estimate
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.core.journal import INCARNATION_BITS
+from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import SELF, AbsenceOver, AbsenceTraits
 
 #: The estimation methods that take a change's progress into account. Other methods always return the same duration, so
@@ -213,7 +214,7 @@ class VmChanges:
         change.ends_s = self.context.now_s + length_s
         change.overdue_s = self._overdue_s(length_s)
 
-    def end(self, change_id: int, outcome: str) -> bool:
+    def end(self, change_id: int, outcome: AbsenceOutcome) -> bool:
         """End a VM change and record its duration. Return False if there is no such change."""
         change = self.in_progress.pop(change_id, None)
         if change is None:

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred
 
 from txvbcast.data_node import DataNode
+from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.messages import ChangeMember
@@ -22,10 +23,10 @@ class AbsenceControl(Protocol):
     def update(self, change_id: int, expected_s: float | None, /) -> None:
         """Set the expected remaining time of an absence."""
 
-    def end(self, change_id: int, outcome: str = "done", /) -> None:
+    def end(self, change_id: int, outcome: ChangeOutcome = "done", /) -> None:
         """End an absence with the given outcome."""
 
-    def end_from(self, member: int | None, source: str, outcome: str, /) -> bool | None:
+    def end_from(self, member: int | None, source: str, outcome: ChangeOutcome, /) -> bool | None:
         """End a member's absences from ``source``. Return whether there were any, or None if only the member knows."""
 
     def find(self, change_id: int, /) -> Absence:

@@ -21,7 +21,7 @@ from txvbcast import errors
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
-from txvbcast.events import Observer
+from txvbcast.events import ChangeOutcome, Observer
 from txvbcast.interfaces import IObserver, ResourceManager
 from txvbcast.monotonic import MonotonicReactor
 from txvbcast.node.absence.deferrable_changes import WAIT_S, Absence, Notice
@@ -290,7 +290,7 @@ class Service(TwistedService):
         absence = self.driver.absences.hold(notice)
         return absence.wait(ends_if_cancelled=True).addCallback(lambda clearance: absence)
 
-    def end_change(self, change_id: int, outcome: str = "done") -> None:
+    def end_change(self, change_id: int, outcome: ChangeOutcome = "done") -> None:
         """End a VM change, so that this node can catch up and become normal again.
 
         :param change_id: the ``change_id`` of the change that :meth:`begin_change` returned.
@@ -324,7 +324,7 @@ class Service(TwistedService):
         change = await self._request(notice)
         if change.unsafe:
             raise errors.Unsafe(change.unsafe)
-        outcome = "failed"
+        outcome: ChangeOutcome = "failed"
         try:
             yield change
             outcome = "done"

@@ -11,6 +11,7 @@ from twisted.python.failure import Failure
 from txvbcast.core.journal import RUNS_MAX
 from txvbcast.core.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.deferrable_changes import Absence, Notice
 from txvbcast.sim.network import PACKET_BYTES, SimNetwork
@@ -191,7 +192,7 @@ class FaultInjector:
             if then is not None:
                 then()
 
-    def end(self, node_id: int, change_id: int, outcome: str = "done") -> None:
+    def end(self, node_id: int, change_id: int, outcome: ChangeOutcome = "done") -> None:
         """End an announced absence, if the node is running and the absence has not already ended."""
         if self.able(node_id):
             driver = self.world.nodes[node_id].driver
@@ -369,7 +370,7 @@ def late(injector: FaultInjector, node_id: int) -> None:
 @_fault
 def cancelled(injector: FaultInjector, node_id: int) -> None:
     """Announce an absence, then cancel it without pausing."""
-    outcome = injector.random.choice(["cancelled", "failed"])
+    outcome: ChangeOutcome = injector.random.choice(["cancelled", "failed"])
     holdable = injector.random.random() < 0.5
     injector.announce(node_id, 2.0, holdable, lambda change: injector.end(node_id, change.change_id, outcome))
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
+from txvbcast.events import ChangeOutcome
 from txvbcast.node.absence.deferrable_changes import Absence
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.world import World
@@ -204,7 +205,7 @@ class Player:
         self.world.run_until(lambda: bool(responses), TIMEOUT_S, "a response to the proxy announcement")
         self.emit("confirmed" if responses[0].confirmed else f"not confirmed: {responses[0].unsafe}")
 
-    def do_end(self, node: str, outcome: str = "done") -> None:
+    def do_end(self, node: str, outcome: ChangeOutcome = "done") -> None:
         """``end 1``: end all open VM changes on node 1."""
         driver = self.world.nodes[int(node)].driver
         for record in driver.absences.documents():

@@ -6,12 +6,14 @@ versions lack.
 
 from typing import Literal, NotRequired, TypedDict
 
-from txvbcast.events import RoleName, StandingName, StateName
+from txvbcast.events import AbsenceOutcome, RoleName, StandingName, StateName
 
 #: The state of an adapter's connection to its platform.
 AdapterState = Literal["starting", "connected", "lost"]
 #: The result of a corruption check, for one member or for all.
 CheckResult = Literal["ok", "outvoted", "undecided", "not_comparable", "missing", "incomplete"]
+#: The outcome in an absence's record. It is empty while the absence lasts, and ``begun`` if a restart may end it.
+RecordedOutcome = Literal[AbsenceOutcome, "", "begun", "unannounced"]
 #: The outcome of a run of an action.
 RunOutcome = Literal["running", "applied", "failed", "vetoed", "aborted", "passed"]
 

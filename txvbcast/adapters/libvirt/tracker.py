@@ -22,6 +22,7 @@ from txvbcast.adapters.libvirt.translation import (
     tunable_kinds,
 )
 from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import IChangeSink
 
 #: Maximum number of idle guests inspected per poll. The remaining guests are inspected in later polls.
@@ -256,7 +257,7 @@ class ChangeTracker:
     def _on_job_completed(self, event: DomainEvent, subject: Subject) -> None:
         (job,) = event.facts
         completed = job_kind(job, subject)
-        outcome = "done" if job.get("success", True) else "failed"
+        outcome: ChangeOutcome = "done" if job.get("success", True) else "failed"
         for kind in JOB_KINDS:
             self._end(kind, event.uuid, outcome if kind == completed else "cancelled")
 
@@ -289,7 +290,7 @@ class ChangeTracker:
             self._sink.update(source_id, known)
         self._facts[source_id] = known
 
-    def _end(self, kind: str, uuid: str, outcome: str) -> None:
+    def _end(self, kind: str, uuid: str, outcome: ChangeOutcome) -> None:
         source_id = f"{kind} {uuid}"
         self._supersede(source_id)
         self._facts.pop(source_id, None)

@@ -9,6 +9,7 @@ import libvirt
 
 from txvbcast.adapters.libvirt.connection import GuestState
 from txvbcast.adapters.libvirt.settings import Subject
+from txvbcast.events import ChangeOutcome
 
 #: Kinds of VM change that pause a guest or keep its host busy.
 PAUSES = ("migrate_out", "migrate_in", "snapshot", "suspend")
@@ -101,7 +102,7 @@ def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, objec
     return changes
 
 
-def outcome_of(kind: str, guest: GuestState) -> str:
+def outcome_of(kind: str, guest: GuestState) -> ChangeOutcome:
     """Return the outcome of a finished VM change: ``done``, ``failed`` or ``cancelled``."""
     if kind not in JOB_KINDS:
         return "done"

@@ -16,6 +16,7 @@ import attrs
 import msgspec
 
 from txvbcast.adapters.qmp.protocol import QmpEvent
+from txvbcast.events import ChangeOutcome
 
 #: Kinds of VM change that pause a guest.
 PAUSES: Final = ("migrate_out", "migrate_in", "freeze", "suspend", "snapshot")
@@ -29,7 +30,7 @@ _PLUGS_MAX: Final = 100
 _NAME_CHARS_MAX: Final = 100
 
 #: Migration statuses which mean that no migration is in progress. Any other status means that one is.
-_OUTCOMES: Final = {"completed": "done", "cancelled": "cancelled", "failed": "failed"}
+_OUTCOMES: Final[dict[str, ChangeOutcome]] = {"completed": "done", "cancelled": "cancelled", "failed": "failed"}
 _OVER: Final = ("none", *_OUTCOMES)
 
 #: Statuses of an interrupted post-copy: the guest has moved to the destination, but is waiting for its memory.
@@ -214,7 +215,7 @@ class Machine:
         self._memory_bytes = 0
         self._balloon_bytes = 0
         self._plugs: dict[str, _Plug] = {}
-        self._plug_outcomes: dict[str, str] = {}
+        self._plug_outcomes: dict[str, ChangeOutcome] = {}
         self._on: dict[str, Callable[[Mapping[str, object], float], None]] = {
             "MIGRATION": self._on_migration,
             "STOP": self._on_stop,
@@ -274,7 +275,7 @@ class Machine:
         known: dict[str, object] = {"memory_bytes": self._memory_bytes} if self._memory_bytes else {}
         return known | self._migration.facts() if kind == "migrate_out" else known
 
-    def outcome(self, name: str) -> str:
+    def outcome(self, name: str) -> ChangeOutcome:
         """Return the outcome of a finished VM change: ``done``, ``cancelled`` or ``failed``."""
         if name in ("migrate_out", "migrate_in"):
             has_moved = name == "migrate_in" and self._run_state == "running"
@@ -402,7 +403,7 @@ class Machine:
             del self._plugs[next(iter(self._plugs))]
         self._plugs[name] = _Plug(QemuChange(kind, facts), _short(device), until_s)
 
-    def _unplug(self, name: str, outcome: str) -> None:
+    def _unplug(self, name: str, outcome: ChangeOutcome) -> None:
         if self._plugs.pop(name, None) is not None:
             self._plug_outcomes[name] = outcome
 

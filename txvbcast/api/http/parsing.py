@@ -191,7 +191,10 @@ def request_id(query: Mapping[str, str]) -> str | None:
     return text
 
 
-def choice(field: str, text: str, allowed: tuple[str, ...]) -> str:
+_Choice = TypeVar("_Choice", bound=str)
+
+
+def choice(field: str, text: str, allowed: tuple[_Choice, ...]) -> _Choice:
     """Check that ``text`` is one of ``allowed``, and return it.
 
     :raises Problem: if it is not; the error names ``field``.

@@ -11,6 +11,7 @@ import click
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode, Interrupted
 from txvbcast.cli.child.command_run import CommandRun
 from txvbcast.cli.session import CommandSession
+from txvbcast.events import ChangeOutcome
 
 #: The node may still be unreachable when the command exits, so the request that ends the absence is retried for this
 #: long.
@@ -18,7 +19,7 @@ REPORT_TIMEOUT_S = 30.0
 RETRY_PAUSE_S = 0.5
 
 
-def end_change(session: CommandSession, change_id: int, outcome: str) -> dict[str, Any]:
+def end_change(session: CommandSession, change_id: int, outcome: ChangeOutcome) -> dict[str, Any]:
     """Report the end of an announced VM change to the node, and return its response.
 
     :raises CommandError: if the node is unreachable or has no such change in progress.
@@ -36,7 +37,7 @@ def run_command(session: CommandSession, change_id: int, command: Sequence[str],
     return code
 
 
-def _report_end(session: CommandSession, change_id: int, outcome: str) -> None:
+def _report_end(session: CommandSession, change_id: int, outcome: ChangeOutcome) -> None:
     """Report the end of an announced VM change, with retries. If that fails, print the command that ends it by hand."""
     try:
         _end_with_retries(session, change_id, outcome)
@@ -46,7 +47,7 @@ def _report_end(session: CommandSession, change_id: int, outcome: str) -> None:
         click.echo(f"vbcast: cannot report the end of the change to the node: {why}; {hint}", err=True)
 
 
-def _end_with_retries(session: CommandSession, change_id: int, outcome: str) -> None:
+def _end_with_retries(session: CommandSession, change_id: int, outcome: ChangeOutcome) -> None:
     give_up_at = time.monotonic() + REPORT_TIMEOUT_S
     while True:
         try:

@@ -25,6 +25,7 @@ from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.connection.failover import apis
 from txvbcast.cli.session import DURATION, NODE_VARIABLE, Duration, to_ms
 from txvbcast.config.units import format_duration
+from txvbcast.events import ChangeOutcome
 from txvbcast.runtime.text import printable
 
 #: The source of the hook's absences, by which ``thaw`` finds them.
@@ -161,7 +162,7 @@ def _members(api: Api) -> list[dict[str, Any]]:
     return api.get("/v1/status", wait_s=RESPONSE_S).objects("members")
 
 
-def _end(api: Api, outcome: str) -> None:
+def _end(api: Api, outcome: ChangeOutcome) -> None:
     try:
         api.send("DELETE", "/v1/inactive", {"source": SOURCE, "outcome": outcome}, wait_s=RESPONSE_S)
     except CommandError:  # older versions end an absence only by its number

@@ -29,6 +29,7 @@ from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
+from txvbcast.events import ChangeOutcome
 from txvbcast.runtime.text import printable
 
 #: Default script path. libvirt 6.5.0 and later run every script in this directory.
@@ -329,11 +330,11 @@ class LibvirtHook:
 
     # --- end ---
 
-    def _end(self, guest: str, saved: SavedAnnouncement, outcome: str) -> None:
+    def _end(self, guest: str, saved: SavedAnnouncement, outcome: ChangeOutcome) -> None:
         self._path(guest).unlink(missing_ok=True)
         self._send_end(guest, saved.change_id, outcome)
 
-    def _send_end(self, guest: str, change_id: int, outcome: str) -> None:
+    def _send_end(self, guest: str, change_id: int, outcome: ChangeOutcome) -> None:
         try:
             within(END_S, lambda: end_change(self.session, change_id, outcome))
         except CommandError as failed:

@@ -18,6 +18,7 @@ from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, single_node_
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.config.units import format_duration
 from txvbcast.errors import CHANGE_ENDED
+from txvbcast.events import ChangeOutcome
 from txvbcast.runtime.text import printable
 
 #: The time allowed for the network, because a node refuses an absence only at the end of ``--wait``.
@@ -112,7 +113,7 @@ def begin(
 )
 @single_node_command
 def end(
-    session: CommandSession, change_id: int | None, member: int | str | None, source: str | None, outcome: str
+    session: CommandSession, change_id: int | None, member: int | str | None, source: str | None, outcome: ChangeOutcome
 ) -> None:
     """End an absence, so that the node catches up and rejoins, or remove it from the queue.
 

@@ -10,6 +10,7 @@ import msgspec
 
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.admin_client.http_client import ApiResponse
+from txvbcast.admin_client.status_fields import outcome_of
 from txvbcast.cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
 from txvbcast.cli.diagnostics.recurrence import recurring
 from txvbcast.cli.output.tables import percent
@@ -74,7 +75,7 @@ def _pauses(pauses: _RecentPauses | None) -> list[Finding]:
 
 def _unsafe(absences: list[dict[str, Any]]) -> Finding:
     """Report VM changes that went ahead although the cluster had reported that the node's absence was unsafe."""
-    done = [absence for absence in absences if absence.get("outcome") == "done"]
+    done = [absence for absence in absences if outcome_of(absence) == "done"]
     unsafe = [absence for absence in done if absence.get("unsafe")]
     detail = f"absences recorded: {len(absences)}"
     if not unsafe:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import attrs
 
+from txvbcast.admin_client.status_fields import outcome_of
 from txvbcast.cli.absences.freeze_hook import SOURCE
 from txvbcast.cli.platform.guest_agents import (
     MANUAL,
@@ -221,7 +222,7 @@ def report(
 
 
 def _belongs(absence: Mapping[str, Any], pause: str) -> bool:
-    if absence.get("outcome") == "cancelled" or not isinstance(absence.get("began"), int | float):
+    if outcome_of(absence) == "cancelled" or not isinstance(absence.get("began"), int | float):
         return False
     if (absence.get("source"), absence.get("kind")) == ("azure", "freeze"):
         return pause == MIGRATIONS

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from txvbcast.core.inputs import PastAbsence
 
 #: Number of absence records kept for operators and the estimator. An absence writes one at its start and one at its
 #: end.
 ABSENCES_KEPT = 2000
 #: The ``outcome`` of a stored record that stands for an unannounced pause.
-UNANNOUNCED = "unannounced"
+UNANNOUNCED: Final = "unannounced"
 #: Number of such records that are kept besides those of absences.
 PAUSES_KEPT = 1000
 

@@ -23,6 +23,7 @@ from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
 from txvbcast.core.view import ReplicaView
 from txvbcast.core.vm_changes import is_from, owner_in
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence import slots
 from txvbcast.node.absence.absence_records import ABSENCES_KEPT
@@ -191,7 +192,7 @@ class Absences:
             arguments.seconds("the expected time", expected_s)
         absence.update(facts or {}, expected_s)
 
-    def end(self, change_id: int, outcome: str = "done") -> None:
+    def end(self, change_id: int, outcome: ChangeOutcome = "done") -> None:
         """End an absence with the outcome ``done``, ``cancelled`` or ``failed``.
 
         :raises KeyError: no such absence is queued or in progress.
@@ -200,7 +201,7 @@ class Absences:
         check_outcome(outcome)
         self.find(change_id).end(outcome)
 
-    def end_from(self, member: int | None, source: str, outcome: str = "done") -> bool | None:
+    def end_from(self, member: int | None, source: str, outcome: ChangeOutcome = "done") -> bool | None:
         """End a member's queued and announced changes from ``source``, whichever node has announced them.
 
         :param member: the member, or None for this node.

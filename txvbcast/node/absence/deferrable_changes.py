@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred
 from txvbcast import errors
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.core.inputs import ChangeEnded, ChangeUpdated, Input, PastAbsence
+from txvbcast.events import ChangeOutcome
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence.absence_records import past_absence_to_json
 from txvbcast.node.event_log import EventLog
@@ -109,7 +110,7 @@ class AbsenceInputs(Protocol):
     def clear(self, clearance: Clearance) -> None:
         """The VM change may proceed."""
 
-    def end(self, outcome: str, reason: str) -> None:
+    def end(self, outcome: ChangeOutcome, reason: str) -> None:
         """The absence is ended or refused. A requester that is still waiting receives ``reason``."""
 
     def closed(self) -> None:
@@ -229,7 +230,7 @@ class Absence:
         if self.state in (AbsenceState.ANNOUNCED, AbsenceState.CLEARED):
             self.absences.step(ChangeUpdated(self.change_id, expected_s, dict(facts)))
 
-    def end(self, outcome: str) -> None:
+    def end(self, outcome: ChangeOutcome) -> None:
         """End the change with the outcome ``done``, ``cancelled`` or ``failed``.
 
         :raises ValueError: the outcome is unknown.
@@ -344,13 +345,13 @@ def _absence_machine() -> TypeMachine[AbsenceInputs, Absence]:
         absence._release(AbsenceState.CLEARED, clearance)
 
     @queued.upon(AbsenceInputs.end).to(ended)
-    def on_dequeue(inputs: AbsenceInputs, absence: Absence, outcome: str, reason: str) -> None:
+    def on_dequeue(inputs: AbsenceInputs, absence: Absence, outcome: ChangeOutcome, reason: str) -> None:
         absence._release(AbsenceState.ENDED, Clearance(confirmed=False, unsafe=reason))
         absence.absences.retire(absence)
 
     @announced.upon(AbsenceInputs.end).to(ended)
     @cleared.upon(AbsenceInputs.end).to(ended)
-    def on_end(inputs: AbsenceInputs, absence: Absence, outcome: str, reason: str) -> None:
+    def on_end(inputs: AbsenceInputs, absence: Absence, outcome: ChangeOutcome, reason: str) -> None:
         absence._release(AbsenceState.ENDED, Clearance(confirmed=False, unsafe=reason))
         absence.absences.step(ChangeEnded(absence.change_id, outcome))
 
