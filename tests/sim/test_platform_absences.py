@@ -12,6 +12,7 @@ from txvbcast.node.absence.deferrable_changes import Notice
 from txvbcast.sim.lease_holders import TTL_S, Holders
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
+from txvbcast.sim.platform_operations import RESUME_S
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 
@@ -104,6 +105,19 @@ class VoteTests(PlatformCase):
         copies[2].end("done")
         world.run(1.0)
         self.assertEqual(self.voters(), (2,))
+
+    def test_no_write_fails_if_the_only_normal_member_stops_while_it_takes_over(self):
+        for stop in (World.crash, World.freeze):
+            world = self.start()
+            self.begin(COPY, 3)
+            self.begin(COPY, 1, gap_s=0.0)
+            world.run_until(
+                lambda: not self.world.nodes[1].driver.replica.mastership.is_leading, 1.0, "the handover", 0.0001
+            )
+            stop(world, 2)
+            outcomes = [world.submit(node_id, b"%d" % node_id) for node_id in (1, 3)]
+            world.run(RESUME_S)
+            self.assertEqual([each.kind for each in outcomes], ["committed"] * 2)
 
     def test_random_operations_keep_the_invariants(self):
         for seed in range(4):

@@ -98,10 +98,14 @@ class Election:
         """Return whether this node is the master, or has recently heard from a master that need not be replaced."""
         if self.mastership.term is not None:
             return True
+        return self.has_live_master() and not self._must_be_replaced(self.follower.master)
+
+    def has_live_master(self) -> bool:
+        """Return whether this node has recently heard from another node that is the master, even an inactive one."""
         epoch, master = self.follower.epoch, self.follower.master
         if epoch == 0 or epoch < self.journal.promised or master == self.context.me:
             return False  # no master, a deposed one, or this node's own ended term
-        if self._must_be_replaced(master) or self.liveness.is_cut_off(master, self.context.now_s):
+        if self.liveness.is_cut_off(master, self.context.now_s):
             return False
         return self.context.now_s - self.master_heard_s <= self.liveness.timeout_of(master)
 
@@ -207,9 +211,13 @@ class Election:
         is_behind = (self.journal.log_epoch, self.journal.stored) < core.lost_by
         is_stranger = self.journal.tail > 0 and not self.disks.is_registered(me) and not self.disks.lost
         candidates = self._normal_candidates(master)
-        if is_behind or is_stranger or (self.own.is_away and candidates):
+        if is_behind or is_stranger:
             # Another member is the better master, and each of this node's claims would delay that member's.
             stagger_s += 2 * self.liveness.timeout_s
+        elif self.own.is_away and candidates:
+            stagger_s += (
+                self.liveness.timeout_s / 2
+            )  # a normal voter goes first, but it may be the one that has stopped
         is_current = master and self.follower.epoch >= self.journal.promised
         if is_current and self._must_be_replaced(master) and not self.own.is_away:
             # The master's HANDOFF may still arrive, so wait one more heartbeat interval. A master that has been

@@ -101,7 +101,9 @@ class MasterWatch:
         since_s = self.masterless_since_s
         if since_s is None or self.coordinator.refusing:
             return
-        if self.election.hears_master():  # a master exists, but its log is not adopted yet
+        election = self.election
+        if election.hears_master() or (election.allows_stand_in and election.has_live_master()):
+            # The master's log is not adopted yet, or it has yet to hand over or to mark its successor failed.
             self.masterless_since_s = self.context.now_s
         elif self.context.now_s - since_s > self._patience * self.context.config.heartbeat.timeout_s:
             reason = "no master is in contact with a majority of the voters"
