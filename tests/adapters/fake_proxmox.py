@@ -39,6 +39,9 @@ class FakeProxmox:
                 return Reply(status=595)
             case ["nodes", _, "qemu", vmid, "config?current=1"]:
                 return Reply(json.dumps({"data": {"smbios1": f"base64=1,uuid={self.uuids[int(vmid)]}"}}))
-            case ["nodes", "pve2", "qemu", "103", "snapshot"]:
+            case ["nodes", host, "qemu", vmid, "snapshot"] if (host, int(vmid)) in self._locations():
                 return Reply(json.dumps({"data": self.snapshots}))
         return Reply(status=501)
+
+    def _locations(self) -> set[tuple[str, int]]:
+        return {(guest["node"], guest["vmid"]) for guest in self.guests}

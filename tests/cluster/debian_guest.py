@@ -51,6 +51,7 @@ _FILES: Final = {
 
 #: Installs the package outside the guest, where compiling its bytecode takes seconds instead of minutes.
 _INSTALL: Final = """\
+unset TMPDIR  # the directory does not exist in the guest
 cp "$2" "$1/txvbcast.deb"
 chroot "$1" sh -ec '
     dpkg --install /txvbcast.deb; rm /txvbcast.deb
@@ -105,7 +106,7 @@ class DebianGuest:
         command = [
             "qemu-system-x86_64", "-nodefaults", "-display", "none", "-m", "512", "-uuid", UUID,
             "-accel", "tcg", "-cpu", "Westmere", "-kernel", "vmlinuz", "-initrd", "initrd.img", "-append", _KERNEL,
-            "-drive", "file=disk.img,format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci",
+            "-drive", "file=disk.img,format=raw,if=virtio,cache=unsafe,snapshot=on", "-device", "virtio-rng-pci",
             "-netdev", "tap,id=net,ifname=tap0,script=no,downscript=no",
             "-device", "virtio-net-pci,netdev=net,romfile=",
             "-chardev", f"socket,id=agent,path={self._name}-agent,abstract=on,server=on,wait=off",
@@ -128,6 +129,11 @@ class DebianGuest:
     def qmp(self, command: str) -> Any:
         """Run a command of QEMU's monitor."""
         return self._request("qmp", command)
+
+    def monitor(self, line: str) -> None:
+        """Run a command of QEMU's human monitor that prints nothing if it succeeds, such as ``savevm NAME``."""
+        output = self._request("qmp", "human-monitor-command", {"command-line": line})
+        assert not output, f"{line}: {output}"
 
     def agent(self, command: str) -> Any:
         """Run a command of the guest agent."""
@@ -158,9 +164,9 @@ class DebianGuest:
             time.sleep(0.2)
         raise AssertionError(f"cannot connect to {address!r}; see {self._folder / 'console.log'}")
 
-    def _request(self, name: str, command: str) -> Any:
+    def _request(self, name: str, command: str, arguments: dict[str, str] | None = None) -> Any:
         channel = self._channels[name]
-        print(json.dumps({"execute": command}), file=channel, flush=True)
+        print(json.dumps({"execute": command, "arguments": arguments or {}}), file=channel, flush=True)
         for response in map(json.loads, channel):  # the monitor also sends a greeting and events
             assert "error" not in response, f"{command}: {response['error']['desc']}"
             if "return" in response:

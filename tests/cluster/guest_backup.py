@@ -1,7 +1,4 @@
-"""Back up a QEMU guest that is master under load, and print the observations as JSON.
-
-Usage, in new namespaces: ``python -m tests.cluster.guest_backup FOLDER``, where ``FOLDER`` has the guest's image.
-"""
+"""Form a cluster with a QEMU guest, and back the guest up while it is master under load."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ STOP_S: Final = 10
 TTL_S: Final = 8
 GUEST_LEASE, OTHER_LEASE = 1, 2
 
-_NETWORK: Final = """\
+NETWORK: Final = """\
 ip link set lo up
 ip tuntap add tap0 mode tap
 ip address add 192.0.2.2/24 dev tap0
@@ -134,6 +131,7 @@ def back_up(guest: DebianGuest, folder: Path) -> dict[str, object]:
     guest.run("echo 'heartbeat: {preset: wan}' >>/etc/txvbcast/node1.yaml; systemctl enable --now txvbcast@node1")
     for node in (2, 3):
         join(guest, folder, node)
+    before_backup = json.loads(guest.run("vbcast platform --json"))
     guest.run(f"systemd-run python3 -c {shlex.quote(_HOLDER)}")
     wait("the guest holds its lease", lambda: request(2, "GET", f"/v1/leases/{GUEST_LEASE}")[0] == 200)
     request(2, "POST", "/v1/leases", json.dumps({"ttl_s": TTL_S, "lease": OTHER_LEASE}))
@@ -162,6 +160,7 @@ def back_up(guest: DebianGuest, folder: Path) -> dict[str, object]:
         load.join()
     observed = {
         "failures": [each for load in loads for each in load.failures],
+        "evidence_before": before_backup["pauses"][0]["evidence"],
         "frozen": frozen,
         "written_during_stop": written,
         "standings_during_stop": standings,
@@ -173,16 +172,3 @@ def back_up(guest: DebianGuest, folder: Path) -> dict[str, object]:
         observed[name] = json.loads(guest.run(command))
         log(f"{command} has finished")
     return {**observed, "uuid": guest.run("runuser -u txvbcast cat /run/txvbcast@node1/product_uuid").strip()}
-
-
-def main(folder: Path) -> None:
-    subprocess.run(["sh", "-ec", _NETWORK], check=True)
-    guest = DebianGuest(folder)
-    try:
-        json.dump(back_up(guest, folder), sys.stdout)
-    finally:
-        guest.end()
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))

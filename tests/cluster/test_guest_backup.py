@@ -1,4 +1,4 @@
-"""Back up a real QEMU guest that runs the Debian package and the real guest agent."""
+"""Back up and roll back a real QEMU guest that runs the Debian package and the real guest agent."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.tiers import sensitive, thorough
 class GuestBackupTests(unittest.TestCase):
     timeout = 1800
 
-    def test_freeze_stop_and_thaw_of_the_master_are_one_announced_absence(self) -> None:
+    def test_backup_is_one_announced_absence_and_a_rollback_loses_no_write(self) -> None:
         if os.geteuid() != 0 or not all(map(shutil.which, debian_guest.PROGRAMS)):
             raise unittest.SkipTest(f"needs root and {', '.join(debian_guest.PROGRAMS)}")
         folder = Path(self.mktemp()).absolute()
         built = subprocess.run([ROOT / "scripts/deb", folder], capture_output=True, text=True)
         self.assertEqual(built.returncode, 0, built.stderr)
         debian_guest.build_image(folder, Path(built.stdout.splitlines()[-1]))
-        command = machine.isolated(sys.executable, "-m", "tests.cluster.guest_backup", str(folder))
+        command = machine.isolated(sys.executable, "-m", "tests.cluster.guest_rollback", str(folder))
         with (folder / "steps.log").open("w") as log:
             done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)
         self.assertEqual(done.returncode, 0, (folder / "steps.log").read_text())
@@ -51,3 +51,10 @@ class GuestBackupTests(unittest.TestCase):
         (backups,) = [each for each in observed["platform"]["pauses"] if each["pause"] == "backups"]
         self.assertEqual((backups["announced"], backups["last"]), ("yes", absence["began"]))
         self.assertEqual(observed["uuid"], debian_guest.UUID)
+        self.assertEqual((observed["evidence_before"], backups["evidence"]), ("installed and tested", "seen working"))
+
+        rollback = observed["rollback"]
+        self.assertEqual(rollback["voters_in_snapshot"], [1, 2, 3])
+        self.assertIn(rollback["first_read"], ("new", None))
+        self.assertEqual(rollback["lost"], [])
+        self.assertEqual(rollback["last_read"], "new")
