@@ -12,6 +12,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.adapters import BUILT_IN, pause
+from txvbcast.adapters.renewing_sink import RENEWED_PLUGINS, RenewingSink
 from txvbcast.adapters.sink import ChangeSink, SinkHost
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory
@@ -34,6 +35,11 @@ class LoadedAdapter:
     config: PluginConfig
     adapter: IChangeAdapter
 
+    def make_sink(self, node: SinkHost, seconds: Callable[[], float]) -> ChangeSink:
+        """Create the sink that receives this adapter's reports."""
+        sink = RenewingSink if self.config.plugin in RENEWED_PLUGINS else ChangeSink
+        return sink(node, self.name, self.config.kinds or tuple(self.adapter.kinds), seconds)
+
 
 class AdapterSupervisor:
     """Creates, starts and stops a node's adapters.
@@ -48,7 +54,7 @@ class AdapterSupervisor:
         self._reactor = context.reactor
         self._adapters: Sequence[LoadedAdapter] = ()
         self._started: dict[LoadedAdapter, ChangeSink] = {}
-        self._make_sink: Callable[[str, tuple[str, ...]], ChangeSink] | None = None
+        self._make_sink: Callable[[LoadedAdapter], ChangeSink] | None = None
         self._switching = DeferredLock()
         self._stopped = False
         self._adapters = self.prepare(wanted)
@@ -89,13 +95,13 @@ class AdapterSupervisor:
 
         If an adapter stops the node while starting, the later adapters are not started.
         """
-        self._make_sink = lambda name, kinds: ChangeSink(node, name, kinds, seconds)
+        self._make_sink = lambda each: each.make_sink(node, seconds)
         self._start_missing()
 
     def _start_missing(self) -> None:
         for each in self._adapters:
             if self._make_sink is not None and not self._stopped and each not in self._started:
-                sink = self._started[each] = self._make_sink(each.name, each.config.kinds or tuple(each.adapter.kinds))
+                sink = self._started[each] = self._make_sink(each)
                 maybeDeferred(each.adapter.start, sink).addErrback(self._cannot_start, sink)
 
     async def stop(self) -> None:

@@ -1,0 +1,54 @@
+"""Tests of the extension of estimated absences, in a simulated cluster."""
+
+from __future__ import annotations
+
+from tests.adapters.recording_sink import adapter_context
+from tests.adapters.test_supervisor import FakeAdapter, wanted
+from tests.node.test_absences import AbsencesCase
+from txvbcast.adapters import renewing_sink
+from txvbcast.adapters.supervisor import LoadedAdapter
+
+
+class RenewalTests(AbsencesCase):
+    def begin(self, plugin: str = "qmp", **facts: object) -> None:
+        """Report a change whose estimate is 2 s."""
+        self.patch(renewing_sink, "RENEWAL_S", 2.0)
+        self.seconds = self.absences(2).clock.seconds
+        adapter = LoadedAdapter(plugin, wanted(plugin, ("device",)), FakeAdapter({}, adapter_context(None)))
+        self.sink = adapter.make_sink(self.world.nodes[2].driver, self.seconds)
+        self.sink.connected("the platform")
+        self.sink.begin("device", facts, "job", False)
+
+    def standing_after(self, delay_s: float) -> str:
+        later_s = self.seconds() + delay_s
+        self.until(lambda: self.seconds() > later_s, "the time has passed")
+        return self.standing(1, 2)
+
+    def test_absence_outlasts_its_estimate_until_the_adapter_ends_it(self) -> None:
+        self.begin()
+        self.assertEqual(self.standing_after(8), "inactive")
+        self.sink.end("job", "done")
+        self.assertEqual([each["outcome"] for each in self.absences(2).documents()], ["done"])
+
+    def test_absence_expires_after_the_limit(self) -> None:
+        self.patch(renewing_sink, "LIMIT_S", 4.0)
+        self.begin()
+        self.assertEqual([self.standing_after(4) for _ in range(2)], ["inactive", "normal"])
+
+    def test_absence_expires_while_the_platform_is_unreachable(self) -> None:
+        self.begin()
+        self.sink.lost("connection refused")
+        self.assertEqual(self.standing_after(4), "normal")
+
+    def test_closed_sink_extends_nothing(self) -> None:
+        self.begin()
+        self.sink.close()
+        self.assertEqual(self.standing_after(4), "normal")
+
+    def test_duration_from_the_platform_is_not_extended(self) -> None:
+        self.begin(expected_s=2.0)
+        self.assertEqual(self.standing_after(4), "normal")
+
+    def test_absence_of_another_adapter_is_not_extended(self) -> None:
+        self.begin("command")
+        self.assertEqual(self.standing_after(4), "normal")
