@@ -6,10 +6,10 @@ import contextlib
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Final, Self
+from typing import Any, ClassVar, Final, Self
 
 from tests.blackbox.disturbance import SoleFault, Violation
 from tests.blackbox.lab import RECOVERY_S, Lab
@@ -147,16 +147,35 @@ class Evacuation(SoleFault):
     """All nodes announce a live migration without waiting for a slot, and keep running."""
 
     is_planned = True
+    fields: ClassVar[Mapping[str, object]] = {}
 
     @classmethod
     def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
         return cls(tuple(rng.sample(list(node_ids), len(node_ids))))
 
     def begin(self, lab: Lab) -> None:
-        body = {"kind": "migrate_out", "expected_ms": _LONG_S * 1000}
+        body = {"kind": "migrate_out", "expected_ms": _LONG_S * 1000, **self.fields}
         with contextlib.ExitStack() as absences:
             for k in self.nodes:
                 change = lab[k].api.send("POST", "/v1/inactive", body=body, wait_s=_LONG_S).to_json()
                 absences.callback(lab[k].api.send, "DELETE", f"/v1/inactive/{change['change_id']}")
             await_commits(lab, "while all nodes were inactive")
+            self.check(lab)
         lab.wait_healthy()
+
+    def check(self, lab: Lab) -> None:
+        """Check the cluster while all nodes are absent."""
+
+
+class PlatformEvacuation(Evacuation):
+    """An evacuation that is announced as a platform's adapter would, so that every node keeps its vote."""
+
+    fields: ClassVar[Mapping[str, object]] = {"keep_vote": True, "wait_ms": 1}
+
+    def check(self, lab: Lab) -> None:
+        def members() -> list[dict[str, Any]]:
+            return lab[self.nodes[0]].api.get("/v1/status").objects("members")
+
+        eventually(lab, "all nodes are inactive", lambda: all(each["standing"] == "inactive" for each in members()))
+        if len(self.nodes) > 2 and (lost := [each["node_id"] for each in members() if not each["voter"]]):
+            raise Violation(f"nodes {lost} lost their votes in absences that keep them")

@@ -9,7 +9,13 @@ from typing import Final
 import attrs
 
 from tests.blackbox import machine
-from tests.blackbox.absences import CrossedAbsences, Evacuation, QueuedAbsences, SimultaneousAbsences
+from tests.blackbox.absences import (
+    CrossedAbsences,
+    Evacuation,
+    PlatformEvacuation,
+    QueuedAbsences,
+    SimultaneousAbsences,
+)
 from tests.blackbox.clocks import StepClock
 from tests.blackbox.data_loss import CorruptDisk, Diverge, LoseDisk, RollBackDisk
 from tests.blackbox.disks import FailDisk, FillDisk, KillAtSync, SlowDisk
@@ -29,7 +35,7 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
 
 #: The faults that only a session of the whole product injects.
 SOLE_KINDS: Final[tuple[type[Disturbance], ...]] = (
-    QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, FailMaster, FreezeLockWaiter,
+    QueuedAbsences, SimultaneousAbsences, CrossedAbsences, Evacuation, PlatformEvacuation, FailMaster, FreezeLockWaiter,
     CorruptDisk, LoseDisk, RollBackDisk, Diverge, Join, AddStore,
 )  # fmt: skip
 

@@ -135,6 +135,7 @@ class WholeProductTests(SessionCase):
             "SimultaneousAbsences",
             "CrossedAbsences",
             "Evacuation",
+            "PlatformEvacuation",
             "FailMaster",
             "FreezeLockWaiter",
             "CorruptDisk",

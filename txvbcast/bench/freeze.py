@@ -90,7 +90,7 @@ def freeze(freeze_s: float, rate_per_s: float, as_table: bool, only: Sequence[st
     The exit code is 1 if a request fails in the announced freeze.
 
     With --table, each member has its own client, and the leader, a follower or all nodes are paused in a private
-    network that loses their packets. This takes about 11 minutes. The exit code is then 1 if the clients of running
+    network that loses their packets. This takes about 16 minutes. The exit code is then 1 if the clients of running
     members fail more requests or lose more leases than on etcd, or more with an announcement than without.
     """
     if find_spec("grpc") is None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import attrs
 import click
@@ -32,6 +32,8 @@ ANNOUNCED, UNANNOUNCED, ETCD = "announced", "unannounced", "etcd"
 REST_S_MIN, REST_S_MAX = 3.0, 20.0
 #: How long a pause waits for the confirmation of its announcement. It then begins regardless, as most VM changes do.
 CONFIRM_S: Final = 2.0
+#: The time from the start of each overlapping operation to the next one or the pause, and an adapter's estimate.
+COPY_S, COPY_EXPECTED_S = 1.0, 60.0
 _POLL_INTERVAL_S: Final = 0.25
 #: The paused members, as a part of the list of servers that begins with the leader.
 PAUSED: Final = {"leader": slice(1), "follower": slice(-1, None), "all": slice(None)}
@@ -44,12 +46,15 @@ class Situation:
 
     :ivar pause_s: the length of each pause, or None for the value of ``--freeze``.
     :ivar paused: keys of :data:`PAUSED`, which are measured in turn.
+    :ivar copied: the members whose VMs have an operation that begins before the pause and cannot wait for a slot:
+        ``all``, or the ``others``, in which case the pause itself is never announced.
     """
 
     pause_s: float | None = None
     count: int = 1
     loses_connections: bool = False
     paused: tuple[str, ...] = ("leader", "follower")
+    copied: Literal["", "all", "others"] = ""
 
 
 SITUATIONS: Final = {
@@ -57,6 +62,8 @@ SITUATIONS: Final = {
     "firewall": Situation(0.2, loses_connections=True),
     "repeated": Situation(2.5, count=8),
     "cluster": Situation(paused=("all",)),
+    "overlap": Situation(copied="all"),
+    "bystander": Situation(copied="others"),
 }
 
 
@@ -97,12 +104,13 @@ class PauseRow:
 class _Subject:
     """A cluster to pause.
 
-    :ivar prepared: returns the context manager that surrounds a pause, given its process IDs and its length.
+    :ivar prepared: returns the context manager that surrounds a pause, given the process IDs of the members that
+        announce, its length, and whether their operations overlap.
     """
 
     system: LocalNodes | Baseline
     certs: CertDirectory
-    prepared: Callable[[Collection[int], float], AbstractContextManager[object]] = lambda pids, pause_s: nullcontext()
+    prepared: Callable[[Sequence[int], float, bool], AbstractContextManager[object]] = lambda *_: nullcontext()
 
 
 def report(names: Sequence[str], freeze_s: float, rate_per_s: float, as_json: bool) -> int:
@@ -157,12 +165,23 @@ def _etcd(program: str, versions: dict[str, str]) -> Iterator[_Subject]:
 
 
 @contextmanager
-def _announced(nodes: LocalNodes, pids: Collection[int], pause_s: float) -> Iterator[None]:
-    apis = [node.api for node in nodes.cluster.nodes.values() if node.pid in pids]
-    body = {"kind": "freeze", "expected_ms": round(pause_s * 1000), "wait_ms": round(CONFIRM_S * 1000)}
-    changes = [api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S).field("change_id", int) for api in apis]
+def _announced(nodes: LocalNodes, pids: Sequence[int], pause_s: float, overlaps: bool) -> Iterator[None]:
+    """Announce as a platform does: like a hook, which waits, or for overlapping operations like a polling adapter."""
+    apis = {node.pid: node.api for node in nodes.cluster.nodes.values()}
+    body = {
+        "kind": "freeze",
+        "expected_ms": round(pause_s * 1000),
+        "wait_ms": round(CONFIRM_S * 1000),
+        "keep_vote": True,
+    }
+    if overlaps:
+        body |= {"kind": "migrate_out", "expected_ms": round((pause_s + COPY_EXPECTED_S) * 1000), "wait_ms": 1}
+    changes = []
+    for api in (apis[pid] for pid in pids):
+        changes.append((api, api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S).field("change_id", int)))
+        time.sleep(COPY_S if overlaps else 0.0)
     yield
-    for api, change_id in zip(apis, changes, strict=True):
+    for api, change_id in changes:
         try:
             api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": "done"})
         except CommandError as error:
@@ -186,9 +205,10 @@ def _measure(
         time.sleep(runner.WARM_UP_S)
         pids = list(subject.system.etcd_servers().values())[PAUSED[paused]]
         stopped = [running.pop(pid) for pid in pids]
+        announcing = {"": pids, "all": [*running, *pids], "others": [*running]}[situation.copied]
         begin_s, backs_s = time.monotonic(), []
         for _ in range(situation.count):
-            with subject.prepared(pids, pause_s):
+            with subject.prepared(announcing, pause_s, bool(situation.copied)):
                 lossy_pause.pause(pids, pause_s, situation.loses_connections)
                 resumed_s = time.monotonic()
             time.sleep(REST_S_MIN)
