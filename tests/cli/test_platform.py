@@ -123,7 +123,7 @@ class ReportTests(PlatformCase):
     def test_unprepared_guest_is_told_what_to_do(self) -> None:
         make_qemu_guest(self.machine)
         out = self.vbcast("platform")
-        self.assertRegex(out, r"(?s)^Platform: QEMU.*backups +no +never")
+        self.assertRegex(out, r"(?s)^Platform: QEMU.*backups +no +unknown")
         self.assertIn(f"For backups, snapshots: {RUN_SETUP}", out)
         self.assertIn("For migrations: on Proxmox VE, configure the proxmox adapter", out)
 
@@ -294,10 +294,15 @@ class EvidenceTests(PlatformCase):
         self.assertEqual(found.announced, "no")
         self.assertIn("does not reach the node (vbcast hook: no node is running", found.remedy)
 
+    def test_hook_that_runs_as_a_third_user_does_not_count(self) -> None:
+        put(self.machine, SCRIPT, HookScript("/bin/true", owner=4243, account=4242).text)
+        self.assertEqual(self.backups(4242).announced, "no")
+        self.assertEqual(self.backups(4243).announced, "yes")
+
     def test_program_that_an_image_names_is_not_run(self) -> None:
         put(self.machine, "/program", '#!/bin/sh\ntouch "$0.ran"\n')
         put(self.machine, SCRIPT, HookScript(str(self.machine.path("/program")), os.geteuid()).text)
-        self.assertEqual((self.backups(0).evidence, self.machine.has("/program.ran")), ("installed", False))
+        self.assertEqual((self.backups(os.geteuid()).evidence, self.machine.has("/program.ran")), ("installed", False))
 
     def test_setup_takes_the_user_of_the_running_node_and_keeps_it_afterwards(self) -> None:
         with mock.patch.object(setup, "nodes_to_reach", return_value={"127.0.0.1:1": 4242}):

@@ -50,12 +50,12 @@ def platform(session: CommandSession, root: Path | None) -> None:
         return
     if not is_local(session.api):
         raise click.UsageError(f"{session.api.url} is on another machine; run this command there")
-    machine = _machine(root)
+    machine, unseen = _machine(root), "never"
     try:
         found = of_running_node(machine, session.api, read_status(session.api))
     except CommandError as failed:
         click.echo(printable(f"vbcast: using the node's configuration only: {failed.message}"), err=True)
-        config = None
+        config, unseen = None, "unknown"
         with suppress(ConfigError, OSError):
             config = _config(Path(home) if (home := os.environ.get("VBCAST_HOME")) else None)
         found = report(machine, configured_adapters(config) if config else [], nodes=nodes_to_reach(config))
@@ -63,7 +63,9 @@ def platform(session: CommandSession, root: Path | None) -> None:
         session.emit(found.to_json(), "")
         return
     click.echo(f"Platform: {found.platform.value}\n")
-    console().print(table(("pause", "announced", "by", "last announced"), map(_row, found.pauses)))
+    console().print(
+        table(("pause", "announced", "by", "last announced"), (_row(each, unseen) for each in found.pauses))
+    )
     _print_remedies(found)
 
 
@@ -120,8 +122,8 @@ def _config(home: Path | None) -> Config | None:
     return host.config() if any(host.home.glob("node*.yaml")) else None
 
 
-def _row(coverage: Coverage) -> list[str]:
-    never = "" if coverage.announced == NOT_APPLICABLE else "never"
+def _row(coverage: Coverage, unseen: str) -> list[str]:
+    never = "" if coverage.announced == NOT_APPLICABLE else unseen
     last = never if coverage.last is None else datetime.fromtimestamp(coverage.last).isoformat(" ", "seconds")
     return [coverage.pause, coverage.verdict, coverage.by, last]
 

@@ -62,11 +62,13 @@ def check_hook(machine: Machine, path: str, nodes: Mapping[str, int], has_run: b
         return HookCheck(remedy=RUN_SETUP)
     # An edited or older script may announce or have other effects, and an image may name any program.
     is_known = text == script.text and (machine.is_live or script.program == own_program())
-    if not nodes or not is_known or os.geteuid() not in (0, script.owner):
-        return HookCheck()
-    problem = _run(script, nodes)
+    can_run = bool(nodes) and is_known and os.geteuid() in (0, script.owner)
+    if can_run:
+        problem = _run(script, nodes)
+    else:  # a node's local socket authenticates only root and the node's own user
+        problem = "another user runs the node" if script.owner and set(nodes.values()) - {script.owner} else ""
     if not problem:
-        return HookCheck(reached=True)
+        return HookCheck(reached=can_run)
     advice = "repair that"
     if script.owner:
         advice = f"it runs as {user_name(script.owner)}, who owns the installation; install txvbcast as root"
