@@ -185,15 +185,17 @@ class ScriptTests(unittest.TestCase):
         self.assertEqual(self.run_script("a b"), ("<-m><tests.runner><a b>\n", 0))
         self.assertEqual(self.run_script("a b", failing="a b")[1], 1)
 
-    def test_ci_runs_both_tiers_and_fails_if_either_does(self) -> None:
+    def test_ci_fails_if_the_tests_or_the_build_of_the_manual_fail(self) -> None:
         for name in ("apt-get", "apt-cache", "micromamba", "mkdir"):  # the test must not change the machine
             self.with_program(name, "exit 0")
         (self.root / "scripts/get-tools").write_text("#!/bin/sh\necho tools\n")
+        (self.root / "scripts/docs").write_text('#!/bin/sh\n[ "$FAILING" != docs ]\n')
         stdout, status = self.run_script(script=".ci/run")
         self.assertEqual(
             (stdout.splitlines()[-2:], status), (["tools", "<-m><tests.runner><--ci><--no-skips><--slowest><40>"], 0)
         )
         self.assertEqual(self.run_script(script=".ci/run", failing="40")[1], 1)
+        self.assertEqual(self.run_script(script=".ci/run", failing="docs")[1], 1)
 
     def test_installs_only_when_something_changed(self) -> None:
         def installs() -> int:
@@ -241,5 +243,5 @@ class ScriptTests(unittest.TestCase):
         self.assertEqual(self.run_script(), ("<-m><tests.runner>\n", 0))
 
     def test_scripts_are_executable(self) -> None:
-        for name in ("scripts/test", "scripts/demo", "scripts/get-tools", ".ci/run"):
+        for name in ("scripts/test", "scripts/demo", "scripts/docs", "scripts/get-tools", ".ci/run"):
             self.assertTrue(os.access(ROOT / name, os.X_OK), name)
