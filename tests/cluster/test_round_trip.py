@@ -15,6 +15,7 @@ from twisted.internet.utils import getProcessValue
 from tests.cluster.embedded import EmbeddedClusterCase, EmbeddedNode, settle, stop, until
 from tests.kv.contents import lease_times
 from tests.tiers import extended, thorough
+from txvbcast.deploy.local_cluster import is_settled
 from txvbcast.errors import SubmissionError
 from txvbcast.wire import kv, users
 from txvbcast.wire import kv_operations as ops
@@ -40,7 +41,7 @@ class Workload:
         for _ in range(rounds):
             await gatherResults([self._submit(self.random.choice(nodes)) for _ in range(5)])
         await self._add_one_of_each(nodes[0])
-        await settle(nodes)
+        await until(lambda: is_settled([node.service.status() for node in nodes]))  # under any master
 
     async def _add_one_of_each(self, node: EmbeddedNode) -> None:
         """End the log with operations that succeed, however the concurrent ones were ordered."""
