@@ -9,7 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from txvbcast.config.settings import LimitsConfig
+from txvbcast.config.settings import HeartbeatConfig, LimitsConfig
 from txvbcast.core import epochs
 from txvbcast.errors import NoQuorum
 from txvbcast.events import Event
@@ -130,7 +130,7 @@ class LeaseCluster:
 
     def __init__(self, hold_max_s: float, level: int = LEVEL) -> None:
         self.clock = Clock()
-        self.config: Any = SimpleNamespace(heartbeat=SimpleNamespace(timeout_s=TIMEOUT_S), limits=LimitsConfig())
+        self.config: Any = SimpleNamespace(heartbeat=HeartbeatConfig(timeout_s=TIMEOUT_S), limits=LimitsConfig())
         self.delay_s: Callable[[], float] = lambda: 0.0
         self.is_lost: Callable[[LeaseMessage], bool] = lambda message: False
         self.submit_error: Callable[[bytes], Exception | None] = lambda payload: None
