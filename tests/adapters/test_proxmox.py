@@ -153,7 +153,7 @@ class ConnectionTests(ProxmoxCase):
         self.secret_file.write_text("a@pve!old=expired")
         self.start()
         self.assertIn("status 401; check that the credential", await self.problem())
-        self.secret_file.write_text(TOKEN)
+        self.secret_file.write_text(f"\n{TOKEN}\r\n \t\n")
         await self.assert_watches_own_vm()
 
     async def test_bad_responses_are_reported_without_their_content(self) -> None:

@@ -11,6 +11,7 @@ from tests.cli.test_announcers import TokenCase
 from tests.tiers import extended
 from txvbcast.admin_client.http_client import Api
 from txvbcast.daemon.log_lines import as_json, as_text
+from txvbcast.security import audit
 from txvbcast.security.client_credentials import ClientCredentials
 
 
@@ -63,6 +64,17 @@ class AuditTests(TokenCase):
         for _ in range(3):
             await self.ask(self.anonymous(), "GET", "/v1/backup")
         self.assertEqual((len(self.events), self.last()), (count + 1, ["GET /v1/backup", {}, "unauthenticated", ""]))
+
+    async def test_ports_share_an_allowance_and_the_count_is_logged_at_shutdown(self) -> None:
+        self.patch(audit, "COUNT_INTERVAL_S", 3600)
+        bob = await self.user("bob", "read")
+        etcd = Api(f"https://127.0.0.1:{self.port + 3}", ClientCredentials(self.host("h1").certs.ca, token=self.token))
+        self.events.clear()
+        for _ in range(8):
+            await self.ask(bob, "POST", "/v1/users", dict.fromkeys(("name", "roles", "user"), "\u20ac" * 990))
+        await self.ask(etcd, "POST", "/v3/auth/user/add", {"name": "eve", "password": "hunter2"})
+        await self.signer.stopService()
+        self.assertEqual((len(self.events), self.last("count", "outcome", "user")), (5, [5, "denied", "bob"]))
 
     async def test_etcd_calls_are_recorded_likewise(self) -> None:
         apis = {}

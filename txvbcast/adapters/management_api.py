@@ -101,7 +101,8 @@ class ApiFiles:
 
         :raises PlatformUnreachable: a file is unreadable or invalid.
         """
-        secret = _read(settings.secret_file, _SECRET_BYTES_MAX).decode(errors="surrogateescape").strip("\r\n")
+        lines = _read(settings.secret_file, _SECRET_BYTES_MAX).splitlines()
+        secret = b"\n".join(line for line in lines if line.strip()).decode(errors="surrogateescape")
         if not secret or not secret.isprintable():
             raise PlatformUnreachable(f"{settings.secret_file} must contain the credential as one line of text")
         # OpenSSL would search the system's CA directory during each handshake, in the reactor thread.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from hashlib import sha256
 
 import attrs
 from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IListeningPort, IProtocolFactory
+from twisted.internet.interfaces import IListeningPort
 from twisted.logger import Logger
 
 from txvbcast.adapters import BUILT_IN as ADAPTERS
@@ -30,7 +30,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
 from txvbcast.api.listeners.response_budget import ResponseBudget
-from txvbcast.api.listeners.scheduler import ClientScheduler, ScheduledPort
+from txvbcast.api.listeners.scheduler import ClientScheduler
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
@@ -40,19 +40,17 @@ from txvbcast.config.reloading import Reloaded
 from txvbcast.kv.service import KeyValueService
 from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.managers.external.grace import ReturnGrace
-from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.node.absence.drain import Drain
 from txvbcast.node.enrolment import Enrolment
 from txvbcast.node.user_admin import UserAdmin
+from txvbcast.security.audit import AuditTrail
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import RunningNode
+from txvbcast.service.tcp_ports import LISTEN_BACKLOG, Endpoint, TcpPorts
 from txvbcast.store.backups import Backups
 from txvbcast.wire.client_messages import NodeLine
 
 log = Logger()
-
-#: The TCP listen backlog. When it is full, a new client waits a second or more for its kernel to retry.
-LISTEN_BACKLOG = 1024
 
 
 @attrs.frozen(kw_only=True)
@@ -72,6 +70,7 @@ class ApiContext:
     authenticator: Authenticator
     user_admin: UserAdmin
     responses: ResponseBudget
+    trail: AuditTrail
     reload: Callable[[bool], Deferred[Reloaded]]
     recent_log: Callable[[], str]
 
@@ -107,6 +106,7 @@ class ApiContext:
             ),
             user_admin=UserAdmin(node.driver, components.users, config.protocol.witness, node.session_keys),
             responses=ResponseBudget(components.timeouts),
+            trail=AuditTrail(components.reactor, components.users),
             reload=reload,
             recent_log=recent_log,
         )
@@ -145,6 +145,8 @@ class ApiServers:
         self._drain = _drain(context, etcd_connections)
         votes = [manager.votes for manager in components.external_managers]
         self._grace = ReturnGrace(votes, components.events, components.timeouts, context.node.driver.view.state)
+        self._trail = self._http.site.trail = context.trail
+        self._components = components
         self._reactor = components.reactor
         self._addresses = config.listen
         self._ports: list[IListeningPort] = []
@@ -159,16 +161,21 @@ class ApiServers:
             return
         addresses, site = self._addresses, self._http.site
         self._http.start()
-        await self._listen_tcp("client", addresses.client, self.listeners.for_native(self._native))
-        await self._listen_tcp("http", addresses.http, self.listeners.for_http(site))
+        tcp = TcpPorts(self._reactor, self._scheduler, self._ports.append, lambda: not self._is_draining)
+        native = self.listeners.for_native(self._native)
+        await tcp.listen(Endpoint("listen.client", addresses.client, native, self._is_open))
+        await tcp.listen(Endpoint("listen.http", addresses.http, self.listeners.for_http(site), self._is_open))
         self._listen_on_local_socket()
         if self._etcd is not None:
             ipv4_ports = {address.port for address in addresses.etcd_addresses if ip_version(address.host) == 4}
             for address in addresses.etcd_addresses:
                 listener = self.listeners.for_etcd(self._etcd, address)
-                await self._listen_tcp("etcd", address, listener, ipv6_only=address.port in ipv4_ports)
+                is_open = partial(self._is_open, address)
+                await tcp.listen(Endpoint("listen.etcd", address, listener, is_open, address.port in ipv4_ports))
         if self._metrics is not None and addresses.etcd_metrics is not None:
-            await self._listen_tcp("etcd_metrics", addresses.etcd_metrics, self.listeners.for_metrics(self._metrics))
+            listener = self.listeners.for_metrics(self._metrics)
+            await tcp.listen(Endpoint("listen.etcd_metrics", addresses.etcd_metrics, listener, lambda: True))
+        tcp.listen_further()
 
     def connection_counts(self) -> dict[str, int]:
         """Return the number of open connections of each port."""
@@ -199,19 +206,12 @@ class ApiServers:
         if self._etcd is not None:
             await self._etcd.close()
         await self._native.close()
+        self._trail.close()
 
-    async def _listen_tcp(self, key: str, address: Address, factory: IProtocolFactory, ipv6_only: bool = False) -> None:
-        def listen(hosts: tuple[str, ...]) -> None:
-            port = ScheduledPort(
-                self._scheduler, address.port, factory, LISTEN_BACKLOG, hosts[0], self._reactor, ipv6_only
-            )
-            try:
-                port.startListening()
-            except CannotListenError as error:
-                raise cannot_listen(f"listen.{key}", error) from error
-            self._ports.append(port)
-
-        await listen_when_available(self._reactor, f"listen.{key}", address, listen, lambda: not self._is_draining)
+    def _is_open(self, etcd_address: Address | None = None) -> bool:
+        """Return whether all ports, or one address of the etcd port, serve clients without credentials."""
+        config = self._components.config
+        return config.insecure or (etcd_address is not None and config.etcd.policy_at(etcd_address).is_open)
 
     def _listen_on_local_socket(self) -> None:
         """Open the Unix socket for ``vbcast`` commands run on this machine. If that fails, the commands use TCP."""
@@ -318,6 +318,7 @@ def _etcd_port(
         users=context.user_admin,
         by_password=context.authenticator.by_password,
         settings=config.etcd,
+        trail=context.trail,
         client_scheme=config.etcd.scheme_of(config.advertised.etcd),
         stalled=lambda: node.progress.problem,
     )

@@ -19,6 +19,7 @@ from txvbcast.kv.service import REQUEST_S, KeyValueService
 from txvbcast.node.interfaces import AdminNode
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, AuthContext, Open
+from txvbcast.security.audit import AuditTrail
 from txvbcast.wire.kv_operations import Command, CommandResult
 from txvbcast.wire.messages import Role
 
@@ -74,6 +75,7 @@ class Backend:
     stalled: Callable[[], str] = str
     settings: EtcdConfig = attrs.field(factory=EtcdConfig)
     client_scheme: str = ""
+    trail: AuditTrail = attrs.field(factory=AuditTrail)
 
     @property
     def is_learner(self) -> bool:

@@ -35,7 +35,6 @@ from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamR
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import OPEN, Action, AuthContext
-from txvbcast.security.audit import AuditTrail
 from txvbcast.security.requirements import NOTHING, SNAPSHOT, check_lease
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 
@@ -70,7 +69,7 @@ class PermissionGuard:
 
     def __init__(self, node: Backend) -> None:
         self._node = node
-        self._trail = AuditTrail()
+        self._trail = node.trail
 
     def guard(self, method: EtcdMethod) -> Method:
         """Return ``method`` wrapped with its permission check and, if it is administrative, its audit record."""

@@ -36,7 +36,7 @@ def audit(request: Any) -> None:
 
     def finished(lost: Failure | None) -> None:
         response = request.document if isinstance(request.document, dict) else {}
-        if lost is not None:
+        if lost is not None and request.code not in (401, 403):
             outcome = ABANDONED
         elif request.code < 400:
             outcome = OK
