@@ -432,7 +432,7 @@ def set_aside(paths: Iterable[Path]) -> list[Path]:
 def _set_aside(path: Path, name: str) -> Path:
     from txvbcast.store.database import DATABASE_NAME  # imported late: slow to load
 
-    if not os.path.ismount(path):
+    if not (path.is_dir() and path.is_mount()):
         try:
             with pinned(path.parent) as parent:
                 (parent / path.name).rename(parent / name)
