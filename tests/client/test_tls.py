@@ -45,7 +45,7 @@ class TlsCase(ClientCase):
         alone = attrs.evolve(self.configs[0], protocol=attrs.evolve(protocol, members=protocol.members[:1]))
         self.configs = [certified(alone, self.there, self.insecure)]
         self.registers = self.registers[:1]
-        self.patch(api_servers, "Authenticator", lambda access, clock: Authenticator(Admin(), clock))
+        self.patch(api_servers, "Authenticator", lambda access, clock, *_: Authenticator(Admin(), clock))
 
     async def connections(self) -> dict[str, Connect]:
         """Return a connect function for each kind of client. The clients are closed when the test ends."""
