@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
-from contextlib import suppress
 from typing import Any
 
 from twisted.internet.defer import succeed
@@ -19,7 +19,7 @@ FIRST, IN_USE, LOOPBACK, EXTERNAL = HOSTS = tuple(f"127.0.0.{k}" for k in (1, 2,
 
 
 def responds(host: str, port: int) -> bool:
-    with suppress(ConnectionError), socket.create_connection((host, port), 30) as connection:
+    with contextlib.suppress(ConnectionError), socket.create_connection((host, port), 30) as connection:
         connection.sendall(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
         return bool(connection.recv(1))
     return False
