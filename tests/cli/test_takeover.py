@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import socket
 from pathlib import Path
@@ -18,9 +19,11 @@ from tests.net.samples import free_port
 from txvbcast.admin_client.exit_codes import CommandError
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.cli.hosts.host import Host
+from txvbcast.cli.hosts.takeover import describe
 from txvbcast.cli.main import root
 from txvbcast.config import Address
-from txvbcast.deploy.etcd_flags import read_flags
+from txvbcast.deploy.etcd_flags import EtcdFlags, read_flags
+from txvbcast.deploy.etcd_process import read_source, saved_text
 from txvbcast.deploy.local_cluster import claim_base_port
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
@@ -61,6 +64,8 @@ client-transport-security:
   client-cert-auth: true
   auto-tls: false
 """
+PLAINTEXT = "ETCD_LISTEN_CLIENT_URLS=http://192.0.2.1:2379\n"
+AUTO_TLS = "ETCD_LISTEN_CLIENT_URLS=https://192.0.2.1:2379\nETCD_AUTO_TLS=true\n"
 MANIFEST = """\
 apiVersion: v1
 kind: Pod
@@ -123,7 +128,7 @@ class SettingsTests(SynchronousTestCase):
         self.etcd = EtcdFiles(Path(self.mktemp()).absolute())
 
     def read(self, text: str, **options: bool) -> Takeover:
-        return Takeover.read(self.etcd.write(text), **options)
+        return Takeover.of(self.etcd.file, read_flags(self.etcd.write(text)), **options)
 
     def assert_rejected(self, text: str, expected: str, **options: bool) -> None:
         self.assertIn(expected, str(self.assertRaises(ConfigError, self.read, text, **options)))
@@ -149,7 +154,8 @@ class SettingsTests(SynchronousTestCase):
         takeover = self.read('# ETCD_NAME="default"\n')
         expected = {"listen.etcd": "localhost:2379", "etcd.progress_interval": "10m", "kv.quota": "2GiB"}
         self.assertEqual(takeover.settings(), {**expected, "limits.payload": "2MiB"})
-        self.assertIn("--admit-plaintext", takeover.warnings[0])
+        self.assertIn("--keep-access", takeover.warnings[0])
+        self.assertIn("only localhost is served", takeover.warnings[1])
 
     def test_limits_are_kept_within_what_a_node_supports(self) -> None:
         takeover = self.read("ETCD_OPTS=--quota-backend-bytes -1 --max-request-bytes=33554432")
@@ -180,7 +186,7 @@ class SettingsTests(SynchronousTestCase):
         self.assertEqual(self.read("listen-client-urls: http://[::]:2379", admit_plaintext=True).warnings, ())
 
     def test_clients_are_admitted_only_with_an_option(self) -> None:
-        for text, option in ((YAML_FILE, "admit_certificates"), ("name: one", "admit_plaintext")):
+        for text, option in ((YAML_FILE, "admit_certificates"), (PLAINTEXT, "admit_plaintext")):
             closed, opened = self.read(text), self.read(text, **{option: True})
             self.assertEqual([getattr(each.port.settings, option) for each in (closed, opened)], [False, True])
             self.assertEqual((len(closed.warnings), opened.warnings), (1, ()))
@@ -188,7 +194,7 @@ class SettingsTests(SynchronousTestCase):
     def test_node_is_never_more_open_than_etcd(self) -> None:
         mixed = YAML_FILE.replace("https://127.0.0.1:2379", "http://127.0.0.1:2379")
         self.assert_rejected(mixed, "requires a certificate at https://192.0.2.1:2379", admit_plaintext=True)
-        self.assert_rejected("listen-client-urls: https://[::]:1", "has no http address", admit_plaintext=True)
+        self.assert_rejected(AUTO_TLS, "has no http address", admit_plaintext=True)
         self.assert_rejected("name: one", "omit --admit-certificates", admit_certificates=True)
         self.assert_rejected(f"{ENVIRONMENT}ETCD_CLIENT_CRL_FILE=/crl", "client-crl-file: has no equivalent")
         self.assert_rejected(f"{YAML_FILE}  allowed-cn: [app]", "allowed-cn: has no equivalent")
@@ -210,6 +216,38 @@ class SettingsTests(SynchronousTestCase):
     def test_warning_says_that_a_password_needs_no_certificate(self) -> None:
         self.assertIn("a password works without a certificate", self.read(YAML_FILE).warnings[0])
 
+    def test_policy_that_cannot_be_enforced_is_refused(self) -> None:
+        for text, expected in (
+            (f"{ENVIRONMENT}ETCD_CLIENT_CERT_ALLOWED_HOSTNAME=a", "allowed-hostname: has no equivalent"),
+            (f"{AUTO_TLS}ETCD_CLIENT_CRL_FILE=/crl", "client-crl-file: has no equivalent"),
+            (f"{PLAINTEXT}ETCD_HOST_WHITELIST=a", "host-whitelist: has no equivalent"),
+            (YAML_FILE.replace("PKI/ca.pem", ""), "trusted-ca-file: is needed"),
+            (f"{AUTO_TLS}ETCD_TRUSTED_CA_FILE=PKI/ca.pem", "cert-file: is needed"),
+            (f"{YAML_FILE}listen-client-http-urls: http://127.0.0.1:2382", "would also serve gRPC"),
+        ):
+            self.assert_rejected(text, expected, keep_access=True)
+
+    def test_unknown_authentication_gives_a_warning_and_the_policy_requires_it(self) -> None:
+        for option, authentication in (("keep_access", True), ("admit_plaintext", None)):
+            takeover = self.read(PLAINTEXT, **{option: True}).with_authentication(None)
+            self.assertIs(takeover.port.settings.authentication, authentication)
+            self.assertIn("it is unknown whether etcd had authentication", takeover.warnings[0])
+
+    def test_text_names_only_the_dropped_settings_that_change_behaviour(self) -> None:
+        more = "data-dir: /d\nproxy: 'off'\nelection-timeout: 5000\nenable-grpc-gateway: false\nnovel: 1\n"
+        _, text = describe(self.read(YAML_FILE + more, keep_access=True), Host(Path()))
+        self.assertEqual(re.findall(r"Warning: (\S+)", text), ["election-timeout", "enable-grpc-gateway", "novel"])
+        self.assertNotIn("data-dir", text)
+
+    def test_saved_settings_are_read_back_unchanged(self) -> None:
+        values = {"name": 'it\'s "a" #b\nETCD_AUTO_TLS=1 \\', "data-dir": "/größe"}
+        text = saved_text(EtcdFlags(Path(), {**values, "root-password": "secret"}))
+        self.assertEqual(read_flags(self.etcd.write(text)).values, values)
+
+    def test_process_that_is_not_etcd_is_rejected(self) -> None:
+        for pid, expected in ((os.getpid(), "not etcd"), (1 << 30, "neither a file nor a running process")):
+            self.assertIn(expected, str(self.assertRaises(ConfigError, read_source, Path(str(pid)))))
+
     def test_bad_input_is_explained(self) -> None:
         for text, expected in (
             ("", "has no settings"),
@@ -222,6 +260,9 @@ class SettingsTests(SynchronousTestCase):
             (MANIFEST.replace("hostPath: {path: PKI}", "secret: {}"), "is not in a hostPath volume"),
             (MANIFEST.replace("value: 192.0.2.1", "valueFrom: {fieldRef: x}"), "listen-client-urls: cannot expand"),
             ("[Service]\nExecStart=/usr/bin/etcd", "is a systemd unit"),
+            (PLAINTEXT.replace("http", "https"), "cert-file: is missing, but etcd needs it or auto-tls"),
+            ("ETCD_TLS_MIN_VERSION=1.3", "expected TLS1.2 or TLS1.3"),
+            ("ETCD_MAX_TXN_OPS=many", "expected a whole number of operations"),
             ("PATH=/bin", "sets no ETCD_ variable"),
             ('ETCD_NAME=a\nETCD_DATA_DIR="b\n', "etcd.conf:2: expected NAME=VALUE"),
             ("ETCD_OPTS=one", "expected one of etcd's flags, got 'one'"),
@@ -291,6 +332,10 @@ class RestoreTests(SynchronousTestCase):
             error = self.assertRaises(CommandError, self.restore, "--admit-certificates", *options)
             self.assertIn("etcd had authentication enabled", error.message)
         self.assertFalse(self.host.home.exists())
+
+    def test_snapshot_that_etcd_did_not_write_does_not_turn_authentication_off(self) -> None:
+        self.restore("--keep-access")
+        self.assertIs(self.host.config().etcd.authentication, True)
 
     def test_renewed_certificate_is_imported_and_reset_sets_it_aside(self) -> None:
         self.assertIn(f"cert import-etcd {self.etcd.file}", self.restore()["from_etcd"]["refresh"])

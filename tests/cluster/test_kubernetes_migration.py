@@ -219,7 +219,7 @@ class KubernetesMigrationTests(SynchronousTestCase):
         for path in self.hosts[0].folder.glob("*.db"):
             self.assertNotIn(path.name, blocks(PAGE, "console")[2], "the takeover could restore the rehearsal's data")
         self.follow_page()  # stops the API server and etcd
-        self.assertNotIn("Warning", rehearsal + self.follow_page())
+        self.assertEqual(re.findall(r"Warning: (\S+)", rehearsal + self.follow_page()), ["election-timeout"] * 6)
         self.wait(lambda: self.members() == [("normal", True)] * 3)
         self.follow_page()
         with self.kubernetes() as kube:
@@ -238,6 +238,6 @@ class KubernetesMigrationTests(SynchronousTestCase):
             get(kube, f"{NAMESPACE}/configmaps/renewed")
         self.assertEqual(self.on(self.hosts[0], "etcdctl member list").count("started"), 3)
         changed = {path.name for path, data in self.files().items() if data != files[path]}
-        names = ("server", "healthcheck-client", "apiserver-etcd-client")
+        names = ("server", "peer", "healthcheck-client", "apiserver-etcd-client")
         self.assertEqual(changed, {f"{name}.{suffix}" for name in names for suffix in ("crt", "key")})
         self.assertEqual(list(self.steps), [])

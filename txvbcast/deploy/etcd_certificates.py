@@ -10,6 +10,7 @@ from typing import Final
 import attrs
 from cryptography import x509
 
+from txvbcast.deploy.etcd_flag_effects import CERTIFICATE_FILTERS
 from txvbcast.deploy.etcd_flags import EtcdFlags
 from txvbcast.deploy.init_files import CERTS
 from txvbcast.errors import ConfigError
@@ -28,9 +29,6 @@ COPIES: Final = {
     "key": ETCD_CERTS / "server-key.pem",
     "client_ca": ETCD_CERTS / "client-ca.pem",
 }
-
-#: The flags that reject some certificates of a trusted CA, and have no equivalent.
-_RESTRICTIONS: Final = ("client-crl-file", "client-cert-allowed-hostname", "client-cert-allowed-cn")
 
 
 @attrs.frozen
@@ -59,7 +57,7 @@ class EtcdCertificates:
                 "key-file" if cert else "cert-file", "is missing; etcd needs both a certificate and a key"
             )
         ca = flags.path("trusted-ca-file")
-        for name in _RESTRICTIONS:
+        for name in CERTIFICATE_FILTERS:
             if ca and name in flags.values:
                 problem = "has no equivalent, so the node would accept certificates that etcd rejects"
                 raise flags.error(name, f"{problem}; to accept that, remove it from a copy of the file")

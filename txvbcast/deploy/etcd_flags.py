@@ -21,7 +21,11 @@ from txvbcast.config.file import read_text
 from txvbcast.config.names import short_repr
 from txvbcast.errors import ConfigError
 
+#: The default of ``listen-client-urls``.
+CLIENT_URL: Final = "http://localhost:2379"
+
 _FORMATS: Final = "specify etcd's YAML file, its environment file or its static pod manifest"
+USE_PROCESS: Final = "to read all settings, give --from-etcd the process ID of the running etcd"
 
 #: The flags that the YAML file has in the section ``client-transport-security``, by their keys there.
 _CLIENT_SECURITY: Final = {
@@ -106,6 +110,11 @@ def read_flags(file: Path) -> EtcdFlags:
         flags = _of_pod(file, document)
     else:
         return _of_yaml_file(file, document)
+    return with_config_file(flags)
+
+
+def with_config_file(flags: EtcdFlags) -> EtcdFlags:
+    """Return the flags of the configuration file that ``flags`` name, or ``flags`` if they name none."""
     if (named := flags.path("config-file")) is None:
         return flags
     return attrs.evolve(_of_yaml_file(named, _document(named, _text(named))), mounts=flags.mounts)
@@ -117,7 +126,7 @@ def _text(file: Path) -> str:
     return re.sub("\r\n?", "\n", read_text(file).removeprefix("\ufeff"))
 
 
-def _of_process(file: Path, words: Sequence[str], environment: Mapping[str, str]) -> dict[str, str]:
+def flags_of_command(file: Path, words: Sequence[str], environment: Mapping[str, str]) -> dict[str, str]:
     """Return the flags of a process with the given arguments and environment."""
     values = {
         name.removeprefix("ETCD_").lower().replace("_", "-"): value
@@ -142,14 +151,14 @@ def _of_process(file: Path, words: Sequence[str], environment: Mapping[str, str]
 def _of_environment_file(file: Path, text: str) -> EtcdFlags:
     environment = dict(_assignments(file, text))
     if environment.keys() & {"ExecStart", "Environment", "EnvironmentFile"}:
-        raise ConfigError(f'{file}: is a systemd unit; {_FORMATS}, or write the flags to a file as ETCD_OPTS="..."')
+        raise ConfigError(f"{file}: is a systemd unit; {USE_PROCESS}")
     if "ETCD_" not in text and "DAEMON_ARGS" not in environment:
         raise ConfigError(f"{file}: sets no ETCD_ variable; {_FORMATS}")
     try:
         words = shlex.split(" ".join(environment.get(name, "") for name in _ARGUMENT_VARIABLES))
     except ValueError as error:
         raise ConfigError(f"{file}: cannot split {' and '.join(_ARGUMENT_VARIABLES)} into flags: {error}") from error
-    return EtcdFlags(file, _of_process(file, words, environment))
+    return EtcdFlags(file, flags_of_command(file, words, environment))
 
 
 def _assignments(file: Path, text: str) -> Iterator[tuple[str, str]]:
@@ -220,7 +229,7 @@ def _yaml_text(name: str, value: object) -> str:
     if isinstance(value, dict):
         return "{...}" if value else ""
     if isinstance(value, bool) or value is None:
-        return "true" if value else ""
+        return "true" if value else "false" if value is False and name == "enable-grpc-gateway" else ""
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     return f"{value}ns" if isinstance(value, int) and name.endswith("notify-interval") else str(value)
@@ -289,7 +298,7 @@ def _of_pod(file: Path, document: Mapping[Any, Any]) -> EtcdFlags:
     def expanded(text: str) -> str:
         return re.sub(r"\$\((\w+)\)", lambda found: environment.get(found[1], found[0]), text)
 
-    values = {name: expanded(value) for name, value in _of_process(file, words, environment).items()}
+    values = {name: expanded(value) for name, value in flags_of_command(file, words, environment).items()}
     volumes = {each.name: Path(each.host_path.path) for each in pod.volumes or () if each.host_path}
     mounts = {
         PurePosixPath(each.mount_path): volumes[each.name] / each.sub_path if each.name in volumes else None

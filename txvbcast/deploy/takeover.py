@@ -5,22 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
 from txvbcast.config import Address, Config, EtcdConfig, KvConfig, LimitsConfig
 from txvbcast.config.addresses import is_wildcard, parse_address
+from txvbcast.config.etcd import TLS_VERSIONS, TXN_OPS_MAX
 from txvbcast.config.names import short_repr
 from txvbcast.config.settings import FLIGHT_BYTES_MAX
 from txvbcast.config.units import DURATION_S_MAX, SIZE_BYTES_MAX, format_duration, format_size
 from txvbcast.deploy.etcd_certificates import COPIES, EtcdCertificates
-from txvbcast.deploy.etcd_flags import EtcdFlags, read_flags
+from txvbcast.deploy.etcd_flag_effects import CERTIFICATE_FILTERS, TLS_FLAGS, TRANSLATED, warning_for
+from txvbcast.deploy.etcd_flags import CLIENT_URL, USE_PROCESS, EtcdFlags, read_flags
 from txvbcast.deploy.init_files import ClusterSpec, EtcdPortSpec
 from txvbcast.errors import ConfigError
 
 #: etcd's defaults, and its shortest progress interval.
-_CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
 _QUOTA_BYTES: Final = 2 << 30
 _PROGRESS_S: Final = 600.0
@@ -32,11 +33,9 @@ _MARGIN_BYTES: Final = 512 << 10
 #: The two names of the progress interval, the one that takes precedence first.
 _PROGRESS_FLAGS: Final = ("experimental-watch-progress-notify-interval", "watch-progress-notify-interval")
 _CLIENT_FLAGS: Final = ("listen-client-urls", "listen-client-http-urls")
-_TLS_FLAGS: Final = ("cert-file", "key-file", "trusted-ca-file", "client-cert-auth")
-_TRANSLATED: Final = (
-    *_PROGRESS_FLAGS, *_CLIENT_FLAGS,
-    "advertise-client-urls", "listen-metrics-urls", "quota-backend-bytes", "max-request-bytes",
-)  # fmt: skip
+
+_KEEP: Final = "add --keep-access to serve the same clients as etcd"
+_MORE_OPEN: Final = "so the node would accept clients that etcd rejects"
 
 #: The units of Go's durations, in seconds.
 _UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
@@ -59,7 +58,7 @@ class Takeover:
     :ivar file: the file that the user named.
     :ivar etcd_ports: the ports that are in use while etcd runs.
     :ivar dropped: the flags, or parts of flags, that are not carried over.
-    :ivar warnings: the clients that will not work as they did with etcd.
+    :ivar warnings: the differences from etcd that matter, with their remedies.
     """
 
     file: Path
@@ -77,36 +76,34 @@ class Takeover:
 
         :raises ConfigError: if a file is unusable, or a node with these settings would be more open than etcd.
         """
-        flags = read_flags(file)
-        clients = _urls(flags, _CLIENT_FLAGS[0], _CLIENT_URL) + _urls(flags, _CLIENT_FLAGS[1])
+        return cls.of(file, read_flags(file), admit_certificates, admit_plaintext)
+
+    @classmethod
+    def of(
+        cls,
+        file: Path,
+        flags: EtcdFlags,
+        admit_certificates: bool = False,
+        admit_plaintext: bool = False,
+        keep_access: bool = False,
+    ) -> Takeover:
+        """Like :meth:`read`, for flags that have been read.
+
+        :param keep_access: take over etcd's access policy. Authentication is on until :meth:`with_authentication`.
+        """
+        clients = _urls(flags, _CLIENT_FLAGS[0], CLIENT_URL) + _urls(flags, _CLIENT_FLAGS[1])
         listen = tuple(dict.fromkeys(url.address for url in clients if url.address))
         if not listen:
             raise flags.error(_CLIENT_FLAGS[0], "has no TCP address, and Unix sockets are not supported")
         tls, plain = ([url.text for url in clients if url.address and url.is_tls is each] for each in (True, False))
         certificates = EtcdCertificates.read(flags) if tls else None
-        has_ca = certificates is not None and bool(certificates.authorities)
-        if admit_certificates and not has_ca:
-            raise ConfigError(f"{flags.file}: has no https address with a trusted-ca-file; omit --admit-certificates")
-        has_cert_auth = certificates is not None and flags.is_on("client-cert-auth")
-        if admit_plaintext and (has_ca or has_cert_auth):
-            raise ConfigError(
-                f"{flags.file}: etcd requires a certificate at {tls[0]}, which --admit-plaintext would open to "
-                "everyone; omit the option, and move any plaintext clients to TLS"
-            )
-        if admit_plaintext and not plain:
-            raise ConfigError(f"{flags.file}: has no http address; omit --admit-plaintext")
-        if has_ca and not has_cert_auth and not admit_certificates:
-            raise flags.error(
-                "client-cert-auth",
-                "is off, so etcd's users need their passwords, but the node accepts a certificate with the user's name "
-                "instead; to accept that, turn it on in a copy of the file, or add --admit-certificates if etcd ran "
-                "without 'auth enable'",
-            )
+        if tls and certificates is None and not flags.is_on("auto-tls"):
+            raise flags.error("cert-file", f"is missing, but etcd needs it or auto-tls for {tls[0]}; {USE_PROCESS}")
 
         advertised, metrics = _urls(flags, "advertise-client-urls"), _urls(flags, "listen-metrics-urls")
         advertise = next((url for url in advertised if url.address and not is_wildcard(url.address.host)), None)
         metric = next((url for url in metrics if url.address and not url.is_tls), None)
-        dropped = [name for name in flags.values if name not in _TRANSLATED + (_TLS_FLAGS if certificates else ())]
+        dropped = [name for name in flags.values if name not in TRANSLATED + (TLS_FLAGS if certificates else ())]
         dropped += [f"listen-client-urls={url.text}" for url in clients if url.address is None]
         dropped += [f"advertise-client-urls={url.text}" for url in advertised if url != advertise]
         dropped += [f"listen-metrics-urls={url.text}" for url in metrics if url != metric]
@@ -119,17 +116,21 @@ class Takeover:
             client_ca=copies.get("client_ca"),
             admit_certificates=admit_certificates,
             admit_plaintext=admit_plaintext,
+            max_txn_ops=min(max(_txn_ops(flags), 1), TXN_OPS_MAX),
+            tls_min_version=_tls_min_version(flags),
         )
-        warnings = list(_client_warnings(settings, tls, plain))
-        warnings += [
-            f"listen.etcd: {each} is IPv4 only, unlike in etcd; for IPv6 clients, change it to [::]:{each.port}"
-            for each in listen
-            if each.host == "0.0.0.0"
+        if keep_access:
+            settings = _with_policy(settings, flags, clients)
+        else:
+            _check_admission(settings, flags, tls, plain)
+        warnings = [
+            *_client_warnings(settings, tls, plain),
+            *_limit_warnings(flags, listen),
+            *filter(None, (warning_for(each, flags.values.get(each, "")) for each in sorted(dropped))),
         ]
         request_bytes = _size(flags, "max-request-bytes")
-        if request_bytes > FLIGHT_BYTES_MAX:
-            warnings.append(f"writes of more than {format_size(FLIGHT_BYTES_MAX)} are rejected, which etcd accepted")
-        held = (*clients, *metrics, *_urls(flags, "listen-peer-urls", _PEER_URL))
+        held = {url.address.port for url in (*clients, *metrics) if url.address}
+        held.update(map(int, re.findall(r":([0-9]{1,5})\s*(?:,|$)", flags.values.get("listen-peer-urls", _PEER_URL))))
         return cls(
             file.absolute(),
             EtcdPortSpec(
@@ -138,10 +139,38 @@ class Takeover:
             certificates,
             max(0, _size(flags, "quota-backend-bytes") or _QUOTA_BYTES),  # a negative quota disables it
             min(max(request_bytes + _MARGIN_BYTES, LimitsConfig().payload), FLIGHT_BYTES_MAX),
-            frozenset(url.address.port for url in held if url.address),
+            frozenset(held),
             tuple(sorted(dropped)),
             tuple(warnings),
         )
+
+    def with_authentication(self, had_auth: bool | None) -> Takeover:
+        """Complete the takeover, given whether etcd had authentication enabled. None means that this is unknown.
+
+        :raises ConfigError: if an option would bypass that authentication.
+        """
+        settings, unknown = self.port.settings, "it is unknown whether etcd had authentication enabled"
+        if settings.has_policy and had_auth is None:
+            return self.with_warnings(f"{unknown}, so it is required; if etcd had none, set etcd.authentication: false")
+        if settings.has_policy:
+            takeover = self.with_settings(authentication=had_auth)
+            return takeover.with_warnings(*open_warnings(takeover.port))
+        if had_auth is False or not (settings.admit_certificates or settings.admit_plaintext):
+            return self
+        option = "--admit-certificates" if settings.admit_certificates else "--admit-plaintext"
+        if had_auth:
+            raise ConfigError(
+                f"etcd had authentication enabled, which {option} would bypass; use --keep-access instead"
+            )
+        return self.with_warnings(f"{unknown}; if it had, {option} bypasses it, so use --keep-access instead")
+
+    def with_settings(self, **changes: Any) -> Takeover:
+        """Return the takeover with changed attributes of the ``etcd`` section."""
+        return attrs.evolve(self, port=attrs.evolve(self.port, settings=attrs.evolve(self.port.settings, **changes)))
+
+    def with_warnings(self, *warnings: str) -> Takeover:
+        """Return the takeover with further warnings."""
+        return attrs.evolve(self, warnings=self.warnings + warnings)
 
     def with_limits(self, cluster: ClusterSpec) -> ClusterSpec:
         """Return a new cluster with etcd's quota and request size."""
@@ -163,34 +192,126 @@ class Takeover:
 
     def settings(self) -> dict[str, str]:
         """Return the node's settings as text, by YAML key."""
-        port, sources = self.port, self.certificates.sources if self.certificates else {}
-        settings = {
-            "listen.etcd": ", ".join(map(str, port.listen)),
-            "listen.etcd_metrics": port.metrics,
-            "advertise.etcd": port.advertise,
+        sources = self.certificates.sources if self.certificates else {}
+        return {
+            **port_settings(self.port),
             **{f"etcd.{name}": f"a copy of {path}" for name, path in sources.items()},
-            "etcd.admit_certificates": port.settings.admit_certificates and "true",
-            "etcd.admit_plaintext": port.settings.admit_plaintext and "true",
-            "etcd.progress_interval": format_duration(port.settings.progress_interval_s),
             "kv.quota": format_size(self.quota_bytes),
             "limits.payload": format_size(self.payload_bytes),
         }
-        return {key: str(value) for key, value in settings.items() if value}
+
+
+def port_settings(port: EtcdPortSpec) -> dict[str, str]:
+    """Return the addresses and settings of an etcd port as text, by YAML key."""
+    etcd, default = port.settings, EtcdConfig()
+    settings = {
+        "listen.etcd": ", ".join(map(str, port.listen)),
+        "listen.etcd_metrics": port.metrics,
+        "advertise.etcd": port.advertise,
+        "etcd.authentication": etcd.has_policy and str(etcd.authentication).lower(),
+        "etcd.plaintext_addresses": ", ".join(map(str, etcd.plaintext_addresses)),
+        "etcd.tls_addresses": ", ".join(map(str, etcd.tls_addresses)),
+        "etcd.client_certificates": etcd.tls_addresses and etcd.client_certificates,
+        **{f"etcd.{name}": getattr(etcd, name) for name in COPIES},
+        "etcd.admit_certificates": etcd.admit_certificates and "true",
+        "etcd.admit_plaintext": etcd.admit_plaintext and "true",
+        "etcd.max_txn_ops": etcd.max_txn_ops != default.max_txn_ops and etcd.max_txn_ops,
+        "etcd.tls_min_version": etcd.tls_min_version != default.tls_min_version and etcd.tls_min_version,
+        "etcd.progress_interval": format_duration(etcd.progress_interval_s),
+    }
+    return {key: str(value) for key, value in settings.items() if value}
+
+
+def open_warnings(port: EtcdPortSpec) -> list[str]:
+    """Return a warning if the port serves clients without any credentials."""
+    addresses = ", ".join(str(each) for each in port.listen if port.settings.policy_at(each).is_open)
+    warning = f"anyone who can connect to {addresses} may read and change all keys; check that etcd allowed that too"
+    return [warning] if addresses else []
+
+
+def _with_policy(settings: EtcdConfig, flags: EtcdFlags, clients: list[_Url]) -> EtcdConfig:
+    """Add etcd's access policy to the settings, or raise ConfigError if a node cannot enforce it."""
+    tls, plain = (
+        tuple(dict.fromkeys(url.address for url in clients if url.address and url.is_tls is each))
+        for each in (True, False)
+    )
+    names_users = flags.is_on("client-cert-auth")
+    filters = list(CERTIFICATE_FILTERS if tls else ())
+    if plain and "*" not in flags.text("host-whitelist").split(","):
+        filters.append("host-whitelist")
+    for name in filters:
+        if name in flags.values:
+            raise flags.error(
+                name, f"has no equivalent, {_MORE_OPEN}; to accept that, remove it from a copy of the file"
+            )
+    if tls and settings.client_ca is None and (names_users or "trusted-ca-file" in flags.values):
+        missing = "trusted-ca-file" if settings.cert else "cert-file"
+        raise flags.error(missing, "is needed to verify client certificates; add it to a copy of the file")
+    grpc = {(url.is_tls, url.address.host) for url in _urls(flags, _CLIENT_FLAGS[0], CLIENT_URL) if url.address}
+    for url in clients:
+        if url.address and not grpc & {(url.is_tls, host) for host in (url.address.host, "0.0.0.0", "::")}:
+            problem = f"{url.text} would also serve gRPC, {_MORE_OPEN}"
+            raise flags.error(_CLIENT_FLAGS[1], f"{problem}; move it to {_CLIENT_FLAGS[0]} in a copy of the file")
+    if tls and not names_users:  # a trusted-ca-file alone makes etcd require certificates
+        settings = attrs.evolve(settings, client_certificates="required" if settings.client_ca else "ignored")
+    return attrs.evolve(settings, authentication=True, plaintext_addresses=plain, tls_addresses=tls)
+
+
+def _check_admission(settings: EtcdConfig, flags: EtcdFlags, tls: list[str], plain: list[str]) -> None:
+    """Raise ConfigError if a node without etcd's access policy would give keys to clients that etcd refused."""
+    has_ca, has_cert_auth = bool(settings.client_ca), bool(settings.cert) and flags.is_on("client-cert-auth")
+    if settings.admit_certificates and not has_ca:
+        raise ConfigError(f"{flags.file}: has no https address with a trusted-ca-file; omit --admit-certificates")
+    if settings.admit_plaintext and (has_ca or has_cert_auth):
+        raise ConfigError(
+            f"{flags.file}: etcd requires a certificate at {tls[0]}, which --admit-plaintext would open to "
+            "everyone; use --keep-access instead"
+        )
+    if settings.admit_plaintext and not plain:
+        raise ConfigError(f"{flags.file}: has no http address; omit --admit-plaintext")
+    if has_ca and not has_cert_auth and not settings.admit_certificates:
+        raise flags.error(
+            "client-cert-auth",
+            f"is off, so etcd's users need their passwords, but the node would accept a certificate instead; {_KEEP}",
+        )
 
 
 def _client_warnings(settings: EtcdConfig, tls: list[str], plain: list[str]) -> Iterator[str]:
-    if plain and not settings.admit_plaintext:
-        advice = "move them to TLS" if settings.client_ca else "--admit-plaintext (etcd.admit_plaintext) admits them"
-        yield f"the plaintext clients of {', '.join(plain)} are rejected; {advice}"
     if tls and settings.cert is None:
         yield "etcd had no cert-file, so TLS clients get the node's certificate, and need the new cluster's ca.pem"
+    if settings.has_policy:
+        return
+    if plain and not settings.admit_plaintext:
+        yield f"the plaintext clients of {', '.join(plain)} are rejected; {_KEEP}"
     if tls and settings.client_ca is None:
-        yield "etcd had no trusted-ca-file, so TLS clients need a password, or a certificate of the new cluster"
+        yield f"etcd had no trusted-ca-file, so TLS clients need a password, or a certificate of the cluster; {_KEEP}"
     if settings.client_ca and not settings.admit_certificates:
         yield (
             "a certificate alone works only if a user has its common name, and a password works without a certificate; "
-            "if etcd ran without 'auth enable', --admit-certificates (etcd.admit_certificates) admits all certificates"
+            + _KEEP
         )
+
+
+def _limit_warnings(flags: EtcdFlags, listen: tuple[Address, ...]) -> Iterator[str]:
+    if _CLIENT_FLAGS[0] not in flags.values:
+        yield f"{_CLIENT_FLAGS[0]} is not set, so only localhost is served; {USE_PROCESS}"
+    for each in listen:
+        if each.host == "0.0.0.0":
+            yield f"listen.etcd: {each} is IPv4 only, unlike in etcd; for IPv6 clients, change it to [::]:{each.port}"
+    if _txn_ops(flags) > TXN_OPS_MAX:
+        yield f"max-txn-ops is lowered to {TXN_OPS_MAX}; split larger transactions"
+    if _size(flags, "max-request-bytes") > FLIGHT_BYTES_MAX:
+        yield f"writes of more than {format_size(FLIGHT_BYTES_MAX)} are rejected, which etcd accepted; split them"
+
+
+def _txn_ops(flags: EtcdFlags) -> int:
+    return _size(flags, "max-txn-ops", "operations") or EtcdConfig().max_txn_ops
+
+
+def _tls_min_version(flags: EtcdFlags) -> str:
+    if (version := flags.text("tls-min-version", TLS_VERSIONS[0])) not in TLS_VERSIONS:
+        raise flags.error("tls-min-version", f"expected {' or '.join(TLS_VERSIONS)}, got {short_repr(version)}")
+    return version
 
 
 def _urls(flags: EtcdFlags, name: str, default: str = "") -> list[_Url]:
@@ -210,12 +331,12 @@ def _urls(flags: EtcdFlags, name: str, default: str = "") -> list[_Url]:
     return urls
 
 
-def _size(flags: EtcdFlags, name: str) -> int:
+def _size(flags: EtcdFlags, name: str, unit: str = "bytes") -> int:
     text = flags.text(name, "0")
     try:
         return min(int(text, 0), SIZE_BYTES_MAX)
     except ValueError:
-        raise flags.error(name, f"expected a whole number of bytes, got {short_repr(text)}") from None
+        raise flags.error(name, f"expected a whole number of {unit}, got {short_repr(text)}") from None
 
 
 def _progress_interval_s(flags: EtcdFlags) -> float:

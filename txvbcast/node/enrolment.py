@@ -181,6 +181,15 @@ class Enrolment:
         invitation = self._invitations.find(_digest(secret))
         return invitation is not None and self._state(invitation) in ("open", "joining")
 
+    async def check(self, secret: bytes, public_key: CertificatePublicKeyTypes) -> Invitation:
+        """Return the invitation that :meth:`admit` would use, and change nothing.
+
+        :raises InvalidToken: if the invitation cannot be used with this key.
+        """
+        self.issuer()
+        await self._node.read_barrier(MASTER_S)
+        return self._usable(_digest(secret), key_digest(public_key))
+
     async def admit(
         self, secret: bytes, public_key: CertificatePublicKeyTypes, peer: Address, lifetime: datetime.timedelta | None
     ) -> tuple[Invitation, x509.Certificate]:
@@ -192,10 +201,8 @@ class Enrolment:
         :raises OtherNodeJoining: if the call should be repeated later.
         :raises ConfigError: if the CA has expired.
         """
-        self.issuer()
         digest, key = _digest(secret), key_digest(public_key)
-        await self._node.read_barrier(MASTER_S)
-        invitation = self._usable(digest, key)
+        invitation = await self.check(secret, public_key)
         self._check_certifiable(public_key, [peer.host])
         if not invitation.key:
             await self._execute(ClaimInvitation(digest, key))

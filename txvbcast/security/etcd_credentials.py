@@ -11,17 +11,25 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from OpenSSL import SSL
 
-from txvbcast.config import Config
+from txvbcast.config import Config, EtcdConfig
 from txvbcast.config.addresses import is_wildcard
+from txvbcast.config.declaration import Section
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import has_host
 from txvbcast.security.credentials import expiry_warning, first_to_expire
-from txvbcast.security.files import PrivateKey, check_complete, read_certificates, read_key
+from txvbcast.security.files import PrivateKey, check_complete, encode_certificates, read_certificates, read_key
 from txvbcast.security.identity import check_user
 from txvbcast.security.permissions import ADMIN
+from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.status import EtcdPortStatus
 
 _MS: Final = datetime.timedelta(milliseconds=1)
+
+#: The keys of the ``etcd`` section that a joining host inherits with etcd's access policy.
+_INHERITED: Final = (
+    "authentication", "plaintext_addresses", "tls_addresses", "client_certificates", "max_txn_ops", "tls_min_version",
+    "progress_interval",
+)  # fmt: skip
 
 
 @attrs.frozen
@@ -147,3 +155,21 @@ def status_of(config: Config, credentials: EtcdCredentials, now: datetime.dateti
         "client_ca_valid_ms": None if ca_end is None else (ca_end - now) // _MS,
         "missing_hosts": _missing_hosts(config, credentials),
     }
+
+
+def offer_of(config: Config, credentials: EtcdCredentials, had_auth: bool | None) -> EtcdOffer:
+    """Describe the etcd port for a joining host."""
+    etcd = config.etcd
+    if not etcd.has_policy or config.listen.etcd is None:
+        return EtcdOffer(had_auth, etcd.compared())
+    declared = Section(EtcdConfig).settings.items()
+    own = next(member.peer for member in config.members if member.id == config.node_id)
+    return EtcdOffer(
+        had_auth,
+        etcd.compared(),
+        {each.key: each.type.to_yaml(getattr(etcd, name)) for name, each in declared if each.key in _INHERITED},
+        encode_certificates(credentials.client_authorities),
+        own.host if is_wildcard(config.listen.peer.host) else config.listen.peer.host,
+        str(config.advertised.etcd),
+        str(config.listen.etcd_metrics or ""),
+    )

@@ -44,6 +44,7 @@ from txvbcast.node.absence.drain import Drain
 from txvbcast.node.enrolment import Enrolment
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.audit import AuditTrail
+from txvbcast.security.etcd_credentials import offer_of
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import RunningNode
 from txvbcast.service.tcp_ports import LISTEN_BACKLOG, Endpoint, TcpPorts
@@ -276,7 +277,13 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         access=components.users,
         users=context.user_admin,
         actions=node.actions,
-        enrolment=EnrolmentRequests(node.driver, enrolment, lambda: components.config, components.reactor),
+        enrolment=EnrolmentRequests(
+            node.driver,
+            enrolment,
+            lambda: components.config,
+            components.reactor,
+            lambda: offer_of(components.config, components.etcd_credentials, components.users.etcd_had_auth),
+        ),
         reload=context.reload,
         viewer_tokens=node.viewer_tokens,
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),

@@ -35,6 +35,7 @@ class EndpointSide(Side):
             kv=SimpleNamespace(alarms=self.alarms),
             access=self,
             stalled=str,
+            is_learner=True,
         )
         return documents(
             node, lambda: self.stopping, lambda accepted: self.rendering, self.by_header, self.strict_health
@@ -81,6 +82,10 @@ class EndpointTests(SynchronousTestCase):
         self.assertEqual(json.loads(self.get("/health")[1]), {"health": "false", "reason": "RAFT NO LEADER"})
         paths = ("/readyz?exclude=linearizable_read", "/readyz/data_corruption", "/readyz/linearizable_read")
         self.assertEqual([self.get(path)[0] for path in paths], [200, 200, 503])
+
+    def test_endpoints_of_etcd_3_6_are_served(self) -> None:
+        self.assertEqual(json.loads(self.get("/version")[1])["storage"], "3.6.0")
+        self.assertEqual(self.get("/readyz/non_learner"), (503, "[-]non_learner failed: the node is a learner\n"))
 
     def test_stopping_node_is_live_but_not_ready(self) -> None:
         self.side.stopping = "node 1 is stopping"

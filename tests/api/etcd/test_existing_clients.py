@@ -72,6 +72,10 @@ class SettingsTests(unittest.SynchronousTestCase):
             ("a:4", "etcd: {key: k}", "etcd.key: needs etcd.cert"),
             ("a:4", "etcd: {admit_certificates: true}", "etcd.admit_certificates: needs etcd.client_ca"),
             ("a:4", "etcd: {client_ca: c}", "etcd.client_ca: TLS is disabled"),
+            ("a:4", "etcd: {tls_addresses: [a:4]}", "etcd.tls_addresses: needs etcd.authentication"),
+            ("a:4", "etcd: {authentication: true}", "add a:4 to etcd.tls_addresses or"),
+            ("a:4", "etcd: {authentication: true, tls_addresses: [b:4]}", "b:4 is not in listen.etcd"),
+            ("a:4", "etcd: {authentication: true, admit_plaintext: true}", "cannot be combined"),
         ):
             self.assertIn(error, str(self.assertRaises(ConfigError, self.parse, written, more)))
 
@@ -287,3 +291,32 @@ class EtcdctlTests(EtcdPortCase):
                 await self.etcdctl(*command.split(), is_plain=is_plain)
             self.assertIn(b"saved-value", file.read_bytes())
             self.assertNotIn(b"hidden-user", file.read_bytes())
+
+
+@extended
+class PolicyTests(EtcdPortCase):
+    async def follow_etcd(self, certificates: str) -> None:
+        await self.signer.stopService()
+        tls = [f"127.0.0.{k}:{self.etcd_port}" for k in (1, 2)]
+        self.configure(etcd={"authentication": True, "tls_addresses": tls, "client_certificates": certificates})
+        self.signer = await JoinCase.start(self, "h1")
+
+    async def test_ignored_certificate_with_a_wrong_signature_names_no_user(self) -> None:
+        await self.follow_etcd("ignored")
+        admin = attrs.evolve(self.host("h1").certs.files("admin"), ca=self.ca.path)
+        self.assertIn("header", await self.call(admin, *PUT))
+        encoded = bytearray(ssl.PEM_cert_to_DER_cert(admin.certificate.read_text()))
+        encoded[-1] ^= 1
+        admin.certificate.write_text(ssl.DER_cert_to_PEM_cert(bytes(encoded)))
+        self.assertEqual(await self.call(admin, *PUT), ANONYMOUS)
+
+    async def test_required_certificate_that_is_revoked_loses_its_connections(self) -> None:
+        await self.follow_etcd("required")
+        self.assertEqual(await self.call(self.app, *PUT), ANONYMOUS)
+        idle = self.connect(self.app)
+        await deferToThread(idle.connect)
+        await self.vbcast("cert", "revoke", self.app.certificate)
+        with contextlib.suppress(ConnectionError, ssl.SSLError):
+            self.assertEqual(await deferToThread(idle.sock.recv, 1), b"")
+        with self.assertRaises(OSError):
+            await self.call(self.app, *PUT)

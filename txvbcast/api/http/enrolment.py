@@ -23,7 +23,7 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.routing import route
 from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.listeners.authentication import Attempts, Paused
-from txvbcast.config import Config
+from txvbcast.config import Config, EtcdConfig
 from txvbcast.config.addresses import check_host, is_wildcard
 from txvbcast.config.shared import shared_settings
 from txvbcast.errors import ConfigError
@@ -38,6 +38,7 @@ from txvbcast.security.invitations import TTL_S_MAX
 from txvbcast.security.join_token import JoinToken, Secret, fingerprint
 from txvbcast.security.requirements import ADMIN, INVITED, NODE, NOTHING
 from txvbcast.security.signing_requests import requested_key
+from txvbcast.wire.etcd_offer import EtcdOffer
 from txvbcast.wire.messages import Role
 
 #: The default lifetime of an invitation.
@@ -76,6 +77,7 @@ class JoinBody(_Body, frozen=True):
     secret: Secret
     csr: str
     peer: str
+    dry_run: bool = False
 
 
 class RenewalBody(_Body, frozen=True):
@@ -89,14 +91,21 @@ class EnrolmentRequests:
     """The handlers that invite hosts, admit them, and renew their certificates.
 
     :param config: returns the node's current configuration.
+    :param etcd_offer: describes the node's etcd port for a joining host.
     """
 
     def __init__(
-        self, node: AdminNode, enrolment: Enrolment, config: Callable[[], Config], clock: IReactorTime
+        self,
+        node: AdminNode,
+        enrolment: Enrolment,
+        config: Callable[[], Config],
+        clock: IReactorTime,
+        etcd_offer: Callable[[], EtcdOffer] = EtcdOffer,
     ) -> None:
         self._node = node
         self._enrolment = enrolment
         self._config = config
+        self._etcd_offer = etcd_offer
         self._attempts = Attempts(clock)
         self._joins = 0
 
@@ -107,6 +116,9 @@ class EnrolmentRequests:
         with _as_problems():
             credentials = self._enrolment.credentials
         document = {"ca": encode_certificates(credentials.authorities), "signer": credentials.issuer is not None}
+        is_usual = self._etcd_offer().had_auth is None and self._config().etcd.compared() == EtcdConfig().compared()
+        if not is_usual or not self._node.has_caught_up:  # a new disk may still lack the record
+            document["from_etcd"] = True
         return respond(request, document)
 
     @route("GET", "/v1/settings", ADMIN)
@@ -168,6 +180,10 @@ class EnrolmentRequests:
         self._joins += 1
         try:
             with _as_problems():
+                if body.dry_run:
+                    role = (await self._enrolment.check(body.secret, public_key)).role
+                    offer = None if role is Role.WITNESS else msgspec.to_builtins(self._etcd_offer())
+                    return respond(request, {"role": role.value, "etcd": offer})
                 invitation, certificate = await self._enrolment.admit(body.secret, public_key, peer, self._lifetime())
         finally:
             self._joins -= 1

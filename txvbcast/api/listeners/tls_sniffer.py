@@ -200,12 +200,20 @@ class TlsSniffer(Factory):
 
     def close_on_withdrawal(self, auth: AuthContext, tcp: Any) -> Callable[[], None]:
         """Abort a connection when its certificate is withdrawn. Return a function that cancels this."""
+        timer: IDelayedCall | None = None
 
         def close() -> None:
+            nonlocal timer
             tcp.stopReading()
-            self._reactor.callLater(FINAL_RESPONSE_S, tcp.abortConnection)
+            timer = self._reactor.callLater(FINAL_RESPONSE_S, tcp.abortConnection)
 
-        return self._access.on_withdrawal(auth, close)
+        def cancel() -> None:
+            release()
+            if timer is not None and timer.active():
+                timer.cancel()
+
+        release = self._access.on_withdrawal(auth, close)
+        return cancel
 
 
 def _with_key(key: bytes) -> AuthContext:

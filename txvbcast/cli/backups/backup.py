@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
+import attrs
 import click
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
@@ -18,6 +19,7 @@ from txvbcast.admin_client.http_client import STREAM_SILENCE_S
 from txvbcast.api.etcd.dbfile.reader import HEAD_BYTES, is_snapshot, open_snapshot
 from txvbcast.cli.atomic_file import data_file
 from txvbcast.cli.backups.backup_from_etcd import EtcdImport
+from txvbcast.cli.backups.backup_origin import BackupOrigin
 from txvbcast.cli.backups.backup_source import choose_source
 from txvbcast.cli.hosts.create import (
     INVITE_OTHERS,
@@ -39,7 +41,7 @@ from txvbcast.cli.hosts.host import (
     warn_if_loopback,
 )
 from txvbcast.cli.hosts.revision_jump import revision_jump_option
-from txvbcast.cli.hosts.takeover import describe, print_dry_run, read_takeover, takeover_options
+from txvbcast.cli.hosts.takeover import ReadEtcd, describe, print_dry_run, takeover_options
 from txvbcast.cli.input_files import peek, seekable
 from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command
 from txvbcast.config import Config
@@ -47,7 +49,6 @@ from txvbcast.config.file import load
 from txvbcast.config.units import format_approximate_size
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.formats.backup_format import BackupHeader, mark_without_quorum, unpack
-from txvbcast.node.formats.restored_log import membership_of
 from txvbcast.runtime.text import printable
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.store.database import DATABASE_NAME
@@ -123,10 +124,7 @@ def restore(
     directory: Path | None,
     address: str | None,
     certs: Path | None,
-    etcd_file: Path | None,
-    admit_certificates: bool,
-    admit_plaintext: bool,
-    dry_run: bool,
+    read_etcd: ReadEtcd,
     listen: str,
     port: int | None,
     home: Path | None,
@@ -149,13 +147,14 @@ def restore(
     jumps ahead and its history counts as compacted, so fencing tokens keep rising.
 
     FILE may also be an etcd snapshot, from etcdctl snapshot save. Its keys, revisions, leases, users and roles are
-    restored, and the output says what could not be carried over. With --host and --from-etcd, etcd's clients
-    keep their addresses and certificates.
+    restored, and the output says what could not be carried over. With --host, --from-etcd and --keep-access, etcd's
+    clients keep their addresses and credentials.
 
     Nothing is overwritten. If FILE is corrupt, nothing is restored. If the command is interrupted, run it again; it
     names any directory that you must remove first.
     """
-    takeover = read_takeover(etcd_file, admit_certificates, admit_plaintext, dry_run)
+    source = read_etcd()
+    takeover, dry_run = (None, False) if source is None else (source.takeover(), source.dry_run)
     if directory is not None and not (address or certs or listen or port or systemd or no_start or takeover):
         _restore_into(directory, node_id, file, not skip_hash_check, small_jump, as_json)
         return
@@ -169,18 +168,13 @@ def restore(
     node, defaults = check_node()
     kept = CertDirectory(certs) if certs else host.certs if host.certs.ca_key.exists() else None
 
-    def avoid_removed_id(chunks: Iterator[bytes]) -> None:
-        """Choose a new ID if node 1 was removed, because its certificate would otherwise be valid again."""
-        nonlocal node
-        table = membership_of(chunks)
-        if node.number in table.removed:
-            node, _ = check_node(max(*table.removed, *(m.node_id for m in table.members)) + 1)
-
-    first_pass = None if kept is None else avoid_removed_id
-    with _restoring(file), _read_backup(file, defaults, not skip_hash_check, first_pass) as (chunks, from_etcd):
-        if (admit_certificates or admit_plaintext) and from_etcd is not None and from_etcd.had_auth:
-            option = "--admit-certificates" if admit_certificates else "--admit-plaintext"
-            raise StoreError(f"etcd had authentication enabled, which {option} would bypass; omit the option")
+    examines = kept is not None or takeover is not None
+    with _restoring(file), _read_backup(file, defaults, not skip_hash_check, examines) as (chunks, from_etcd, origin):
+        if kept is not None and node.number in origin.removed:  # its certificate would otherwise be valid again
+            node, _ = check_node(origin.highest_id + 1)
+        if takeover is not None:
+            takeover = origin.applied_to(takeover)
+            node = attrs.evolve(node, etcd=takeover.port)
         if dry_run:
             header = _check(chunks)
             config = host.plan(node, restored_cluster(header, host, node, kept, takeover))
@@ -219,7 +213,7 @@ def _restore_into(
     config = _config(directory, node_id)
     with (
         _restoring(file),
-        _read_backup(file, config, checks_hash) as (chunks, from_etcd),
+        _read_backup(file, config, checks_hash) as (chunks, from_etcd, _),
         keeping_owner(config.data_dir),
     ):
         header = restore_to(chunks, config, small_jump)
@@ -256,7 +250,7 @@ def _verify_directory(path: Path) -> tuple[dict[str, Any], str]:
 
 
 def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
-    with _read_backup(str(path)) as (chunks, from_etcd):
+    with _read_backup(str(path)) as (chunks, from_etcd, _):
         return _describe(_check(chunks), from_etcd)
 
 
@@ -298,28 +292,28 @@ def _read_backup(
     name: str,
     config: Config | None = None,
     checks_hash: bool = True,
-    first_pass: Callable[[Iterator[bytes]], None] | None = None,
-) -> Iterator[tuple[Iterator[bytes], EtcdImport | None]]:
+    examines: bool = False,
+) -> Iterator[tuple[Iterator[bytes], EtcdImport | None, BackupOrigin]]:
     """Provide the chunks of the backup in a file. If the file is an etcd snapshot, also provide its conversion.
 
     :param config: the node that the backup is for, if any.
-    :param first_pass: reads the backup beforehand, unless it is an etcd snapshot. A pipe is then copied to a file.
+    :param examines: whether to read a backup beforehand, to find its origin. A pipe is then copied to a file.
     """
     with ExitStack() as stack:
-        from_etcd = None
+        from_etcd, origin = None, BackupOrigin()
         try:
             head, file = peek(stack.enter_context(_opened(name)), HEAD_BYTES)
             if is_snapshot(head):
                 snapshot = stack.enter_context(open_snapshot(stack.enter_context(seekable(file)), checks_hash))
                 from_etcd = EtcdImport(snapshot, config)
-            elif first_pass is not None:
+                origin = BackupOrigin.of_etcd(snapshot)
+            elif examines:
                 file = stack.enter_context(seekable(file))
-                file.seek(0)
-                first_pass(_chunks(file))
+                origin = BackupOrigin.of_backup(lambda: _from_start(file))
                 file.seek(0)
         except OSError as error:
             raise StoreError(f"cannot read the backup: {error.strerror}") from error
-        yield _chunks(file) if from_etcd is None else from_etcd.backup(), from_etcd
+        yield _chunks(file) if from_etcd is None else from_etcd.backup(), from_etcd, origin
 
 
 def _describe(header: BackupHeader, from_etcd: EtcdImport | None, end: str = "") -> tuple[dict[str, Any], str]:
@@ -335,6 +329,11 @@ def _opened(file: str) -> Any:
             raise click.UsageError("cannot read the backup: stdin is closed")
         return nullcontext(sys.stdin.buffer)
     return open(file, "rb")
+
+
+def _from_start(file: IO[bytes]) -> Iterator[bytes]:
+    file.seek(0)
+    return _chunks(file)
 
 
 def _chunks(file: IO[bytes]) -> Iterator[bytes]:

@@ -55,11 +55,6 @@ class EtcdImport:
         """Whether the keys and values exceed the node's ``kv.quota``."""
         return self._config is not None and 0 < self._config.kv.quota_bytes < self._counts["bytes"]
 
-    @property
-    def had_auth(self) -> bool | None:
-        """Whether etcd had authentication enabled, or None if that is unknown."""
-        return self._snapshot.had_auth
-
     def backup(self) -> Iterator[bytes]:
         """Yield the backup in chunks. Its cluster ID is empty, because no txvbcast cluster has made it."""
         origin = ("etcd", "", _NODE_ID, (_NODE_ID,))

@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 import attrs
 import click
+import msgspec
 
 from txvbcast.admin_client.exit_codes import CommandError, ExitCode
 from txvbcast.admin_client.http_client import SHORT_S, Api, ApiResponse
@@ -30,7 +31,8 @@ from txvbcast.cli.hosts.host import (
     systemd_option,
     warn_if_loopback,
 )
-from txvbcast.cli.hosts.takeover import describe, print_dry_run, read_takeover, takeover_options
+from txvbcast.cli.hosts.join_etcd import JoiningPort
+from txvbcast.cli.hosts.takeover import EtcdSource, ReadEtcd, describe, print_dry_run, takeover_options
 from txvbcast.cli.session import Duration, json_command, read_input
 from txvbcast.config import Config
 from txvbcast.deploy.init_files import DEFAULT_HOST, NodeSpec, bare
@@ -41,9 +43,10 @@ from txvbcast.runtime.text import printable
 from txvbcast.security.ca import new_key
 from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.credentials import CredentialFiles, read_authorities
-from txvbcast.security.files import read_key, write_certificates, write_key
+from txvbcast.security.files import PrivateKey, read_key, write_certificates, write_key
 from txvbcast.security.join_token import JoinToken, fingerprint, parse_token
 from txvbcast.security.signing_requests import signing_request
+from txvbcast.wire.etcd_offer import EtcdOffer
 
 #: Pause before a request is repeated that the cluster could not serve yet.
 RETRY_S: Final = 0.5
@@ -107,10 +110,7 @@ def join(
     text: str | None,
     file: str | None,
     address: str | None,
-    etcd_file: Path | None,
-    admit_certificates: bool,
-    admit_plaintext: bool,
-    dry_run: bool,
+    read_etcd: ReadEtcd,
     listen: str,
     port: int | None,
     wait_s: float | None,
@@ -127,19 +127,16 @@ def join(
 
     The command verifies the cluster against the token, creates the node's key, gets its certificate from the signer,
     and writes its configuration. With the Debian package, it also starts the service. The node becomes a voter once it
-    has caught up.
+    has caught up. If the cluster replaced etcd with --keep-access, the node inherits that policy.
 
     If the command fails halfway, run it again on the same host. No other host can use the token after that.
 
     --dry-run needs no token, and does not contact the cluster.
     """
-    takeover = read_takeover(etcd_file, admit_certificates, admit_plaintext, dry_run)
-    if takeover is not None and dry_run:
-        host = Host.at(home, systemd)
-        host.check_no_node()
+    source = read_etcd()
+    if source is not None and source.dry_run:
         node = node_at(1, bare(address or DEFAULT_HOST), port or FIRST_PORT, listen=listen)
-        host.check_free(attrs.evolve(node, etcd=takeover.port), takeover.etcd_ports)
-        print_dry_run(*describe(takeover, host), as_json)
+        _rehearse(source, Host.at(home, systemd), node, as_json)
         return
     try:
         token = parse_token(read_input(text, file, "token").decode(errors="replace"))
@@ -156,8 +153,8 @@ def join(
     host.check_no_node()
     api = retries.call(lambda: _verified_signer(token, host))
     node = node_at(token.node_id, bare(address) if address else own_address(api.url), port or token.port, listen=listen)
-    if takeover is not None:
-        node = attrs.evolve(node, etcd=takeover.port)
+    etcd = retries.call(lambda: _etcd_port(api, token, host, node, source, port is not None))
+    node = attrs.evolve(node, etcd=etcd.port)
     host.check_free(node)
     response = _enrol(api, token, host, node, retries)
     files = host.certs.files(node.name)
@@ -166,19 +163,48 @@ def join(
     mode = "both" if response.field("insecure", bool) else "tls"
     cluster = joined_cluster(response, node, mode, _settings(response, files))
     if response.field("role", str) == "witness":
-        if takeover is not None:
+        if source is not None:
             click.echo("Warning: a witness serves no clients, so --from-etcd is ignored", err=True)
-        node, takeover = attrs.evolve(node, witness=True, etcd=None), None
-    if takeover is not None and takeover.certificates is not None:
-        host.copy_certificates(takeover.certificates)
+        node, etcd = attrs.evolve(node, witness=True, etcd=None), JoiningPort()
+    etcd.install(host)
     config = host.install(node, cluster)
     warn_if_loopback(node)
     summary = printable(f"Joined cluster {config.cluster_name} as node {node.number}, at {node.address(0)}.")
     next_step, details = "'vbcast status' shows when it has caught up.", {"changed": True} if if_missing else {}
-    if takeover is not None:
-        taken, settings = describe(takeover.within(config), host)
-        details, summary = {**details, **taken}, f"{summary}\n{settings}"
+    taken, settings = etcd.describe(config, host)
+    details, summary = {**details, **taken}, f"{summary}\n{settings}".rstrip()
     host.start(config, no_start, as_json, summary, next_step, setup_platform, **details)
+
+
+def _rehearse(source: EtcdSource, host: Host, node: NodeSpec, as_json: bool) -> None:
+    takeover = source.takeover()
+    host.check_no_node()
+    host.check_free(attrs.evolve(node, etcd=takeover.port), takeover.etcd_ports)
+    print_dry_run(*describe(takeover, host, knows_auth=False), as_json)
+
+
+def _etcd_port(
+    api: AnonymousApi, token: JoinToken, host: Host, node: NodeSpec, source: EtcdSource | None, has_port: bool
+) -> JoiningPort:
+    """Choose the node's etcd port after a dry run, so that a refusal leaves the token and the cluster unchanged."""
+    offer = EtcdOffer()
+    if api.get("/v1/ca", wait_s=CHANGE_S).to_json().get("from_etcd"):
+        path = host.certs.files(node.name).key
+        body = {**_request(token, node, read_key(path) if path.exists() else new_key()), "dry_run": True}
+        response = api.send("POST", "/v1/join", body=body, wait_s=CHANGE_S, changes=False)
+        if response.field("role", str) == "witness":
+            return JoiningPort()
+        try:
+            offer = msgspec.convert(response.field("etcd", dict), EtcdOffer)
+        except msgspec.ValidationError as error:
+            raise response.not_understood(f"the response field 'etcd' is invalid: {error}") from error
+    if source is not None:
+        return JoiningPort.taken_over(source, offer)
+    return JoiningPort.inherited(offer, host, node, has_port, own_address(api.url) if offer.settings else "")
+
+
+def _request(token: JoinToken, node: NodeSpec, key: PrivateKey) -> dict[str, str]:
+    return {"secret": base64.b64encode(token.secret).decode(), "csr": signing_request(key), "peer": node.address(0)}
 
 
 def _is_same_cluster(token: JoinToken, config: Config) -> bool:
@@ -213,8 +239,7 @@ def _enrol(api: AnonymousApi, token: JoinToken, host: Host, node: NodeSpec, retr
     directories, is_new = host.make_directories(), not path.exists()
     if is_new:
         write_key(path, new_key())
-    secret = base64.b64encode(token.secret).decode()
-    body = {"secret": secret, "csr": signing_request(read_key(path)), "peer": node.address(0)}
+    body = _request(token, node, read_key(path))
     try:
         return retries.call(lambda: api.send("POST", "/v1/join", body=body, wait_s=CHANGE_S))
     except CommandError as failed:

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, TypeVar
 
+import attrs
 import click
 
+from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.hosts.host import Host, home_option, refusing
 from txvbcast.cli.session import json_command
+from txvbcast.config.file import read_text
 from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS, EtcdCertificates
-from txvbcast.deploy.etcd_flags import read_flags
+from txvbcast.deploy.etcd_flags import EtcdFlags, read_flags
+from txvbcast.deploy.etcd_process import SAVED, is_process, read_source, saved_text
 from txvbcast.deploy.takeover import Takeover
 from txvbcast.errors import ConfigError
 from txvbcast.runtime.text import printable
@@ -22,42 +28,99 @@ from txvbcast.security.ca import format_time
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def takeover_options(command: F) -> F:
-    """Add the options that :func:`read_takeover` takes."""
-    for name, text in (
-        ("--dry-run", "check and describe the takeover, and change nothing. etcd may still run."),
-        ("--admit-plaintext", "give plaintext clients of the etcd port access to all keys."),
-        ("--admit-certificates", "give every certificate of etcd's client CA access to all keys."),
-    ):
-        command = click.option(name, is_flag=True, help=f"With --from-etcd: {text}")(command)
-    return click.option(
+@attrs.frozen
+class EtcdSource:
+    """The argument of ``--from-etcd``, the flags that were read from it, and the options that go with it."""
+
+    file: Path
+    flags: EtcdFlags
+    admit_certificates: bool
+    admit_plaintext: bool
+    keep_access: bool
+    dry_run: bool
+
+    def takeover(self) -> Takeover:
+        """Translate the flags, and read the certificates."""
+        return Takeover.of(self.file, self.flags, self.admit_certificates, self.admit_plaintext, self.keep_access)
+
+
+#: Checks the options, and reads etcd's flags. It returns None without ``--from-etcd``.
+ReadEtcd = Callable[[], EtcdSource | None]
+
+
+def takeover_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add ``--from-etcd`` and its options. The command gets ``read_etcd``, a :data:`ReadEtcd`."""
+
+    @click.option(
         "--from-etcd",
         "etcd_file",
-        metavar="FILE",
+        metavar="FILE|PID",
         type=click.Path(path_type=Path),
         help="Take over the client addresses, certificates and limits of this host's etcd, from its YAML file, "
-        "environment file or static pod manifest.",
-    )(command)
+        "environment file, static pod manifest or running process.",
+    )
+    @_flag("--keep-access", "serve the same clients as etcd, even without TLS or authentication if it did.")
+    @_flag("--admit-certificates", "give every certificate of etcd's client CA access to all keys.")
+    @_flag("--admit-plaintext", "give plaintext clients of the etcd port access to all keys.")
+    @_flag("--dry-run", "check and describe the takeover, and set up nothing. etcd may still run.")
+    @click.option(
+        "--save-settings",
+        metavar="FILE",
+        type=click.Path(path_type=Path, dir_okay=False),
+        help="With --from-etcd PID: save etcd's settings to FILE, for use after etcd has stopped.",
+    )
+    @wraps(command)
+    def with_source(etcd_file: Path | None, save_settings: Path | None, **others: Any) -> None:
+        given = {name: others.pop(name) for name in ("admit_certificates", "admit_plaintext", "keep_access", "dry_run")}
+        command(read_etcd=partial(_source, etcd_file, save_settings, given), **others)
+
+    return with_source
 
 
-def read_takeover(file: Path | None, admit_certificates: bool, admit_plaintext: bool, dry_run: bool) -> Takeover | None:
-    """Return the takeover that the options ask for, if any."""
-    if file is not None:
-        return Takeover.read(file, admit_certificates, admit_plaintext)
-    if admit_certificates or admit_plaintext or dry_run:
-        raise click.UsageError("--admit-certificates, --admit-plaintext and --dry-run need --from-etcd")
-    return None
+def _flag(name: str, text: str) -> Callable[[F], F]:
+    return click.option(name, is_flag=True, help=f"With --from-etcd: {text}")
 
 
-def describe(takeover: Takeover, host: Host) -> tuple[dict[str, Any], str]:
-    """Describe a takeover, as fields of the JSON output and as text."""
+def _source(file: Path | None, save_to: Path | None, given: dict[str, bool]) -> EtcdSource | None:
+    if save_to is not None and (file is None or not is_process(file)):
+        raise click.UsageError("--save-settings needs --from-etcd with the process ID of a running etcd")
+    if file is None:
+        if any(given.values()):
+            raise click.UsageError(
+                "--keep-access, --admit-certificates, --admit-plaintext and --dry-run need --from-etcd"
+            )
+        return None
+    if given["keep_access"] and (given["admit_certificates"] or given["admit_plaintext"]):
+        raise click.UsageError("--keep-access cannot be combined with --admit-certificates or --admit-plaintext")
+    flags = read_source(file)
+    if save_to is not None:
+        if save_to.is_file() and save_to.stat().st_size and not read_text(save_to).startswith(SAVED):
+            raise ConfigError(f"{save_to}: already exists; give --save-settings another name")
+        with atomic_write(str(save_to)) as saved:
+            saved.write(os.fsencode(saved_text(flags)))
+        click.echo(
+            printable(f"Saved etcd's settings to {save_to}. Give that file to --from-etcd for the move."), err=True
+        )
+    return EtcdSource(save_to or (flags.file if is_process(file) else file), flags, **given)
+
+
+def settings_text(origin: object, settings: Mapping[str, str], warnings: Iterable[str]) -> str:
+    """Format the settings of an etcd port, and the warnings about them."""
+    lines = [f"Settings from {origin}:", *(f"  {key}: {value}" for key, value in settings.items())] if settings else []
+    return "\n".join(map(printable, [*lines, *(f"Warning: {warning}." for warning in warnings)]))
+
+
+def describe(takeover: Takeover, host: Host, knows_auth: bool = True) -> tuple[dict[str, Any], str]:
+    """Describe a takeover, as fields of the JSON output and as text.
+
+    :param knows_auth: False if the cluster has not been asked whether etcd had authentication.
+    """
     settings = takeover.settings()
-    lines = [f"Settings from {takeover.file}:", *(f"  {key}: {value}" for key, value in settings.items())]
-    if takeover.dropped:
-        lines.append(f"Settings not carried over: {', '.join(takeover.dropped)}.")
-    lines += [f"Warning: {warning}." for warning in takeover.warnings]
+    if takeover.port.settings.has_policy and not knows_auth:
+        settings["etcd.authentication"] = "as in the cluster"
+    lines = settings_text(takeover.file, settings, takeover.warnings).split("\n")
     refresh = None
-    if takeover.certificates is not None:
+    if takeover.certificates is not None and not takeover.file.is_dir():  # the directory of a process does not last
         home = [] if host.is_packaged else ["--home", str(host.home)]
         refresh = shlex.join(["vbcast", "cert", "import-etcd", str(takeover.file), *home])
         lines += [f"{_expiry(takeover.certificates)} After renewing it, as with 'kubeadm certs renew', run:"]

@@ -1,0 +1,124 @@
+"""Tests of the etcd port that a joining host gets."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.api.etcd.dbfile.samples import database, sealed
+from tests.cli.test_join import JoinCase
+from tests.cli.test_takeover import YAML_FILE, EtcdFiles
+from tests.cluster.running import LONG_TIMEOUT_S
+from tests.net.samples import free_port
+from tests.tiers import extended
+from txvbcast.admin_client.exit_codes import ExitCode
+from txvbcast.api.etcd.dbfile import buckets
+from txvbcast.cli.hosts.host import Host, node_at
+from txvbcast.cli.hosts.join_etcd import JoiningPort
+from txvbcast.cli.hosts.takeover import EtcdSource
+from txvbcast.config import EtcdConfig
+from txvbcast.config.shared import shared_settings
+from txvbcast.deploy.etcd_flags import read_flags
+from txvbcast.deploy.etcd_inheritance import inherited_port
+from txvbcast.errors import ConfigError
+from txvbcast.wire.etcd_offer import EtcdOffer
+
+
+def offer(tls: str, plain: str = "", client_ca: str = "") -> EtcdOffer:
+    """Return the offer of a signer at 192.0.2.1, without authentication."""
+    settings = {"authentication": False, "tls_addresses": tls.split(), "plaintext_addresses": plain.split()}
+    return EtcdOffer(False, {}, {**settings, "max_txn_ops": 500}, client_ca, "192.0.2.1", (tls or plain).split()[0])
+
+
+class InheritanceTests(SynchronousTestCase):
+    def inherit(self, tls: str, plain: str, listen: str = "", has_port: bool = False) -> tuple[str, ...]:
+        node = node_at(2, "192.0.2.2", 9000, listen=listen)
+        port, self.warnings = inherited_port(offer(tls, plain), node, has_port, "10.0.0.2")
+        return tuple(
+            " ".join(map(str, each)) for each in (port.settings.tls_addresses, port.settings.plaintext_addresses)
+        )
+
+    def test_loopback_stays_loopback_and_explicit_options_win(self) -> None:
+        for arguments, expected in (
+            (("192.0.2.1:2379", "127.0.0.1:2379"), ("192.0.2.2:2379", "127.0.0.1:2379")),
+            (("192.0.2.1:2379", "127.0.0.1:2379", "", True), ("192.0.2.2:9003", "127.0.0.1:9003")),
+            (("192.0.2.1:2379", "127.0.0.1:2379", "0.0.0.0"), ("10.0.0.2:2379", "127.0.0.1:2379")),
+            (("192.0.2.1:2379", "", "0.0.0.0"), ("0.0.0.0:2379", "")),
+            (("", "192.0.2.1:2379", "0.0.0.0"), ("", "10.0.0.2:2379")),
+            (("", "localhost:2379", "0.0.0.0"), ("", "localhost:2379")),
+            (("0.0.0.0:2379", "[::1]:4001"), ("0.0.0.0:2379", "[::1]:4001")),
+        ):
+            self.assertEqual(self.inherit(*arguments), expected)
+
+    def test_open_address_of_another_network_is_not_moved_to_this_one(self) -> None:
+        self.assertEqual(self.inherit("192.0.2.1:2379", "172.17.0.1:2379"), ("192.0.2.2:2379", ""))
+        self.assertIn("172.17.0.1:2379 has no counterpart", self.warnings[0])
+        self.assertIn("another network", str(self.assertRaises(ConfigError, self.inherit, "", "172.17.0.1:2379")))
+
+    def test_admission_is_not_inherited_but_reported(self) -> None:
+        signer = EtcdOffer(False, EtcdConfig(admit_plaintext=True).compared())
+        found = JoiningPort.inherited(signer, Host(Path()), node_at(2, "192.0.2.2", 9000), False, "")
+        self.assertIsNone(found.port)
+        self.assertIn("etcd.admit_plaintext is false instead of true", found.warnings[0])
+
+    def test_own_file_that_is_more_open_than_the_cluster_needs_consent(self) -> None:
+        etcd = EtcdFiles(Path(self.mktemp()).absolute())
+        cluster = offer("192.0.2.1:2379", client_ca=(etcd.pki / "ca.pem").read_text())
+
+        def join(text: str, keep_access: bool = False) -> Any:
+            source = EtcdSource(etcd.file, read_flags(etcd.write(text)), False, False, keep_access, False)
+            return JoiningPort.taken_over(source, cluster).port.settings
+
+        self.assertEqual((join(YAML_FILE).authentication, join(YAML_FILE).max_txn_ops), (False, 500))
+        for text in (
+            YAML_FILE.replace("https://127", "http://127"),
+            YAML_FILE.replace("PKI/ca.pem", "PKI/admin.pem"),
+            YAML_FILE.replace("PKI/ca.pem", "").replace("auth: true", "auth: false"),
+        ):
+            self.assertIn("that the cluster refuses", str(self.assertRaises(ConfigError, join, text)))
+            self.assertTrue(join(text, keep_access=True).has_policy)
+
+
+@extended
+class RecordTests(JoinCase):
+    """The cluster has replaced an etcd with authentication."""
+
+    timeout = 180
+
+    async def create(self, name: str) -> None:
+        self.file = EtcdFiles(self.folder).write(f"listen-client-urls: http://127.0.0.1:{free_port()}")
+        snapshot = self.folder / "etcd.db"
+        snapshot.write_bytes(sealed(database({buckets.AUTH: [(buckets.AUTH_ENABLED, b"\1")], buckets.KEYS: []})))
+        await self.restore(name, snapshot, "--from-etcd", self.file, "--keep-access")
+
+    async def restore(self, name: str, *words: object) -> None:
+        await self.on(name, "restore", *words, "--host", "127.0.0.1", "--port", self.port)
+        await (await self.start(name)).stopService()  # the first election after a restore takes three timeouts
+        with (self.folder / name / "node1.yaml").open("a") as file:
+            file.write(f"heartbeat: {{timeout: {LONG_TIMEOUT_S}s}}\n")
+        self.signer = await self.start(name)
+
+    async def test_bypass_is_refused_after_a_restore_and_by_another_signer(self) -> None:
+        backup = self.folder / "backup"
+        await self.vbcast("backup", backup)
+        await self.signer.stopService()
+        await self.restore("restored", backup)
+        await self.join("h2", await self.invite())
+        shutil.copy(self.host("restored").certs.ca_key, self.host("h2").certs.ca_key)
+        config = self.host("h2").config().file
+        config.write_text(config.read_text().replace("security: {", "security: {ca_key: certs/ca-key.pem, "))
+        await self.start("h2")
+        self.address = f"127.0.0.2:{self.port + 2}"
+        options = ("--host", "127.0.0.3", "--from-etcd", self.file, "--admit-plaintext")
+        for command in (("join", await self.invite()), ("restore", backup, "--port", self.port)):
+            result = await self.on("h3", *command, *options, code=ExitCode.REFUSED)
+            self.assertIn("--admit-plaintext would bypass", result.exception.message)
+        self.assertEqual(((await self.states())[3], self.host("h3").home.exists()), ("open", False))
+
+    async def test_witness_and_the_shared_settings_get_nothing(self) -> None:
+        await self.join("h2", await self.invite("--witness"))
+        self.assertEqual(self.host("h2").config().etcd, EtcdConfig())
+        self.assertNotIn("etcd", shared_settings(self.host("h1").config()))

@@ -1,0 +1,84 @@
+"""Choose and install the etcd port of a host that runs ``vbcast join``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+from cryptography import x509
+
+from txvbcast.cli.hosts.host import PACKAGE_USER, Host
+from txvbcast.cli.hosts.takeover import EtcdSource, describe, settings_text
+from txvbcast.config import Config, EtcdConfig
+from txvbcast.config.addresses import is_wildcard
+from txvbcast.deploy import etcd_inheritance as inheritance
+from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS
+from txvbcast.deploy.init_files import EtcdPortSpec, NodeSpec
+from txvbcast.deploy.takeover import Takeover, port_settings
+from txvbcast.security.files import write_certificates
+from txvbcast.wire.etcd_offer import EtcdOffer
+
+
+@attrs.frozen
+class JoiningPort:
+    """The etcd port of a joining node.
+
+    :ivar port: the addresses and settings, or None for the defaults.
+    :ivar takeover: their origin, if that is this host's etcd.
+    :ivar authorities: the inherited client CAs.
+    """
+
+    port: EtcdPortSpec | None = None
+    takeover: Takeover | None = None
+    authorities: tuple[x509.Certificate, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    @classmethod
+    def taken_over(cls, source: EtcdSource, offer: EtcdOffer) -> JoiningPort:
+        """Return the port that replaces this host's etcd.
+
+        :raises ConfigError: if it would be more open than etcd was.
+        """
+        inherits = bool(offer.settings) and not (source.admit_certificates or source.admit_plaintext)
+        takeover = attrs.evolve(source, keep_access=source.keep_access or inherits).takeover()
+        if inherits and not source.keep_access:
+            inheritance.check_not_more_open(takeover, offer)
+        if offer.settings:
+            takeover = inheritance.with_inherited_limits(takeover, offer)
+        takeover = takeover.with_authentication(offer.authentication)
+        return cls(takeover.port, takeover.with_warnings(*inheritance.differences(takeover.port.settings, offer)))
+
+    @classmethod
+    def inherited(cls, offer: EtcdOffer, host: Host, node: NodeSpec, has_port: bool, local: str) -> JoiningPort:
+        """Return the port of a host without an etcd; see :func:`~txvbcast.deploy.etcd_inheritance.inherited_port`."""
+        if not offer.settings:
+            return cls(warnings=tuple(inheritance.differences(EtcdConfig(), offer)))
+        port, warnings = inheritance.inherited_port(offer, node, has_port, local)
+        if port.settings.tls_addresses and offer.compared.get("etcd.cert") == "set":
+            names = {node.host, *(each.host for each in port.settings.tls_addresses if not is_wildcard(each.host))}
+            mode = f"group {PACKAGE_USER} and mode 0640" if host.is_packaged else "mode 0600"
+            warnings.append(
+                f"etcd's clients do not trust this node's certificate; have their CA issue a server certificate for "
+                f"{', '.join(sorted(names))}, as with 'kubeadm init phase certs etcd-server', copy it and its key to "
+                f"{host.home / ETCD_CERTS} with {mode}, set etcd.cert and etcd.key to them, and run 'vbcast reload'"
+            )
+        return cls(port, None, inheritance.client_authorities(offer), tuple(warnings))
+
+    def install(self, host: Host) -> None:
+        """Write the port's certificates."""
+        if self.takeover is not None:
+            if self.takeover.certificates is not None:
+                host.copy_certificates(self.takeover.certificates)
+        elif self.port is not None and (self.authorities or self.port.settings.tls_addresses):
+            (host.home / ETCD_CERTS).mkdir(exist_ok=True)
+            (host.home / ETCD_CERTS).chmod(0o755)
+            if self.authorities:
+                write_certificates(host.home / COPIES["client_ca"], self.authorities)
+
+    def describe(self, config: Config, host: Host) -> tuple[dict[str, Any], str]:
+        """Describe the port, as fields of the JSON output and as text. Both are empty for an ordinary one."""
+        if self.takeover is not None:
+            return describe(self.takeover.within(config), host)
+        settings = {} if self.port is None else port_settings(self.port)
+        text = settings_text("the signer", settings, self.warnings)
+        return {"etcd": {"settings": settings, "warnings": self.warnings}} if text else {}, text
