@@ -12,7 +12,7 @@ from tests.api.etcd.stored import StoredClient, StoredSide
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import DELETE, KEEP_ALIVE, PUT, WATCH, Side, deleted, put
 from tests.api.grpc.test_gateway import request
-from txvbcast.api.etcd.drain import HOLD_S_MAX, RENEW_POLLS, SETTLE_POLLS
+from txvbcast.api.etcd.drain import HOLD_S_MAX, RENEW_POLLS, SETTLE_POLLS, TOGETHER_POLLS
 from txvbcast.api.etcd.fingerprints import Client, fingerprint, loopback_scope
 from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
@@ -254,7 +254,7 @@ class LibraryTests(SynchronousTestCase):
     def test_go_channel_to_one_endpoint_is_served_once_while_the_main_channel_is_held(self) -> None:
         self.is_drained(self.GO, "one")
         main = self.held()
-        self.poll(2 * SETTLE_POLLS)
+        self.poll(TOGETHER_POLLS + 1)
         single = self.connect(self.absent)
         self.poll(SETTLE_POLLS)
         single.pump()
@@ -265,8 +265,10 @@ class LibraryTests(SynchronousTestCase):
         self.assertEqual((main.is_held, single.status(stream), single.goaways[-1]), (True, (0, ""), stream))
 
     def test_surplus_among_channels_opened_together_gets_all_served_for_a_moment(self) -> None:
-        self.is_drained(self.GO, "one")
-        both = self.held(), self.held()
+        self.is_drained(self.GO, None)
+        both = [self.held()]
+        self.poll(TOGETHER_POLLS)
+        both.append(self.held())
         self.poll(SETTLE_POLLS)
         self.assertEqual({(each.is_held, each.is_draining) for each in both}, {(False, False)})
         self.poll(SETTLE_POLLS)

@@ -18,6 +18,8 @@ DRAINED_MAX: Final = 65_536
 #: A new connection is held for this many polls, so that the other members can report its siblings. One that is then
 #: served has as long again for its first request.
 SETTLE_POLLS: Final = 3
+#: Connections that are opened or renewed together arrive in any order, within this many polls.
+TOGETHER_POLLS: Final = 12
 #: A balancing client's held connection is renewed after this many polls. Go's gRPC would give up after 20 s and back
 #: off, and another connection would take its place in the count.
 RENEW_POLLS: Final = 50
@@ -109,7 +111,7 @@ class Connections:
         polls, is_reported = self._polls, self._is_reported
         if is_reported is None:
             return
-        held = [each for each, client in self._clients.items() if each.is_held and client.is_balancing(is_reported)]
+        held = [each for each, client in self._clients.items() if each.is_held and client.may_balance(is_reported)]
         polls.update((*held, *self._on_trial))
         self._on_trial = {each for each in self._on_trial if polls[each] < SETTLE_POLLS}
         settled: defaultdict[int, list[Http2Connection]] = defaultdict(list)
@@ -118,7 +120,7 @@ class Connections:
                 settled[self._clients[connection].origin].append(connection)
         for origin, connections in settled.items():
             has_surplus = len(connections) > elsewhere(origin)
-            recent = polls[connections[-1]] + SETTLE_POLLS  # channels that are opened together arrive in any order
+            recent = polls[connections[-1]] + TOGETHER_POLLS
             for connection in connections:
                 if has_surplus and polls[connection] <= recent:
                     del polls[connection]

@@ -133,11 +133,11 @@ class Client:
         )
         return is_reported(self._derived["channel" if needs_channel else "client"])
 
-    def is_balancing(self, is_reported: IsReported) -> bool:
-        """Return whether another member has reported a channel of this client that balances over its endpoints."""
-        return is_reported(self._derived["balancing"])
+    def may_balance(self, is_reported: IsReported) -> bool:
+        """Return whether a connection without a request may come from a library such as Go's."""
+        return self.library in (Library.BALANCING, Library.UNKNOWN) or is_reported(self._derived["balancing"])
 
     def can_wait(self, is_reported: IsReported) -> bool:
         """Return whether a client that can move is expected to send no call to a connection that is held off."""
-        is_known = self.library is not Library.UNKNOWN or self.is_balancing(is_reported)
+        is_known = self.library is not Library.UNKNOWN or is_reported(self._derived["balancing"])
         return is_known or not is_reported(self._derived["detailed"])
