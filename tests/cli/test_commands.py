@@ -640,6 +640,11 @@ class InactiveTests(CliCase):
         await self.fails(1, "inactive", "begin", "--kind", "freeze", "--keep-vote", says="node 2 is away")
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "cancelled"])
 
+    async def test_announcement_that_fails_for_another_reason_is_not_repeated_without_its_options(self) -> None:
+        with mock.patch.object(Api, "send", autospec=True, side_effect=Api.send) as send:
+            await self.fails(2, "inactive", "begin", "--kind", "freeze", "--keep-vote", "--member", "9", says="9")
+        self.assertEqual([call.args[1] for call in send.call_args_list].count("POST"), 1)
+
     async def test_list_shows_queued_absences_with_their_reason(self) -> None:
         queued = {"change_id": 7, "member": 1, "kind": "freeze", "source": "job", "expected_ms": None, "reason": "busy"}
         self.patch(FakeAbsences, "queued", lambda absences: [queued])

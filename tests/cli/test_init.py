@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -193,6 +194,15 @@ class WriteTests(unittest.TestCase):
         self.directory.mkdir(parents=True)
         (self.directory / "node2.yaml").symlink_to("nowhere")
         self.refused(f"{self.directory}/node2.yaml: already exists; choose another directory")
+
+    def test_volume_is_accepted_only_if_it_is_unused(self) -> None:
+        volume = self.directory / "node1"
+        self.patch(os.path, "ismount", lambda path: Path(path).name == volume.name)  # mounting needs root
+        (volume / "lost+found").mkdir(parents=True)
+        (volume / "log.sqlite").touch()
+        self.refused(f"{volume}: already exists; choose another directory")
+        (volume / "log.sqlite").unlink()
+        self.assertEqual(self.write()[0].data_dir, volume.absolute())
 
     def test_directory_that_is_a_file_is_rejected(self) -> None:
         self.directory.parent.mkdir()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 
@@ -13,7 +14,9 @@ from twisted.trial import unittest
 from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.hosts.ownership import hand_over, keeping_owner
 from txvbcast.cli.main import root
+from txvbcast.deploy import system_service
 from txvbcast.deploy.local_cluster import claim_base_port
+from txvbcast.errors import ConfigError
 from txvbcast.runtime.links import pinned
 
 USER = 840
@@ -63,6 +66,28 @@ class LinkTests(unittest.SynchronousTestCase):
             self.assertIn("controls the link", str(self.assertRaises(PermissionError, self.write, path)))
         self.assertRaises(OSError, self.write, self.link("loop", "loop"))
         self.assert_untouched()
+
+    def test_link_of_root_is_refused_in_a_directory_where_another_user_can_rename_it(self) -> None:
+        (self.home / "moved").symlink_to(self.private / "file")
+        self.assertIn("controls the link", str(self.assertRaises(PermissionError, self.write, self.home / "moved")))
+        self.assert_untouched()
+
+    def test_link_to_a_file_of_root_in_a_sticky_directory_is_refused(self) -> None:
+        self.private.chmod(0o1777)
+        (self.private / "file").chmod(0o644)
+        link = self.link("file", self.private / "file")
+        self.assertIn("controls the link", str(self.assertRaises(PermissionError, self.write, link)))
+        self.assert_untouched()
+
+    def test_service_is_refused_if_a_link_leads_its_programs_into_another_users_directory(self) -> None:
+        (self.home / "bin").mkdir()
+        (self.home / "bin/vbcast").touch()
+        (self.home / "bin/twistd").touch()
+        (self.folder / "bin").symlink_to(self.home / "bin")
+        self.patch(sys, "executable", str(self.folder / "bin/python"))
+        self.patch(system_service, "UNIT_DIRECTORY", self.folder)
+        error = self.assertRaises(ConfigError, system_service.check, self.private, "nobody")
+        self.assertIn(f"{self.home} belongs to another user", str(error))
 
     def test_links_of_root_and_links_within_a_users_own_files_are_followed(self) -> None:
         (self.folder / "of-root").symlink_to(self.private / "file")

@@ -138,6 +138,8 @@ class SignerTests(RenewalCase):
         unrelated = new_authority("rack", config.cluster_id, now())
         error = self.assertRaises(ConfigError, renewal.renew, config, attrs.evolve(own, issuer=unrelated), [])
         self.assertIn("the signer has another CA", str(error))
+        for_another_key = own.issuer.certify_node(own.principal, new_key().public_key(), now())
+        self.assertIn("another key", str(self.assertRaises(ConfigError, renewal._install, own, [for_another_key], [])))
         self.assertEqual(load_credentials(config).chain, (old,))
 
         ending = self.certs.create_ca("rack", config.cluster_id, now() - AUTHORITY_LIFETIME + DAY)

@@ -233,3 +233,11 @@ class TurnTests(PlatformCase):
         self.start()
         self.begin(COPY, 3)
         self.assertNoResult(self.begin(attrs.evolve(HOOK, during_copies=False), 2, gap_s=3.0)[2].go)
+
+    def test_hook_waits_if_the_copied_member_alone_is_no_quorum(self):
+        world = self.start()
+        self.begin(COPY, 3)
+        world.crash(2)
+        world.run(3.0)
+        hook = self.begin(HOOK, 1, gap_s=5.0)[1]
+        self.assertNoResult(hook.go)
