@@ -224,7 +224,7 @@ class DebianTests(unittest.TestCase):
         run("systemctl start txvbcast-renew@node1.service; vbcast reset --yes")
         self.assertEqual((self.service("ActiveState"), self.service("UnitFileState")), ("inactive", "disabled"))
         run("cd /var/lib/txvbcast/node1; test -e node1.old-*/log.sqlite -a ! -e log.sqlite -a -O lost+found")
-        run(f"{restore} --no-start")
+        run(f"rm -r /etc/txvbcast/certs; {restore} --no-start")
         create = "vbcast create --host 127.0.0.1 --systemd --home '/srv/a %n $b'"
         self.assertIn("remove it if it is unused", run(f"! {create}"))
         run(f"rm /etc/systemd/system/txvbcast@.service; {create}; test -e /srv/a*/node1/log.sqlite")

@@ -30,6 +30,7 @@ from txvbcast.cli.absences.installation import own_program, owner_of
 from txvbcast.cli.session import DURATION, CommandSession, single_node_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
+from txvbcast.runtime.links import make_directories, open_target
 from txvbcast.runtime.text import printable
 
 #: Default script path. libvirt 6.5.0 and later run every script in this directory.
@@ -213,8 +214,10 @@ class LibvirtHook:
             return self.veto_status
         if not verdict.confirmed:
             warn(f"{guest} is starting anyway: {why}")
-        self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._path(guest).write_text(json.dumps(attrs.asdict(SavedAnnouncement(verdict.change_id, moment))))
+        make_directories(self.state.parent)
+        make_directories(self.state, 0o700)
+        with open(self._path(guest), "w", opener=open_target) as file:
+            file.write(json.dumps(attrs.asdict(SavedAnnouncement(verdict.change_id, moment))))
         return ExitCode.DONE
 
     def _announce(self, guest: str, before: SavedAnnouncement | None) -> Verdict:
@@ -425,9 +428,10 @@ def _install(hook: LibvirtHook, path: Path) -> int:
     if path.exists() and _MARK not in path.read_text(errors="replace"):
         raise click.UsageError(f"--path: {str(path)!r} already exists and was not written by this command")
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(script)
-        path.chmod(0o755)
+        make_directories(path.parent)
+        with open(path, "w", opener=open_target) as file:
+            file.write(script)
+            os.fchmod(file.fileno(), 0o755)
     except OSError as error:
         raise click.UsageError(f"--path: cannot write {str(path)!r}: {error.strerror}") from error
     if os.geteuid() == 0 and (owner := owner_of(own_program())):
