@@ -26,7 +26,7 @@ from tests.tools import tool
 from txvbcast.api.etcd.dbfile import buckets
 from txvbcast.cli.hosts.host import PACKAGE_DATA, PACKAGE_HOME, PACKAGE_UNIT, PACKAGE_USER
 from txvbcast.cli.platform.machine import AGENT_PORT
-from txvbcast.deploy.unit import package_unit
+from txvbcast.deploy.unit import package_unit, service_units
 
 BIN = Path(sys.executable).parent
 UNIT = package_unit(BIN / "twistd", PACKAGE_HOME, PACKAGE_USER)
@@ -243,7 +243,8 @@ class HostTests(unittest.TestCase):
         self.wait(lambda: "cannot write to" in self.hosts[1].read("node1.log"))
 
         (timer,) = re.findall(r"(?m)^Wants=.* (\S+)@%i\.timer$", UNIT)
-        self.assertTrue((ROOT / "debian" / f"{timer}@.timer").exists())
-        (command,) = re.findall("(?m)^ExecStart=/usr/bin/(.*)$", (ROOT / "debian" / f"{timer}@.service").read_text())
+        units = service_units(Path("/usr/bin"), PACKAGE_HOME, Path("/var/lib/txvbcast"), PACKAGE_USER)
+        self.assertIn(f"{timer}@.timer", units)
+        (command,) = re.findall("(?m)^ExecStart=/usr/bin/(.*)$", units[f"{timer}@.service"])
         self.assertIn("Renewed", self.on(1, command.replace("%i", "node1")))
         self.wait(lambda: (found := security())["valid_ms"] > 700 * 86_400_000 and not found["problems"])
