@@ -5,6 +5,7 @@ Guest agents fail a backup if their hook fails, so these commands report every e
 
 from __future__ import annotations
 
+import json
 import os
 import threading
 import time
@@ -23,7 +24,7 @@ from txvbcast.admin_client.local_node import node_owners
 from txvbcast.admin_client.local_trust import UntrustedListener, is_trusted
 from txvbcast.cli.absences.hook_syslog import log_warning
 from txvbcast.cli.connection.failover import apis
-from txvbcast.cli.session import DURATION, NODE_VARIABLE, Duration, to_ms
+from txvbcast.cli.session import DURATION, NODE_VARIABLE, Duration, json_command, to_ms
 from txvbcast.config.units import format_duration
 from txvbcast.events import ChangeOutcome
 from txvbcast.runtime.text import printable
@@ -90,12 +91,13 @@ def freeze_fail(limit: float | None, node: str | None) -> None:
 
 @click.command(hidden=True)
 @click.argument("addresses", nargs=-1)
-def check(addresses: tuple[str, ...]) -> None:
+@json_command
+def check(addresses: tuple[str, ...], as_json: bool) -> None:
     """Print the nodes that freeze would find and may announce to, among ADDRESSES if given. Announce nothing."""
 
     def try_announcing(api: Api) -> None:
         post_announcement(api, _DRY_RUN, RESPONSE_S)
-        click.echo(f"{REACHED} {api.url}")
+        click.echo(json.dumps({REACHED: api.url}) if as_json else f"{REACHED} {api.url}")
 
     _on_each_node(_nodes(None, addresses), try_announcing, 4 * RESPONSE_S)
 

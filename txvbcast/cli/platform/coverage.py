@@ -245,7 +245,7 @@ def _hook_coverage(
         yield from (Coverage(pause, NO, remedy=check.remedy) for pause in (BACKUPS, SNAPSHOTS))
         return
     by = "the hook of " + (agent.name if agent else "the platform's backups")
-    evidence = SEEN if has_run else TESTED if check.reached else INSTALLED
+    evidence = SEEN if has_run else TESTED if check.passed else INSTALLED
     yield Coverage(SNAPSHOTS, PARTLY, f"{by}, if quiesced", evidence=evidence)
     advice = script_advice(machine, platform, path)
     if isinstance(agent, QemuAgent):  # neither the test nor a run by hand has the agent's SELinux domain

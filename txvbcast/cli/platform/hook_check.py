@@ -27,11 +27,11 @@ _AGENT_ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/
 class HookCheck:
     """The result of checking the hook.
 
-    :ivar reached: whether the hook has run and reached every node.
+    :ivar passed: whether the hook has run and reached every node.
     :ivar remedy: what to do because it misses a node, or an empty string.
     """
 
-    reached: bool = False
+    passed: bool = False
     remedy: str = ""
 
 
@@ -68,7 +68,7 @@ def check_hook(machine: Machine, path: str, nodes: Mapping[str, int], has_run: b
     else:  # a node's local socket authenticates only root and the node's own user
         problem = "another user runs the node" if script.owner and set(nodes.values()) - {script.owner} else ""
     if not problem:
-        return HookCheck(reached=can_run)
+        return HookCheck(passed=can_run)
     advice = "repair that"
     if script.owner:
         advice = f"it runs as {user_name(script.owner)}, who owns the installation; install txvbcast as root"
