@@ -61,12 +61,16 @@ class Console(LineReceiver):
         answer.addCallback(self.sendLine)
 
 
+def open_console(_: None, service: Service) -> None:
+    stdio.StandardIO(Console(service))  # type: ignore[no-untyped-call]
+
+
 async def main(reactor: Any, config: str, limit: str) -> None:
     use_monotonic_time(reactor)
     halts = defer.DeferredQueue[BaseException]()
     service = Service.from_config(config, managers=[CounterManager(int(limit))], on_halt=halts.put)
     service.startService()
-    service.listening.addCallback(lambda _: stdio.StandardIO(Console(service)))  # type: ignore[no-untyped-call]
+    service.listening.addCallback(open_console, service)
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
     raise await halts.get()  # react then exits with 1
 
