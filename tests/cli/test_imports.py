@@ -35,6 +35,8 @@ BASICS = {
     "txvbcast.runtime.moved_modules",
     "txvbcast.runtime.text",
     "txvbcast.runtime.version",
+    "txvbcast.wire",
+    "txvbcast.wire.problems",
 }
 
 
@@ -56,7 +58,7 @@ class ImportTests(CliCase):
 
     async def test_status_also_loads_only_its_types_and_formatting(self) -> None:
         formatting = {"rich", "typing_extensions"}
-        types = {"txvbcast.wire", "txvbcast.wire.status"}  # these import nothing but typing
+        types = {"txvbcast.events", "txvbcast.wire.status"}  # these import nothing but typing
         self.assertEqual(await self.imported("status") - BASICS - formatting - types, set())
 
     async def test_platform_and_hooks_load_neither_twisted_nor_certificates_nor_the_store(self) -> None:

@@ -82,7 +82,8 @@ class Node:
         self.resource_managers = ResourceManagers([self.kv, self.sum])
         self.snapshotter = Snapshotter(
             1, self.resource_managers, MemoryFiles(files, clock, lambda: 0.0), self.persist, clock, clock.seconds,
-            self.inputs.append, lambda kind, reason, facts: self.events.append((kind, reason)), self.failures.append,
+            self.inputs.append, lambda event: self.events.append((event["kind"], event["reason"])),
+            self.failures.append,
         )  # fmt: skip
 
     def persist(self, write: Persist, done: Callable[[int], None]) -> None:

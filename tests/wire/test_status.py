@@ -69,7 +69,7 @@ class OtherVersionTests(unittest.SynchronousTestCase):
     def test_complete_status_keeps_its_values(self) -> None:
         status = real_status()
         status["security"] |= {"expiring_ca": None, "missing_hosts": [], "problems": [], "auto_renew": False}
-        status["security"] |= dict.fromkeys(("lifetime_ms", "ca_valid_ms", "client_valid_ms"))
+        status["security"] |= dict.fromkeys(("lifetime_ms", "ca_valid_ms", "client_valid_ms")) | {"member_keys": []}
         self.assertEqual(complete(status), status)
 
     def test_missing_fields_are_added_with_their_declared_types(self) -> None:
