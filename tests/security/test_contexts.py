@@ -19,6 +19,7 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.security.samples import CLUSTER, DAY, KEY
+from txvbcast.config.etcd import AddressPolicy
 from txvbcast.security.ca import CertificateAuthority, new_authority
 from txvbcast.security.contexts import HTTP_PROTOCOLS, ClientTLS, NodeTLS, PortTLS, keying_material, peer_of
 from txvbcast.security.credentials import CredentialFiles, Credentials
@@ -189,6 +190,14 @@ class PortTests(TlsCase):
     async def test_client_without_a_certificate_is_accepted_anonymously(self) -> None:
         _, port = await self.established(PortTLS(ONE), ClientTLS(ONE.authorities))
         self.assertIsNone(peer_of(port.transport))
+
+    async def test_handshake_fails_without_a_certificate_if_the_policy_requires_one(self) -> None:
+        tls = PortTLS(ONE)
+        tls.use(ONE, policy=AddressPolicy(anonymous="refused", certified="named"))
+        client, accepted = self.connect(tls, ClientTLS(ONE.authorities))
+        client.greeted.addCallback(lambda end: end.transport.loseConnection())
+        _, reason = await gatherResults([client.lost, (await accepted).lost])
+        self.assertEqual(reason, "the other end presented no certificate")
 
     async def test_client_of_another_ca_or_cluster_is_rejected(self) -> None:
         _, ours = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, None, shown(EVE.principal, OTHER)))
