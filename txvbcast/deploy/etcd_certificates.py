@@ -77,14 +77,19 @@ class EtcdCertificates:
 
         :param home: the directory of the node's configuration file.
         """
-        with pinned((home / ETCD_CERTS).parent) as certs, suppress(FileExistsError):
-            umask = os.umask(0o022)
-            try:
-                (certs / ETCD_CERTS.name).mkdir()
-            finally:
-                os.umask(umask)
+        make_copies_directory(home)
         if self.authorities:
             write_certificates(home / COPIES["client_ca"], self.authorities)
         write_key(home / COPIES["key"], self.key)
         write_certificates(home / COPIES["cert"], self.chain)
         return [home / COPIES[name] for name in self.sources]
+
+
+def make_copies_directory(home: Path) -> None:
+    """Create the directory of the copies, given that of the node's configuration file."""
+    with pinned((home / ETCD_CERTS).parent) as certs, suppress(FileExistsError):
+        umask = os.umask(0o022)
+        try:
+            (certs / ETCD_CERTS.name).mkdir()
+        finally:
+            os.umask(umask)

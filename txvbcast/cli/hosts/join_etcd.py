@@ -12,7 +12,7 @@ from txvbcast.cli.hosts.takeover import EtcdSource, describe, settings_text
 from txvbcast.config import Config, EtcdConfig
 from txvbcast.config.addresses import is_wildcard
 from txvbcast.deploy import etcd_inheritance as inheritance
-from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS
+from txvbcast.deploy.etcd_certificates import COPIES, ETCD_CERTS, make_copies_directory
 from txvbcast.deploy.init_files import EtcdPortSpec, NodeSpec
 from txvbcast.deploy.takeover import Takeover, port_settings
 from txvbcast.security.files import write_certificates
@@ -70,8 +70,7 @@ class JoiningPort:
             if self.takeover.certificates is not None:
                 host.copy_certificates(self.takeover.certificates)
         elif self.port is not None and (self.authorities or self.port.settings.tls_addresses):
-            (host.home / ETCD_CERTS).mkdir(exist_ok=True)
-            (host.home / ETCD_CERTS).chmod(0o755)
+            make_copies_directory(host.home)
             if self.authorities:
                 write_certificates(host.home / COPIES["client_ca"], self.authorities)
 
