@@ -147,24 +147,6 @@ class EmbeddingTests(ClusterCase):
         self.run_cluster()
         self.assert_seats_are_replicated()
 
-    def test_every_example_exits_with_1_if_its_port_is_in_use(self) -> None:
-        directory = self.write_examples()
-        config = self.cluster[1].config
-        peer = load(config).listen.peer
-        self.addCleanup(socket.create_server((peer.host, peer.port)).close)
-        twistd = "-c", "from twisted.scripts.twistd import run; run()", "--nodaemon", "--pidfile=", "--python"
-        environment = {**os.environ, "NODE_CONFIG": str(config), "WEB_PORT": "0", "PYTHONPATH": str(EXAMPLES.parent)}
-        for arguments in (
-            ("seats.py", config),
-            (EXAMPLES / "counter.py", config, "10"),
-            (*twistd, "seats.tac"),
-            (*twistd, EXAMPLES / "web_node.tac"),
-        ):
-            command = [sys.executable, *arguments]
-            done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120)
-            self.assertIn("stopping node 1: cannot listen", done.stdout + done.stderr)
-            self.assertEqual(done.returncode, 1, arguments)
-
     def assert_seats_are_replicated(self) -> None:
         """Take seats through every node and in every mode, and check the remaining count."""
         self.assertEqual(self.take(2, "2pc"), "99 seats left")
@@ -179,3 +161,28 @@ class EmbeddingTests(ClusterCase):
         submission: Submission = put(node_id, f"row {time.monotonic()}")
         submission.rm, submission.payload, submission.mode = "seats", b"row 7", mode
         return str(self.submit(submission).facts.get("result"))
+
+
+@extended
+class EmbeddedFailureTests(unittest.SynchronousTestCase):
+    def test_every_example_exits_with_1_if_its_port_is_in_use(self) -> None:
+        cluster = ForkedCluster(Path(self.mktemp()).absolute(), 1)
+        self.addCleanup(cluster.stop)
+        directory, config = cluster.directory, cluster[1].config
+        script, tac = blocks((DOCS / "development/embedding.md").read_text(), "python")
+        (directory / "seats.py").write_text(script)
+        (directory / "seats.tac").write_text(tac)
+        peer = load(config).listen.peer
+        self.addCleanup(socket.create_server((peer.host, peer.port)).close)
+        twistd = "-c", "from twisted.scripts.twistd import run; run()", "--nodaemon", "--pidfile=", "--python"
+        environment = {**os.environ, "NODE_CONFIG": str(config), "WEB_PORT": "0", "PYTHONPATH": str(EXAMPLES.parent)}
+        for arguments in (
+            ("seats.py", config),
+            (EXAMPLES / "counter.py", config, "10"),
+            (*twistd, "seats.tac"),
+            (*twistd, EXAMPLES / "web_node.tac"),
+        ):
+            command = [sys.executable, *arguments]
+            done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=120)
+            self.assertRegex(done.stdout + done.stderr, f"stopping node 1: .*{peer.port}")
+            self.assertEqual(done.returncode, 1, arguments)
