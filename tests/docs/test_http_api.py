@@ -52,7 +52,7 @@ def examples(page: str) -> list[Example]:
 
 def normalized(text: str) -> str:
     """Return JSON text with the values that vary between runs blanked: numbers, lags, results and IDs."""
-    document = json.loads(text)
+    document = json.loads(re.sub(r'"key_id": ?"[0-9a-f]{16}"', '"key_id": ""', text))
     for name in ("result_b64", "disk_id", "cluster_id"):
         if name in document:
             document[name] = ""
