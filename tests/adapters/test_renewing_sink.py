@@ -14,7 +14,9 @@ class RenewalTests(AbsencesCase):
         """Report a change whose estimate is 2 s."""
         self.patch(renewing_sink, "RENEWAL_S", 2.0)
         self.seconds = self.absences(2).clock.seconds
-        adapter = LoadedAdapter(plugin, wanted(plugin, ("device",)), FakeAdapter({}, adapter_context(None)))
+        adapter = LoadedAdapter(
+            plugin, wanted(plugin, ("device", "migrate_out")), FakeAdapter({}, adapter_context(None))
+        )
         self.sink = adapter.make_sink(self.world.nodes[2].driver, self.seconds)
         self.sink.connected("the platform")
         self.sink.begin("device", facts, "job", False)
@@ -29,6 +31,13 @@ class RenewalTests(AbsencesCase):
         self.assertEqual(self.standing_after(8), "inactive")
         self.sink.end("job", "done")
         self.assertEqual([each["outcome"] for each in self.absences(2).documents()], ["done"])
+
+    def test_only_a_copy_is_extended_for_another_member(self) -> None:
+        self.begin(expected_s=1.0)
+        for kind in ("device", "migrate_out"):
+            self.sink.begin(kind, {}, kind, False, member=3)
+        self.world.run(12.0)
+        self.assertEqual((self.sink.in_progress(), self.standing(1, 3)), (("migrate_out",), "inactive"))
 
     def test_absence_expires_after_the_limit(self) -> None:
         self.patch(renewing_sink, "LIMIT_S", 4.0)

@@ -6,7 +6,7 @@ from twisted.internet.defer import CancelledError
 
 from tests.node.test_absences import AbsencesCase
 from txvbcast.node.absence import absences
-from txvbcast.node.absence.deferrable_changes import AbsenceState, Notice
+from txvbcast.node.absence.deferrable_changes import Absence, AbsenceState, Notice
 
 
 class QueueTests(AbsencesCase):
@@ -84,3 +84,45 @@ class IdentityTests(AbsencesCase):
         self.absences(1).hold(Notice("freeze", {}, "backup [e[v]e]", False, member=3, owner="e[v]e"))
         self.until(self.absences(3).in_progress, "the adoption")
         self.assertEqual(self.absences(3).find(1).notice.owner, "e[v]e")
+
+
+class ProxyUpdateTests(AbsencesCase):
+    """Node 2 announces for node 3."""
+
+    def announce(self, expected_s: float | None) -> Absence:
+        absence = self.absences(2).hold(Notice("device", {}, "host", False, member=3, expected_s=expected_s))
+        self.until(lambda: absence.confirmed, "the confirmation")
+        return absence
+
+    def test_update_prolongs_the_absence_of_a_running_or_paused_member(self) -> None:
+        for is_paused, loses_packets in ((False, False), (True, False), (True, True)):
+            absence, seen = self.announce(2.0), len(self.world.events)
+            if is_paused:
+                self.world.freeze(3, loses_packets)
+            absence.update({}, 30.0)
+            self.world.run(6.0)
+            kinds = {event["kind"] for *_, event in self.world.events[seen:]}
+            self.assertEqual((absence.over, kinds & {"node_failed", "node_catching_up"}), (False, set()))
+            if is_paused:
+                self.world.thaw(3)
+            absence.end("done")
+            self.world.run_until(self.world.quiet, 10.0, "the return")
+
+    def test_update_shortens_the_absence(self) -> None:
+        absence = self.announce(60.0)
+        absence.update({}, 1.0)
+        self.world.run(4.0)
+        self.assertEqual((absence.over, self.standing(1, 3)), (True, "normal"))
+
+    def test_facts_prolong_only_an_estimated_absence(self) -> None:
+        for expected_s, standing in ((2.0, "normal"), (None, "inactive")):
+            self.announce(expected_s).update({"expected_s": 30.0})
+            self.world.run(6.0)
+            self.assertEqual(self.standing(1, 3), standing)
+
+    def test_facts_that_fit_the_deadline_add_no_log_entry(self) -> None:
+        absence = self.announce(None)
+        applied = len(self.world.performed)
+        absence.update({"expected_s": 1.0})
+        self.world.run(0.5)
+        self.assertEqual(len(self.world.performed), applied)

@@ -15,13 +15,15 @@ from txvbcast.runtime.clock import Timer
 RENEWED_PLUGINS: Final = ("aws", "cgroup", "libvirt", "qmp")
 #: The length of each extension, and the age after which a VM change gets no more.
 RENEWAL_S, LIMIT_S = 30.0, 1800.0
+#: The kinds that are extended for another member. One that stays frozen or off must become overdue.
+PROXY_KINDS: Final = ("migrate_out", "migrate_in", "snapshot")
 _POLL_INTERVAL_S: Final = 0.25
 
 
 class RenewingSink(ChangeSink):
     """A sink that extends a VM change at the end of its estimate, for as long as the adapter is connected.
 
-    A duration that the platform has given is not extended. Neither is a proxy announcement, which cannot be updated.
+    A duration that the platform has given is not extended.
     """
 
     _timer: Timer | None = None
@@ -52,4 +54,6 @@ class RenewingSink(ChangeSink):
 
 
 def _is_guessed(absence: Absence) -> bool:
-    return not absence.over and absence.notice.member is None and "expected_s" not in absence.notice.facts
+    notice = absence.notice
+    is_renewable = notice.member is None or notice.kind in PROXY_KINDS
+    return is_renewable and not absence.over and "expected_s" not in notice.facts

@@ -11,15 +11,16 @@ from collections.abc import Callable, Mapping
 
 import attrs
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageProbe
-from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeOpened
-from txvbcast.core.inputs import MemberAbsent, MemberChangesEnded
+from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeEstimated, ChangeOpened
+from txvbcast.core.inputs import ChangeUpdated, MemberAbsent, MemberChangesEnded
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import unsafe_now
 from txvbcast.core.standing import Peer
-from txvbcast.core.vm_changes import estimate_of, is_from, proxy_source
+from txvbcast.core.vm_changes import FROM_NOW_ON, estimate_of, is_from, proxy_source
 from txvbcast.events import AbsenceOutcome
 from txvbcast.wire.messages import (
     PROGRESS_LEVEL,
@@ -50,6 +51,7 @@ class ProxyAnnouncement:
 
     :ivar key: the (incarnation, change_id) of the absence.
     :ivar overdue_s: when the announcement expires if it is not ended first.
+    :ivar request: the caller's request, with its latest facts and duration.
     :ivar stored_by_s: when the confirmation stops waiting for all normal members.
     :ivar is_logged: whether this node has applied the entry that records the absence.
     """
@@ -59,6 +61,8 @@ class ProxyAnnouncement:
     key: tuple[int, int]
     overdue_s: float
     message: Inactive
+    request: MemberAbsent
+    began_s: float
     stored_by_s: float = 0.0
     is_logged: bool = False
     answered: bool = False
@@ -116,9 +120,37 @@ class ProxyAnnouncements:
             source=source,
             traits=AbsenceTraits(event.keep_vote, event.copying) or UNSET,
         )
-        self.announcements[change_id] = ProxyAnnouncement(change_id, event.member, key, overdue_s, message)
+        self.announcements[change_id] = ProxyAnnouncement(
+            change_id, event.member, key, overdue_s, message, event, self.context.now_s
+        )
         self.context.send_datagrams(message)
         self.context.send_all(message)
+
+    def update(self, event: ChangeUpdated) -> None:
+        """Replace an announcement by one with a new duration, because only the member can revise its absence.
+
+        That costs a log entry, so new facts count only if the announcement would expire before the change ends.
+        """
+        context, announcement = self.context, self.announcements[event.change_id]
+        request, is_explicit = announcement.request, event.expected_s is not None
+        if not self._can_overlap or (request.expected_s is not None and not is_explicit):
+            return
+        facts = {**request.facts, **event.facts}
+        announcement.request = replace(request, facts=facts, expected_s=event.expected_s)
+        elapsed_s = context.now_s - announcement.began_s
+        found = estimate_of(context, request.kind, request.source, facts, event.expected_s, elapsed_s)
+        outlasts = found.basis in FROM_NOW_ON and context.now_s + found.expected_s > announcement.overdue_s
+        if not is_explicit and not outlasts:
+            return
+        old_key, key = announcement.key, self._next_key(announcement.member)
+        announcement.key, announcement.is_logged = key, False
+        announcement.overdue_s = context.now_s + found.expected_s * context.config.inactivity.margin
+        announcement.message = replace(
+            announcement.message, incarnation=key[0], change_id=key[1], expected_ms=round(found.expected_s * 1000)
+        )
+        context.out.append(ChangeEstimated(event.change_id, found.expected_s, found.basis))
+        context.send_all(announcement.message)
+        self._send_over(announcement.member, old_key, announcement.message.source)
 
     def _next_key(self, node_id: int) -> tuple[int, int]:
         """Return the (incarnation, absence number) pair that the member is expected to use for its next absence."""

@@ -205,7 +205,7 @@ class Replica:
             inputs.Prepared: lambda event: self.participant.on_prepared(event.flight, event.refused),
             inputs.ReadRequested: self.reads.on_request,
             inputs.ChangeBegan: self.absence.on_change_began,
-            inputs.ChangeUpdated: self.absence.on_change_updated,
+            inputs.ChangeUpdated: self._on_change_updated,
             inputs.ChangeEnded: self._on_change_ended,
             inputs.MemberAbsent: self.proxy.begin,
             inputs.MemberChangesEnded: self.proxy.end_for,
@@ -862,6 +862,12 @@ class Replica:
                 self.absence.continue_leaving()  # hand over before a member that has returned starts an election
 
     # --- absence ---------------------------------------------------------------------------
+
+    def _on_change_updated(self, event: inputs.ChangeUpdated) -> None:
+        if event.change_id in self.proxy.announcements:
+            self.proxy.update(event)
+        else:
+            self.absence.on_change_updated(event)
 
     def _on_change_ended(self, event: inputs.ChangeEnded) -> None:
         if event.change_id in self.proxy.announcements:
