@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import base64
 import shutil
 from pathlib import Path
 from typing import Any
 
+import bcrypt
+from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.dbfile.samples import database, sealed
 from tests.cli.test_join import JoinCase
 from tests.cli.test_takeover import YAML_FILE, EtcdFiles
+from tests.cluster.embedded import until
 from tests.cluster.running import LONG_TIMEOUT_S
+from tests.cluster.test_etcd_access import Client
 from tests.net.samples import free_port
 from tests.tiers import extended
 from txvbcast.admin_client.exit_codes import ExitCode
 from txvbcast.api.etcd.dbfile import buckets
+from txvbcast.api.etcd.proto.messages import User
 from txvbcast.cli.hosts.host import Host, node_at
 from txvbcast.cli.hosts.join_etcd import JoiningPort
 from txvbcast.cli.hosts.takeover import EtcdSource
@@ -24,6 +30,7 @@ from txvbcast.config.shared import shared_settings
 from txvbcast.deploy.etcd_flags import read_flags
 from txvbcast.deploy.etcd_inheritance import inherited_port
 from txvbcast.errors import ConfigError
+from txvbcast.service import Service
 from txvbcast.wire.etcd_offer import EtcdOffer
 
 
@@ -91,7 +98,9 @@ class RecordTests(JoinCase):
     async def create(self, name: str) -> None:
         self.file = EtcdFiles(self.folder).write(f"listen-client-urls: http://127.0.0.1:{free_port()}")
         snapshot = self.folder / "etcd.db"
-        snapshot.write_bytes(sealed(database({buckets.AUTH: [(buckets.AUTH_ENABLED, b"\1")], buckets.KEYS: []})))
+        root = User(name=b"root", password=bcrypt.hashpw(b"pw", bcrypt.gensalt(4)), roles=["root"])
+        accounts = {buckets.AUTH: [(buckets.AUTH_ENABLED, b"\1")], buckets.USERS: [(b"root", root.SerializeToString())]}
+        snapshot.write_bytes(sealed(database({**accounts, buckets.KEYS: []})))
         await self.restore(name, snapshot, "--from-etcd", self.file, "--keep-access")
 
     async def restore(self, name: str, *words: object) -> None:
@@ -101,11 +110,37 @@ class RecordTests(JoinCase):
             file.write(f"heartbeat: {{timeout: {LONG_TIMEOUT_S}s}}\n")
         self.signer = await self.start(name)
 
+    async def ports_accepting(self, name: str, password: str = "pw") -> list[str]:
+        """Return the ports of a host that accept root's password without a certificate."""
+        config, ca = self.host(name).config(), self.host(name).certs.ca
+        basic = "Basic " + base64.b64encode(f"root:{password}".encode()).decode()
+        found = ["http"] * await deferToThread(Client(str(config.listen.http), ca).is_served, "/v1/status", token=basic)
+        if config.listen.etcd is not None:
+            client = Client(str(config.listen.etcd), None if config.etcd.has_policy else ca)
+            login = {"name": "root", "password": password}
+            found += ["etcd"] * await deferToThread(client.is_served, "/v3/auth/authenticate", login)
+        return found
+
+    async def test_password_changed_on_the_etcd_port_works_only_there(self) -> None:
+        self.assertEqual(await self.ports_accepting("h1"), ["etcd"])
+        certs = self.host("h1").certs
+        admin = Client(str(self.signer.config.listen.etcd), certs.ca, certs.files("admin"))
+        change = {"name": "root", "password": "new"}
+        self.assertTrue(await deferToThread(admin.is_served, "/v3/auth/user/changepw", change))
+        self.assertEqual(await self.ports_accepting("h1", "new"), ["etcd"])
+        await self.vbcast("user", "password", "root", stdin="the cluster's own")
+        self.assertEqual(await self.ports_accepting("h1", "the cluster's own"), ["http", "etcd"])
+
+    async def test_init_join_warns_that_the_policy_is_not_copied(self) -> None:
+        result = await self.vbcast("init", self.folder / "new", "--join", self.address, "--host", "127.0.0.2")
+        self.assertIn("etcd's access policy", result.stderr)
+
     async def test_bypass_is_refused_after_a_restore_and_by_another_signer(self) -> None:
         backup = self.folder / "backup"
         await self.vbcast("backup", backup)
         await self.signer.stopService()
         await self.restore("restored", backup)
+        self.assertEqual(await self.ports_accepting("restored"), [])
         await self.join("h2", await self.invite())
         shutil.copy(self.host("restored").certs.ca_key, self.host("h2").certs.ca_key)
         config = self.host("h2").config().file
@@ -122,3 +157,9 @@ class RecordTests(JoinCase):
         await self.join("h2", await self.invite("--witness"))
         self.assertEqual(self.host("h2").config().etcd, EtcdConfig())
         self.assertNotIn("etcd", shared_settings(self.host("h1").config()))
+        witness = Service(self.host("h2").config(), on_halt=self.on_halt)
+        witness.startService()
+        self.addCleanup(witness.stopService)
+        await witness.listening
+        await until(lambda: witness.status()["state"] == "normal" and len(witness.status()["quorum"]["voters"]) == 2)
+        self.assertEqual(await self.ports_accepting("h2"), [])

@@ -61,7 +61,11 @@ def fetch_settings(api: Api, known_managers: object = None) -> dict[str, Any]:
 
 def _settings_of(api: Api, status: NodeStatus, known_managers: object = None) -> dict[str, Any]:
     try:
-        settings = api.get("/v1/settings", wait_s=SETTINGS_S).field("settings", dict)
+        response = api.get("/v1/settings", wait_s=SETTINGS_S)
+        settings = response.field("settings", dict)
+        if response.to_json().get("etcd_policy"):
+            reason = "the new node lacks etcd's access policy, which it needs unless it is a witness"
+            warn_not_copied(reason, "listen.etcd and the section 'etcd', with this host's addresses,")
     except CommandError as failed:
         if failed.kind != "not-found":
             raise

@@ -68,8 +68,9 @@ _SESSION_KEYS: Final = "session keys "
 _LOGOUTS: Final = "logouts "
 _ACTIONS: Final = "actions "
 _ANNOUNCE: Final = "announce "
-#: Only the restore of an etcd snapshot writes this row, and the restored cluster has feature level 12 or higher.
+#: Only the restore of an etcd snapshot writes these rows, and the restored cluster has feature level 12 or higher.
 _ETCD_AUTH: Final = "etcd authentication"
+_ETCD_ACCESS: Final = "etcd access"
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
@@ -210,6 +211,7 @@ class UsersManager:
         announce = ((_ANNOUNCE + name, _members_row(ids)) for name, ids in self._users.announceable.copy().items())
         had_auth = self._users.etcd_had_auth
         origin = [] if had_auth is None else [(_ETCD_AUTH, _encoded(had_auth))]
+        origin += [(_ETCD_ACCESS, _encoded(True))] if self._users.kept_etcd_access else []
         return chain(users, roles, revision, actions, announce, invitations, origin, self._withdrawal_rows())
 
     def _withdrawal_rows(self) -> list[tuple[str, AccountRow]]:
@@ -253,7 +255,7 @@ class UsersManager:
         invitations = [_invitation(row) for key, row in rows.items() if key.startswith(_INVITATION)]
         users.invitations.by_node = {each.node_id: each for each in invitations}
         self._restore_withdrawals(rows)
-        users.etcd_had_auth = etcd_had_auth(rows)
+        users.etcd_had_auth, users.kept_etcd_access = etcd_had_auth(rows), _ETCD_ACCESS in rows
         users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 

@@ -1,6 +1,6 @@
 """Password hashing. Only salted hashes are stored, and verifying a password is deliberately slow.
 
-New passwords are hashed with scrypt. bcrypt hashes come from etcd, and are only verified.
+New passwords are hashed with scrypt. bcrypt hashes come from etcd, or from an etcd port with its access policy.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ _BYTES: Final = 32
 #: The highest bcrypt cost that is accepted. It takes about a second of CPU time, and each step doubles that.
 BCRYPT_COST_MAX: Final = 14
 _BCRYPT_COST_MIN: Final = 4
+#: The cost of new bcrypt hashes, which is etcd's default.
+_BCRYPT_COST: Final = 10
 #: The version, the cost, 128 bits of salt in 22 characters, and the digest.
 _BCRYPT: Final = re.compile(rb"\$2[aby]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 #: bcrypt ignores the rest of a longer password.
@@ -65,6 +67,10 @@ def hash_of(password: str) -> bytes:
     """Hash a password with a fresh salt, and return the encoded :class:`Hash`."""
     known = Hash(secrets.token_bytes(_BYTES), b"")
     return _encode(msgspec.structs.replace(known, digest=_digest(password, known)))
+
+
+def _bcrypt_of(password: str) -> bytes:
+    return bcrypt.hashpw(password.encode(errors="surrogatepass")[:_BCRYPT_PASSWORD_BYTES], bcrypt.gensalt(_BCRYPT_COST))
 
 
 def from_bcrypt(hashed: bytes) -> bytes:
@@ -147,12 +153,13 @@ class Passwords:
         self._semaphore = Semaphore(AT_ONCE)
         self._cache: dict[bytes, _CacheEntry] = {}  # keyed by stored hash, oldest first
 
-    async def hash(self, password: str) -> bytes:
+    async def hash(self, password: str, as_etcd: bool = False) -> bytes:
         """Hash a password with a fresh salt.
 
+        :param as_etcd: use bcrypt, so that the password counts as one of etcd's.
         :raises Overloaded: if too many hash operations are queued.
         """
-        found: bytes = await self._run_limited(hash_of, password)
+        found: bytes = await self._run_limited(_bcrypt_of if as_etcd else hash_of, password)
         return found
 
     async def compare(self, password: str, stored: bytes) -> bool:

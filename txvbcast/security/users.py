@@ -115,6 +115,7 @@ class Users:
     :ivar actions: the names of the cluster-wide actions that each role may run. Roles without any are omitted.
     :ivar announceable: likewise, the IDs of the members whose absences each role may announce.
     :ivar etcd_had_auth: whether the etcd from which the data came had authentication enabled, or None if unknown.
+    :ivar kept_etcd_access: whether the cluster took over that etcd's access policy with its users.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
@@ -132,6 +133,7 @@ class Users:
         self.passwords = passwords or Passwords()
         self.revision = 0
         self.etcd_had_auth: bool | None = None
+        self.kept_etcd_access = False
         self._sessions = Sessions(self._password_of, wall_s)
         self._permissions: dict[str, PermissionSet] = {}
         self._owners: dict[bytes, str] = {}  # user names, by token digest
@@ -408,9 +410,23 @@ class Users:
         """Return a value that changes with the user's password hash, and reveals nothing because that has a salt."""
         return sha256(self._password_of(name)).digest()[:16]
 
-    def has_password_from_etcd(self, name: str) -> bool:
-        """Return whether a user's password was hashed by etcd or one of its clients."""
-        return is_bcrypt(self._password_of(name))
+    def may_use_password(self, has_policy: bool, name: str, is_etcd_login: bool) -> bool:
+        """Return whether a user's password counts here. etcd's access policy confines etcd's passwords to its port.
+
+        etcd may have required a certificate too, or listened only on loopback. A node that lacks the cluster's policy,
+        such as a witness, cannot enforce that, so it accepts these passwords nowhere.
+
+        :param has_policy: whether this node's etcd port has that policy.
+        """
+        if not is_bcrypt(self._password_of(name)) or (is_etcd_login if has_policy else not self.kept_etcd_access):
+            return True
+        if self._should_log((name, "password")):
+            log.warn(
+                "ignoring the password of user {name}, which is valid only on an etcd port with etcd.authentication; "
+                "to use it elsewhere, set it again with 'vbcast user password'",
+                name=name,
+            )
+        return False
 
     def _password_of(self, name: str) -> bytes:
         return self.users.get(name, User()).password

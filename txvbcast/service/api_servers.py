@@ -101,9 +101,7 @@ class ApiContext:
             ],
             listeners=listeners,
             authenticator=Authenticator(
-                components.users,
-                components.clock,
-                lambda name: config.etcd.has_policy and components.users.has_password_from_etcd(name),
+                components.users, components.clock, partial(components.users.may_use_password, config.etcd.has_policy)
             ),
             user_admin=UserAdmin(node.driver, components.users, config.protocol.witness, node.session_keys),
             responses=ResponseBudget(components.timeouts),

@@ -185,6 +185,8 @@ class AuthService:
         if request.hashedPassword and not request.password:
             return _supplied_hash(request.hashedPassword)
         try:
+            if request.password and self._node.settings.has_policy:
+                return await self._admin.users.passwords.hash(request.password, as_etcd=True)
             return await self._admin.hash(request.password)
         except Overloaded as error:
             raise TOO_MANY from error

@@ -125,7 +125,8 @@ class EnrolmentRequests:
     def settings(self, request: Request) -> bytes:
         """Return the cluster-wide settings, including the options of plugins."""
         read_query(request.uri)
-        return respond(request, {"settings": self._shared_settings()})
+        policy = {"etcd_policy": True} if self._config().etcd.has_policy else {}
+        return respond(request, {"settings": self._shared_settings(), **policy})
 
     def _shared_settings(self) -> Any:
         # msgspec rejects subclasses of float, and the options of an embedded node can be any objects.

@@ -106,11 +106,13 @@ class Authenticator:
     """Verifies tokens and passwords, and rate-limits failed attempts.
 
     :param access: verifies the credentials against the stored users.
-    :param is_etcd_only: returns whether a user's password is valid only for a login on the etcd port.
+    :param may_use_password: returns whether a password counts, given its user and whether it is in an etcd login.
     """
 
-    def __init__(self, access: Access, clock: Clock, is_etcd_only: Callable[[str], bool] = lambda name: False) -> None:
-        self._is_etcd_only = is_etcd_only
+    def __init__(
+        self, access: Access, clock: Clock, may_use_password: Callable[[str, bool], bool] = lambda *_: True
+    ) -> None:
+        self._may_use_password = may_use_password
         self._access = access
         self._attempts = Attempts(clock)
         self._token_attempts = Attempts(clock)
@@ -130,7 +132,7 @@ class Authenticator:
             self._token_attempts.fail(address)
             raise
 
-    async def by_password(self, name: str, password: str, address: str) -> AuthContext:
+    async def by_password(self, name: str, password: str, address: str, is_etcd_login: bool = True) -> AuthContext:
         """Authenticate a caller by user name and password.
 
         :raises Unauthenticated: if the user is unknown or the password is wrong.
@@ -142,7 +144,8 @@ class Authenticator:
         await self._checks.acquire()
         try:
             self._attempts.check(address)  # the address may have been blocked while we waited
-            return await self._access.by_password(name, password)
+            # No user has the empty name, so the failure does not reveal whether the password was correct.
+            return await self._access.by_password(name if self._may_use_password(name, is_etcd_login) else "", password)
         except Paused:
             raise
         except (Unauthenticated, NoQuorum):  # either response reveals that the password did not match
@@ -167,5 +170,4 @@ class Authenticator:
             colon = ""
         if not colon:
             raise Unauthenticated("Basic authorization must be NAME:PASSWORD in base64-encoded UTF-8")
-        # No user has the empty name, so the failure does not reveal whether the password was correct.
-        return await self.by_password("" if self._is_etcd_only(name) else name, password, address)
+        return await self.by_password(name, password, address, is_etcd_login=False)

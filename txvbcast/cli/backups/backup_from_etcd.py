@@ -45,7 +45,8 @@ class EtcdImport:
         self._snapshot = snapshot
         self._config = config
         self._store_name = "kv" if config is None else _store_name(config)
-        self._accounts = ImportedAccounts(snapshot.roles(), snapshot.users(), snapshot.had_auth)
+        self._keeps_access = config is not None and config.etcd.has_policy
+        self._accounts = ImportedAccounts(snapshot.roles(), snapshot.users(), snapshot.had_auth, self._keeps_access)
         self._made_unix_s = time.time()
         self._counts: Counter[str] = Counter()
         self._size_bytes = sum(map(len, self._frames(self._counts)))
@@ -86,7 +87,7 @@ class EtcdImport:
                 "txvbcast 0.1 wrote this file, so it has no users, roles or TTLs; "
                 f"each lease gets a TTL of {UNKNOWN_TTL_S} s"
             )
-        if self._accounts.passwords and not snapshot.has_auth:
+        if self._accounts.passwords and not snapshot.has_auth and not self._keeps_access:
             found.append("authentication was disabled in etcd, but its users' passwords are valid in the new cluster")
         if snapshot.has_corrupt_meta:
             found.append("one of the database's two meta pages is corrupt, so etcd's last writes may be missing")

@@ -38,15 +38,18 @@ class ImportedAccounts:
     :param roles: etcd's ``Role`` messages.
     :param users: etcd's ``User`` messages.
     :param had_auth: whether etcd had authentication enabled, or None if that is unknown.
+    :param keeps_access: whether the restored node has etcd's access policy.
     :ivar roles: the number of roles that were carried over.
     :ivar users: the number of users that were carried over.
     :ivar passwords: the number of passwords that were carried over.
     """
 
-    def __init__(self, roles: Iterable[Any], users: Iterable[Any], had_auth: bool | None = None) -> None:
+    def __init__(
+        self, roles: Iterable[Any], users: Iterable[Any], had_auth: bool | None = None, keeps_access: bool = False
+    ) -> None:
         self.roles = self.users = self.passwords = 0
         table = Users()
-        table.etcd_had_auth = had_auth
+        table.etcd_had_auth, table.kept_etcd_access = had_auth, keeps_access
         self._manager = UsersManager(table)
         self._manager.on_level(LEVEL, 1)
         self._role_names = {ROOT: ADMIN}  # the new name of each role that was carried over
