@@ -7,7 +7,7 @@ notification module.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Union
 
@@ -509,6 +509,7 @@ class AdapterContext:
     :ivar data_dir: the directory in which the adapter may keep one file, named after its plugin.
     :ivar timeouts: a reactor whose clock and timers are suspended while this node is paused, for the timeouts of
         requests to the platform.
+    :ivar estimates_s: returns the node's current ``estimates`` setting, in seconds by kind of VM change.
     """
 
     reactor: Any
@@ -517,6 +518,7 @@ class AdapterContext:
     members: Mapping[str, int]
     data_dir: Path
     timeouts: Any = attrs.field(default=attrs.Factory(lambda self: self.reactor, takes_self=True))
+    estimates_s: Callable[[], Mapping[str, float]] = dict
 
 
 class IChangeAdapter(Interface):

@@ -67,6 +67,7 @@ class VmwareCase(unittest.TestCase):
         self.host_path = self.folder / "host.json"
         self.host_path.write_text(json.dumps(NEW_HOST))
         self.sink = RecordingSink()
+        self.estimates_s: dict[str, float] = {}
 
     def host(self, **changes: object) -> dict[str, Any]:
         """Apply ``changes`` to the fake host's state, and return that state."""
@@ -98,7 +99,8 @@ class VmwareCase(unittest.TestCase):
         """Start an adapter, which is stopped when the test ends."""
         command = [sys.executable, "-S", str(TOOLS), str(self.folder), "--cmd"]
         given = {"command": command, "poll": "50ms", "timeout": "20s", **options}
-        self.adapter: Any = vmware.make(given, adapter_context(reactor, self.data_dir))
+        context = adapter_context(reactor, self.data_dir, estimates_s=lambda: self.estimates_s)
+        self.adapter: Any = vmware.make(given, context)
         verifyObject(IChangeAdapter, self.adapter)
         self.adapter.start(self.sink)
         self.addCleanup(self.adapter.stop)
@@ -138,6 +140,13 @@ class MigrationTests(VmwareCase):
         self.start()
         await self.wait_for("update", 2)
         self.assertEqual(self.sink.of("update")[:2], [(str(OPERATION), {"expected_s": 60})] * 2)
+
+    async def test_longer_configured_estimate_is_announced(self) -> None:
+        self.estimates_s = {"migrate_out": 300}
+        self.host(queue=[started()])
+        self.start()
+        await self.wait_for("update")
+        self.assertEqual([self.sink.of(name)[0][1]["expected_s"] for name in ("begin", "update")], [300, 300])
 
     async def test_migration_without_an_end_event_ends_at_the_limit(self) -> None:
         self.host(queue=[started()])

@@ -120,7 +120,7 @@ class VmwareAdapter:
         self._timeout_s = timeout_s
         self._margin_s = margin_s
         self._limit = OperationLimit(limit_s, context.timeouts.seconds)
-        self._length_s = max(LENGTH_S, 2 * poll_s)
+        self._estimates_s = context.estimates_s
         self._token_path = context.data_dir / "vmware.token"
         self._token = ""
         self._children: set[ChildProcess] = set()
@@ -143,6 +143,10 @@ class VmwareAdapter:
         for acknowledging in tuple(self._acknowledging):
             acknowledging.cancel()
         return DeferredList([child.ended() for child in self._children]).addCallback(lambda _: None)
+
+    @property
+    def _length_s(self) -> float:
+        return max(LENGTH_S, 2 * self._poll_s, self._estimates_s().get("migrate_out", 0.0))
 
     # --- requests ------------------------------------------------------------------------
 

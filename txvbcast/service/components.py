@@ -101,7 +101,13 @@ class Components:
 
         self.member_ids = {member.name: member.id for member in config.members}
         context = AdapterContext(
-            reactor, config.node_id, config.node_name, self.member_ids, config.data_dir, self.timeouts
+            reactor,
+            config.node_id,
+            config.node_name,
+            self.member_ids,
+            config.data_dir,
+            self.timeouts,
+            lambda: self.config.protocol.estimates_s,
         )
         self.adapters = AdapterSupervisor(config.adapters, context)
         self.hooks = Hooks(config, self.member_ids, reactor)
