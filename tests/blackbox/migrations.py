@@ -68,7 +68,7 @@ class _HostFault(Disturbance):
 
 
 class PauseMachine(_HostFault):
-    """A node is frozen, and the packets of its peers and clients are lost. Its monotonic clocks may stand still."""
+    """A node is frozen, and the packets of its peers and clients are lost. Its monotonic clocks may stop."""
 
     variants = ("running clock", "stopped clock")
 

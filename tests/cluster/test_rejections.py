@@ -74,7 +74,9 @@ class NodeCertificateTests(RejectionCase):
         self.check_start_refused(node, "node2.pem: ")
         self.use_certificate(node, CERTS, "node3")
         for moment, why in ((now - later, "the certificate expired on"), (now + later, "is not valid before")):
-            own.renew("node3", moment)
+            own.files("node3").certificate.unlink()  # a renewed one would be valid from its predecessor's issue
+            own.files("node3").key.unlink()
+            own.add_node(NodeIdentity(config.cluster_id, 3), moment, [LOOPBACK])
             self.check_start_refused(node, why)
         own.renew("node3", now)
         key = own.files("node3").key

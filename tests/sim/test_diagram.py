@@ -272,6 +272,7 @@ class DiagramTests(unittest.SynchronousTestCase):
     def test_labels_and_rows_do_not_overlap(self) -> None:
         options = attrs.evolve(
             Options.draw(1),
+            platforms=False,
             nodes=5,
             seconds=8.0,
             preset="lan",

@@ -125,7 +125,7 @@ class Forwarding:
 
     def _answered(self, flight_id: FlightId, places: range) -> Unanswered:
         if flight_id not in self.in_progress:
-            return []  # it was resubmitted, or its clients were told that the outcome is unknown
+            return []  # it was resubmitted, or its outcome was reported as unknown
         _, batch = self.in_progress[flight_id]
         answered = slices.take(batch.unanswered, places.start, places.stop)
         if not batch.unanswered:

@@ -345,7 +345,7 @@ class Absences:
             self._remember(replace(absence.record, outcome=BEGUN))
 
     def _adopt(self, effect: effects.ChangeOpened) -> Absence:
-        """Create the absence for a change that another node has announced for this one. Nobody waits for it here."""
+        """Create the absence for a change that another node has announced for this one. It has no requester here."""
         notice = Notice(effect.kind, {}, effect.source, holdable=False, owner=owner_in(effect.source))
         absence = Absence(self, effect.change_id, notice, effect.member, self.clock.seconds(), takes_turn=False)
         self._unfinished[absence.change_id] = absence

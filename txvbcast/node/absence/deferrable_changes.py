@@ -306,7 +306,7 @@ class Absence:
             self.machine.clear(Clearance(confirmed=False, unsafe=reason))
 
     def _release(self, state: AbsenceState, clearance: Clearance) -> None:
-        """Enter a state in which nobody waits, and pass ``clearance`` to those who still do."""
+        """Enter a state that ends the wait, and pass ``clearance`` to the waiting callers."""
         self.state = state
         self._clearance = self._clearance or clearance
         unsubscribe, self._unsubscribe = self._unsubscribe, lambda: None
